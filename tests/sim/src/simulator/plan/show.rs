@@ -1,4 +1,4 @@
-//! The description of a plan that a run prints.
+//! Formats the human-readable summary of a plan that each run prints.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Explains a failure to a reader: the broken promise, the smallest history that shows it, and the events on the nodes.
+//! Explains a failed run: the guarantee that was violated, the smallest history that shows it, and the events on each
+//! node.
 
 use std::fmt::Write;
 
@@ -10,10 +11,10 @@ use crate::invariants::{
     shards::{map_is_state, moves_end, nothing_left_over, splits_bounded},
 };
 
-/// The most operations that are shown of a history which no check has shrunk.
+/// Maximum number of operations shown in a failure explanation, if the checker didn't supply a minimized history.
 const OPERATIONS_MAX: usize = 12;
 
-/// The promise behind each property, in one sentence.
+/// Each property's name, with a one-sentence description of the guarantee that it checks.
 const PROMISES: &[(&str, &str)] = &[
     (
         "linearizability",
@@ -112,7 +113,7 @@ const PROMISES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The promise behind a property.
+/// Returns a one-sentence description of the guarantee that the named property checks.
 #[must_use]
 pub fn promise(property: &str) -> &'static str {
     let known = PROMISES.iter().find(|(name, _)| *name == property);
@@ -122,7 +123,8 @@ pub fn promise(property: &str) -> &'static str {
     )
 }
 
-/// The full explanation of a failed run.
+/// Formats a full explanation of a failed run: the violated guarantee, the relevant client operations and the timeline
+/// of node events.
 #[must_use]
 pub fn explain(report: &Report, history: &History) -> String {
     let Some(violation) = &report.failure else { return "nothing failed".to_owned() };
@@ -138,8 +140,8 @@ pub fn explain(report: &Report, history: &History) -> String {
     out
 }
 
-/// The last operations on a key that the violation names, or else the last ones before it. None if the violation's
-/// message contains a history.
+/// Returns the last client operations before a violation. If the violation's message mentions keys, only operations on
+/// those keys are included. Returns nothing if the message already contains a history.
 fn relevant_operations<'a>(violation: &Violation, history: &'a History) -> Vec<&'a kv_judge::history::Operation> {
     if violation.what.contains("\n  ") {
         return Vec::new();

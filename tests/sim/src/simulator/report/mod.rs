@@ -1,5 +1,5 @@
-//! The report of a run: counts of everything that happened. The submodules have the trace, the timeline, the
-//! explanation of failures, and the points of the core that were reached.
+//! The report of a run, with counters for everything that happened. The submodules contain the trace, the timeline,
+//! failure explanations, and the coverage of the core's coverage points.
 
 pub mod failure;
 pub mod points_reached;
@@ -17,124 +17,124 @@ use kv_judge::consistency::Violation;
 use self::timeline::Entry;
 use super::plan::{Faults, Plan, bursts, disk_faults};
 
-/// Counts of everything that happened in a run.
+/// Counters for the events, faults and operations in a simulation run.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Events processed.
+    /// Number of simulator events processed.
     pub events: u64,
-    /// Turns taken by all nodes.
+    /// Number of event loop turns, across all nodes.
     pub turns: u64,
-    /// Messages between nodes.
+    /// Number of messages sent between nodes.
     pub messages: u64,
-    /// Log batches written and synced.
+    /// Number of WAL batches written and synced.
     pub syncs: u64,
-    /// Streams of files that were cut off.
+    /// Number of snapshot streams that a fault interrupted.
     pub streams_cut: u64,
-    /// Merges that found a full disk.
+    /// Number of compactions that ran into a full disk.
     pub disk_full_compactions: u64,
-    /// Checkpoints from peers that rotted as soon as they had arrived, and were fetched again while their node was
-    /// killed.
+    /// Number of checkpoints that were corrupted right after arriving from a peer, and whose node was killed while
+    /// fetching them again.
     pub refetched: u64,
-    /// Processes started.
+    /// Number of times a node process was started.
     pub starts: u64,
-    /// Starts refused because of damage.
+    /// Number of times a node refused to start because its data was corrupt.
     pub refused_starts: u64,
-    /// Processes that stopped by themselves because they could not trust their disk.
+    /// Number of processes that stopped themselves because their disk could no longer be trusted.
     pub fail_stops: u64,
-    /// Elections won.
+    /// Number of leader elections won.
     pub elections: u64,
-    /// Times that a node turned slow.
+    /// Number of times a node classified itself as slow.
     pub turned_slow: u64,
-    /// Entries applied, on all replicas.
+    /// Number of Raft entries applied, summed over all replicas.
     pub applied: u64,
-    /// Checkpoints made.
+    /// Number of checkpoints written.
     pub checkpoints: u64,
-    /// States loaded and proven at start.
+    /// Number of replica states loaded from a checkpoint and verified at startup.
     pub loads: u64,
-    /// Replicas that had to get their state from a peer.
+    /// Number of times a replica lost its state and had to fetch it from a peer.
     pub states_lost: u64,
-    /// Snapshots installed.
+    /// Number of Raft snapshots installed.
     pub installs: u64,
-    /// Log segments given up.
+    /// Number of WAL segments recycled.
     pub recycled: u64,
-    /// Replicas that took themselves out of service.
+    /// Number of replicas that quarantined themselves, taking themselves out of service.
     pub quarantines: u64,
-    /// Losses of leaders that were drawn.
+    /// Number of leader loss faults generated, including those that were not injected.
     pub losses_drawn: u64,
-    /// Leaders lost together with the writes that they had just acknowledged.
+    /// Number of leaders that failed and lost the async writes they had just acknowledged.
     pub losses: u64,
-    /// Periods drawn in which a leader should not hear that it is deposed.
+    /// Number of stale leader faults generated, including those that were not injected.
     pub stale_leaders_drawn: u64,
-    /// Leaders that were kept from hearing it.
+    /// Number of leaders that a fault prevented from learning that they were deposed.
     pub stale_leaders: u64,
-    /// Those among them that still led in their term when another node led in a newer one.
+    /// Number of stale leaders that still acted as leader in their term while another node was leader in a newer term.
     pub stale_leaders_deposed: u64,
-    /// Nodes asked to stop, which transfer their leaderships first.
+    /// Number of graceful stop requests. A node transfers its leaderships before it stops.
     pub asked_to_stop: u64,
-    /// Nodes that stayed away in the quiet phase until the others had served everything.
+    /// Number of nodes that stayed unavailable in the quiet phase until the remaining nodes had served all requests.
     pub away: u64,
-    /// Changes of states that were drawn.
+    /// Number of state corruption faults generated, including those that were not injected.
     pub divergences_drawn: u64,
-    /// States that were altered.
+    /// Number of replica states that a fault corrupted.
     pub diverged: u64,
-    /// States that were discarded because a majority held another.
+    /// Number of replica states that were discarded because a majority had a different digest.
     pub discarded: u64,
-    /// Disputes about a state without a majority.
+    /// Number of times replicas disagreed about a state digest and neither side had a majority.
     pub disputes: u64,
-    /// Expired sessions that clients met.
+    /// Number of times a client found that its session had expired.
     pub expired: u64,
-    /// Founding messages that arrived.
+    /// Number of bootstrap protocol messages delivered.
     pub bootstrap_messages: u64,
-    /// Whole disks that were lost.
+    /// Number of disks that were wiped completely.
     pub wiped: u64,
-    /// Disks that were replaced by an older copy.
+    /// Number of disks that were rolled back to an older copy.
     pub disk_rollbacks: u64,
-    /// Starts with wrong settings.
+    /// Number of times a node was started with wrong settings.
     pub misconfigured_starts: u64,
-    /// Nodes that ended by themselves and gave a reason.
+    /// Number of nodes that shut themselves down and reported a reason.
     pub self_terminations: u64,
-    /// Nodes that got the newest build in place of an older one.
+    /// Number of node upgrades from an older build to the newest one.
     pub upgraded: u64,
-    /// Nodes that went back to the older build.
+    /// Number of node downgrades to an older build.
     pub downgraded: u64,
-    /// Starts of the older build on a directory that a newer one had written.
+    /// Number of times an older build refused to start because a newer build had written its data directory.
     pub builds_refused: u64,
-    /// Machines that joined.
+    /// Number of machines that joined the cluster.
     pub joined: u64,
-    /// Operations of the operator that were drawn.
+    /// Number of operator commands generated, including those that were not issued.
     pub operations_drawn: u64,
-    /// Plans for replicas that the cluster took.
+    /// Number of replica placement plans that the cluster accepted.
     pub moves: u64,
-    /// Splits of shards that the cluster took.
+    /// Number of shard split requests that the cluster accepted.
     pub splits: u64,
-    /// Replicas that nodes made from the shard that theirs was split off from.
+    /// Number of split child replicas that nodes created from their local replica of the parent shard.
     pub split_children: u64,
-    /// Nodes that an operator had drained.
+    /// Number of accepted operator requests to drain a node.
     pub drained: u64,
-    /// Nodes that an operator had removed.
+    /// Number of accepted operator requests to remove a node.
     pub leaving: u64,
-    /// Nodes that ended because they were removed.
+    /// Number of nodes that shut down because they were removed from the cluster.
     pub removed: u64,
-    /// Replicas that came to a node after the founding.
+    /// Number of replicas created on a node after bootstrap.
     pub replicas_created: u64,
-    /// Replicas that were removed from a node.
+    /// Number of replicas removed from a node.
     pub replicas_removed: u64,
-    /// Maps that clients received.
+    /// Number of shard maps that clients received.
     pub maps: u64,
-    /// Requests that clients sent.
+    /// Number of requests that clients sent, including retries.
     pub attempts: u64,
-    /// Faults by kind, in the order of [`super::plan::Faults::kinds`].
+    /// Number of injected faults of each kind, in the order of [`super::plan::Faults::kinds`].
     pub faults: [u64; 17],
-    /// Bursts by kind, in the order of [`crate::simulator::plan::bursts::Burst`].
+    /// Number of fault bursts of each kind, in the order of [`crate::simulator::plan::bursts::Burst`].
     pub bursts: [u64; bursts::KINDS],
-    /// Faults of [`crate::simulator::world::faults::disks::disk_calls`] by name.
+    /// Number of faults injected by [`crate::simulator::world::faults::disks::disk_calls`], keyed by fault name.
     pub disk_faults: BTreeMap<&'static str, u64>,
-    /// Operations by their kind and result.
+    /// Number of client operations, keyed by operation kind and result.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
 }
 
 impl Counts {
-    /// The number of faults of every kind, including those that did not happen.
+    /// Returns the name and count of every kind of fault, including kinds with a count of zero.
     pub fn faults(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let drawn = Faults::default().kinds().map(|(name, _)| name).into_iter().zip(self.faults);
         let bursts = bursts::names().zip(self.bursts);
@@ -163,22 +163,22 @@ impl Counts {
     }
 }
 
-/// The report of a finished run.
+/// The results of a finished simulation run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The run's plan.
+    /// The plan that the run executed.
     pub plan: Plan,
-    /// Counts of everything that happened.
+    /// Counters for the run's events, faults and operations.
     pub counts: Counts,
-    /// The length of the run, in simulated microseconds.
+    /// Duration of the run, in simulated microseconds.
     pub simulated_micros: u64,
-    /// The hash of the run's trace.
+    /// A hash of the run's trace, for checking that the run is deterministic.
     pub trace_hash: u64,
-    /// The property that did not hold, if any.
+    /// The property violation that failed the run, if any.
     pub failure: Option<Violation>,
-    /// How often each point of the core was reached.
+    /// Number of times each coverage point in kv-core was reached.
     pub points: points::Counts,
-    /// The events on the nodes, if a timeline was kept.
+    /// The notable events on each node. Empty unless the timeline was enabled.
     pub timeline: Vec<Entry>,
 }
 
@@ -303,7 +303,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// A short description of a message.
+/// Returns a short description of a peer message, for traces.
 #[must_use]
 pub fn summarize_message(message: &PeerMessage) -> String {
     match message {

@@ -1,16 +1,18 @@
-//! The points of the core ([`kv_core::points`]) that runs reach, and those that they must reach.
+//! Tracks which of the core's coverage points ([`kv_core::points`]) the runs reach, and defines which ones they must
+//! reach.
 //!
-//! A point that no run reaches is a rule that no run tests. Either the seeds are too tame, or no path leads to the
-//! point any more. A long run therefore fails for each of them. There are three kinds, and none is exempt:
+//! A point that no run reaches marks untested behaviour. Either the seeds aren't aggressive enough, or the code has
+//! become unreachable. A long run therefore fails for every such point. No point is exempt, and each falls into one of
+//! three groups:
 //!
-//! - Points that every simulated day reaches again and again. [`Required::Day`] asks for these.
-//! - [`RARE`] points, which a day may miss but a campaign must not. [`Required::Runs`] asks for both kinds.
-//! - Points that are reached [`ELSEWHERE`]: by a golden script, mostly because the bound behind the point is too large
-//!   for a run, or by another test. A test runs these scripts and fails if one does not reach its point; the other
-//!   tests assert that themselves.
+//! - Points that are reached many times in every simulated day. [`Required::Day`] requires these.
+//! - [`RARE`] points, which one day may miss but a longer campaign must reach. [`Required::Runs`] requires both groups.
+//! - Points that are covered [`ELSEWHERE`]: by a golden script, usually because the limit that triggers the point is
+//!   too large for a run, or by another test. One test runs those scripts and fails if any of them misses its point.
+//!   The other tests assert their own coverage.
 //!
-//! `sim --points` prints how often the runs reached each point, and `sim --points-required` fails if a required one was
-//! never reached.
+//! `sim --points` prints how often the runs reached each point, and `sim --points-required` fails if a required point
+//! was never reached.
 
 use std::fmt;
 
@@ -18,7 +20,7 @@ use kv_core::points::{Counts, Point};
 
 use super::Report;
 
-/// Points that a simulated day reaches seldom or never, but a campaign of many days does.
+/// Coverage points that one simulated day rarely or never reaches, but that a campaign of many days must reach.
 pub const RARE: &[Point] = &[
     Point::AsyncWaitedForAFullSession,
     Point::AsyncWaitedForCommands,
@@ -40,18 +42,18 @@ pub const RARE: &[Point] = &[
     Point::TimeoutWhileInstalling,
 ];
 
-/// Points that hardly any run reaches, each with the script or test that does.
+/// Coverage points that random runs almost never reach, each with the golden script or test that covers it instead.
 pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::CameTooLate, CoveringTest::Test("kv-core/src/node/tests/clock.rs")),
     (Point::CommandsCut, CoveringTest::Test("kv-core/src/node/tests/cut.rs")),
-    // A drawn run has too few keys with deadlines to fill an expiry.
+    // A random run has too few keys with a TTL to fill an expiry batch.
     (Point::ExpiryContinued, CoveringTest::Test("kv-core/src/node/tests/expiry.rs")),
-    // No base merge is due for less than 4 MiB, and a drawn run has less data than that.
+    // A major compaction needs at least 4 MiB of data, which is more than a random run has.
     (Point::CompactionForAFullDisk, CoveringTest::Test("tests/sim/tests/sim/checkpoint/compaction_headroom.rs")),
-    // A replica puts the pieces in order before the checkpoint thread gets them.
+    // A replica reorders the chunks before it passes them to the checkpoint thread.
     (Point::PieceElsewhere, CoveringTest::Test("tests/sim/tests/sim/checkpoint/install.rs")),
     (Point::ProposedTooMuch, CoveringTest::Script("refusal_too_much_undecided")),
-    // One run in 10,000 comes here: too few for a campaign to be sure of it.
+    // Only one run in 10,000 reaches this point, which is too rare for a campaign to rely on.
     (Point::RecordNotAdopted, CoveringTest::Script("founding_a_record_for_a_lost_disk")),
     (Point::RefusedForArc, CoveringTest::Script("refusal_stale_epoch_and_wrong_arc")),
     (Point::RefusedForEpoch, CoveringTest::Script("refusal_stale_epoch_and_wrong_arc")),
@@ -60,12 +62,12 @@ pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
     (Point::TimeoutNowWhileInstalling, CoveringTest::Script("install_it_must_not_campaign")),
 ];
 
-/// The place where a point is reached that no run reaches.
+/// The golden script or test that covers a coverage point which random runs don't reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoveringTest {
-    /// The script of this name in `tests/sim/scripts`.
+    /// The golden script with this name in `tests/sim/scripts`.
     Script(&'static str),
-    /// A test in this file of the workspace.
+    /// A test in the file at this path, relative to the workspace root.
     Test(&'static str),
 }
 
@@ -78,17 +80,17 @@ impl fmt::Display for CoveringTest {
     }
 }
 
-/// The points that must have been reached.
+/// The set of coverage points that a batch of simulator runs is required to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Required {
-    /// Those that each simulated day reaches.
+    /// The coverage points that every simulated day reaches.
     Day,
-    /// All that runs reach.
+    /// All coverage points that random runs reach, including the rare ones.
     Runs,
 }
 
 impl Required {
-    /// Whether this point must have been reached.
+    /// Returns whether `point` is in the required set.
     #[must_use]
     pub fn includes(self, point: Point) -> bool {
         match self {
@@ -98,23 +100,23 @@ impl Required {
     }
 }
 
-/// The script or test that reaches a point, if no run does.
+/// Returns the golden script or test that covers `point`, or `None` if random runs are expected to reach it.
 #[must_use]
 pub fn covering_test(point: Point) -> Option<CoveringTest> {
     ELSEWHERE.iter().find(|(other, _)| *other == point).map(|(_, elsewhere)| *elsewhere)
 }
 
-/// The points that a number of runs reached.
+/// Aggregated statistics on the coverage points reached by a batch of runs.
 #[derive(Clone, Debug, Default)]
 pub struct PointCoverage {
     runs: u64,
     times: Counts,
-    /// For each point: the number of runs that reached it, and the seed of the first.
+    /// For each coverage point, the number of runs that reached it and the seed of the first such run.
     seeds: Vec<(u64, u64)>,
 }
 
 impl PointCoverage {
-    /// Adds a run.
+    /// Adds the coverage point counts from a run's report.
     pub fn add(&mut self, report: &Report) {
         self.runs += 1;
         self.times.add(&report.points);
@@ -127,7 +129,7 @@ impl PointCoverage {
         }
     }
 
-    /// The required points that were never reached.
+    /// Returns the required coverage points that no run reached.
     #[must_use]
     pub fn missing(&self, required: Required) -> Vec<Point> {
         let never = |point: &&Point| self.times.of(**point) == 0 && required.includes(**point);
@@ -135,7 +137,8 @@ impl PointCoverage {
     }
 }
 
-/// Prints a table with the points that were never reached at the top, then the others from the rarest on.
+/// Prints a table of coverage points, starting with those that were never reached, followed by the others from rarest
+/// to most common.
 impl fmt::Display for PointCoverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let of = |point: Point| self.seeds.get(point as usize).copied().unwrap_or_default();

@@ -1,28 +1,28 @@
-//! The timeline of a run: a table for readers with one row for each event and one column for each node.
+//! The timeline of a run: a human-readable table with one row per event and one column per node.
 //!
-//! It has only the events that explain a violation: faults, starts and ends of processes, leaders, installs, lost
-//! states. The trace has all others.
+//! It only contains events that help explain a violation: faults, process starts and exits, leader changes, snapshot
+//! installs and lost states. The trace has everything else.
 
 use std::fmt::Write;
 
-/// An event on one node, or on all.
+/// One event in a run's timeline, which concerns either a single node or the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The time, in simulated microseconds.
+    /// The time of the event, in simulated microseconds.
     pub at: u64,
-    /// The node, counted from 0; `None` if the event concerns all.
+    /// The zero-based index of the affected node, or `None` if the event affects the whole cluster.
     pub node: Option<usize>,
-    /// A short description.
+    /// A short description of the event.
     pub what: String,
 }
 
-/// The number of rows shown, counted from the end.
+/// Maximum number of timeline rows to show. Only the most recent rows are kept.
 const ROWS_MAX: usize = 40;
 
-/// The least width of a column, in characters. A longer entry pushes the ones right of it aside.
+/// Width of a node's column in the timeline table, in characters. Longer entries overflow to the right.
 const COLUMN_CHARS: usize = 26;
 
-/// The last rows of a timeline up to a moment, as a table.
+/// Formats the last timeline entries up to time `until` as a table with one column per node.
 #[must_use]
 pub fn table(entries: &[Entry], nodes: usize, until: u64) -> String {
     let mut rows: Vec<&Entry> = entries.iter().filter(|entry| entry.at <= until).collect();

@@ -1,14 +1,14 @@
-//! The trace of a run: always as a hash, and as text on request.
+//! The trace of a run, which is always hashed and optionally written as text.
 //!
-//! Two runs of one seed must be equal. A hash covers every event and all that nodes send, write and answer. The text
-//! describes the same in words, one line for each event. It is only made if there is a place to write it, and never
-//! changes the run.
+//! Two runs of the same seed must be identical. The hash covers every event, and every message, write and response of
+//! the nodes. The text describes the same things, one line per event. It is only generated if an output is given, and
+//! never affects the run.
 
 use std::{fmt, io::Write};
 
 use super::timeline::Entry;
 
-/// The hash so far, with the text and the timeline if they are wanted.
+/// Records the events of a simulation run as a running hash, and optionally as text and as a timeline.
 pub struct Trace {
     hash: u64,
     text: Option<Box<dyn Write>>,
@@ -22,53 +22,53 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// An empty trace, which writes a text if `text` is given.
+    /// Creates an empty trace. If `text` is given, a line is written to it for each event.
     #[must_use]
     pub fn new(text: Option<Box<dyn Write>>) -> Self {
         Self { hash: 0x9e37_79b9_7f4a_7c15, text, timeline: None }
     }
 
-    /// Makes the trace keep a timeline too.
+    /// Enables recording of a timeline in addition to the hash.
     #[must_use]
     pub fn with_timeline(mut self) -> Self {
         self.timeline = Some(Vec::new());
         self
     }
 
-    /// Adds an event on one node, or on all, to the timeline if one is kept.
+    /// Adds an event to the timeline, if it is enabled. `node` is `None` for events that affect the whole cluster.
     pub fn mark(&mut self, at: u64, node: Option<usize>, what: impl FnOnce() -> String) {
         if let Some(timeline) = &mut self.timeline {
             timeline.push(Entry { at, node, what: what() });
         }
     }
 
-    /// The timeline, if one was kept.
+    /// Takes the recorded timeline. Returns an empty list if the timeline wasn't enabled.
     pub fn take_timeline(&mut self) -> Vec<Entry> {
         self.timeline.take().unwrap_or_default()
     }
 
-    /// Adds numbers to the hash.
+    /// Mixes the given numbers into the trace's hash.
     pub fn record<const N: usize>(&mut self, numbers: [u64; N]) {
         for number in numbers {
             self.hash = (self.hash ^ number).wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29);
         }
     }
 
-    /// Writes a line of text; the line is only made if a text is wanted.
+    /// Writes a timestamped line to the text trace. `line` is only called if text output is enabled.
     pub fn log(&mut self, at: u64, line: impl FnOnce() -> String) {
         if let Some(text) = &mut self.text {
-            // A reader that has gone away (`| head`) must not end the run, whose verdict is still useful.
+            // Ignore write errors. A closed pipe (`| head`) must not abort the run, whose result is still useful.
             let _ = writeln!(text, "{:>11.6} {}", at as f64 / 1e6, line());
         }
     }
 
-    /// Whether a text is written.
+    /// Returns whether text output is enabled.
     #[must_use]
     pub fn is_logging(&self) -> bool {
         self.text.is_some()
     }
 
-    /// The hash of everything so far.
+    /// Returns the hash of all events recorded so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash

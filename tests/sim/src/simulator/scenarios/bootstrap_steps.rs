@@ -1,13 +1,14 @@
-//! Visits every step of a founding with each kind of fault: a crash, a kill, a lost disk, or wrong settings.
+//! Injects each kind of fault at every step of cluster bootstrap: a crash, a kill, a wiped disk, or wrong settings.
 //!
-//! A run without faults counts the steps: the founding messages that arrive, and the changes of each node's disk until
-//! the node begins. Then there is one run for each step, each node and each kind of fault. It puts the fault exactly
-//! there and continues like any run. The node that was hit starts again. The cluster must be founded once, elect
-//! leaders, serve, and hold its promises. A node that takes no part in the end must have heard that its disk was wiped.
-//! The tests do this for foundings by one member and by three.
+//! A fault-free run counts the steps, which are the bootstrap messages delivered and the changes to each node's disk
+//! before the node starts. There is then one run for each combination of step, node and kind of fault. It injects the
+//! fault at exactly that step, restarts the affected node, and continues like any other run. The cluster must bootstrap
+//! exactly once, elect leaders, serve requests and uphold its guarantees. A node that isn't participating at the end
+//! must have been notified that its disk was wiped. The tests do this for clusters with one and with three initial
+//! members.
 //!
-//! *Left out*: two faults in one founding, and lost and delayed messages (random runs have many of both); the loss of a
-//! single-node cluster's only disk once it serves.
+//! *Not covered*: two faults in one bootstrap, and lost or delayed messages (random runs have plenty of both); the loss
+//! of a single-node cluster's only disk after it starts serving.
 
 use std::collections::BTreeSet;
 
@@ -23,23 +24,23 @@ use crate::simulator::{
     },
 };
 
-/// How long the node stays down after the fault, in microseconds.
+/// Time for which a node stays down after an injected bootstrap fault, in microseconds.
 const DOWN_MICROS: u64 = 50_000;
 
-/// The result of a run with one fault.
+/// The result of a bootstrap run with a single injected fault.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The fault and its step.
+    /// The fault to inject, with its target node and step.
     pub place: FaultPlacement,
-    /// Whether the run reached the step.
+    /// Whether the run reached the step at which the fault was to be injected.
     pub was_reached: bool,
-    /// Nodes that ended for good, counted from 0.
+    /// The zero-based indexes of the nodes that stopped permanently.
     pub away: BTreeSet<usize>,
-    /// The property that did not hold, if any.
+    /// The property violation that failed the run, if any.
     pub failure: Option<Violation>,
 }
 
-/// Runs every possible fault at each step of a founding by `nodes` nodes.
+/// Bootstraps a cluster of `nodes` nodes once for every combination of fault, node and step, and returns all outcomes.
 #[must_use]
 pub fn enumerate(nodes: u64) -> Vec<Outcome> {
     let undisturbed = run(nodes, None);
@@ -65,7 +66,7 @@ pub fn enumerate(nodes: u64) -> Vec<Outcome> {
     outcomes
 }
 
-/// Runs a founding with one fault.
+/// Bootstraps a cluster of `nodes` nodes with a single fault injected at the given step.
 #[must_use]
 pub fn place(nodes: u64, place: FaultPlacement) -> Outcome {
     let mut world = run(nodes, Some(place));
@@ -108,7 +109,7 @@ fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
 }
 
 impl World {
-    /// Injects the planned fault, if the founding message that is about to be handled is its step.
+    /// Injects the planned fault if it targets the bootstrap message that is about to be handled.
     pub(crate) fn inject_bootstrap_fault_if_due(&mut self) {
         let Some(place) = self.fault_placement else { return };
         if place.step != Step::Message(self.counts.bootstrap_messages) {

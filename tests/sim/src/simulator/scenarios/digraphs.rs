@@ -1,62 +1,61 @@
-//! All networks of five nodes up to renaming, as directed graphs.
+//! Enumerates all five-node networks as directed graphs, up to isomorphism.
 //!
-//! A link is a direction between two nodes. Five nodes have 20 of them, so that there are 2^20 networks. Networks that
-//! differ only in the names of the nodes are of one *kind*, which is represented by the network whose links, read as a
-//! number, are the least. There are 9,608 kinds (the number of unlabelled digraphs on five vertices). They are numbered
-//! from 0 in the order of their representatives: 0 has no link, and the last has all.
+//! A link is a directed edge between two nodes. Five nodes have 20 possible links, giving 2^20 networks. Networks that
+//! differ only in the labelling of their nodes form one isomorphism class, or *kind*, represented by the network with
+//! the smallest link bitmask. There are 9,608 kinds, the number of unlabelled digraphs on five vertices. They are
+//! numbered from 0 in the order of their representatives: kind 0 has no links, and the last kind has all of them.
 
 use std::fmt;
 
-/// The number of nodes in a network.
+/// Number of nodes in each enumerated network.
 pub const NODES: usize = 5;
 
-/// The number of possible directed links.
+/// Number of possible directed links between the nodes.
 const LINKS: usize = NODES * (NODES - 1);
 
-/// A network of five nodes: the directed links that deliver messages.
+/// A five-node network, stored as a bitmask of the directed links that deliver messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Digraph(u32);
 
-/// The number of a link.
+/// Returns the bit index of the directed link from node `from` to node `to`.
 const fn link(from: usize, to: usize) -> usize {
     from * (NODES - 1) + if to < from { to } else { to - 1 }
 }
 
 impl Digraph {
-    /// The network with all links.
+    /// The fully connected network.
     pub const COMPLETE: Self = Self((1 << LINKS) - 1);
 
-    /// Whether messages get from one node to another.
+    /// Returns whether node `from` can send messages to node `to`. A node can always reach itself.
     #[must_use]
     pub fn has(self, from: usize, to: usize) -> bool {
         from == to || self.0 >> link(from, to) & 1 == 1
     }
 
-    /// Whether messages get from one node to another and back.
+    /// Returns whether two nodes can exchange messages in both directions.
     #[must_use]
     pub fn joins(self, one: usize, other: usize) -> bool {
         self.has(one, other) && self.has(other, one)
     }
 
-    /// Whether a node has two-way links with a majority, itself counted.
+    /// Returns whether `node` has bidirectional links to a quorum, counting itself.
     #[must_use]
     pub fn reaches_quorum(self, node: usize) -> bool {
         (0..NODES).filter(|other| self.joins(node, *other)).count() > NODES / 2
     }
 
-    /// Whether any node has such links, so that a leader can be elected.
+    /// Returns whether any node has bidirectional links to a quorum, which is required to elect a leader.
     #[must_use]
     pub fn can_elect_leader(self) -> bool {
         (0..NODES).any(|node| self.reaches_quorum(node))
     }
 
-    /// A node that, if it leads when the links are cut, can leave every node that could lead without the votes it
-    /// needs.
+    /// Finds a node that can block all elections if it is the leader when the links are cut.
     ///
-    /// Such a leader has no majority of its own, but its last entries reach some voters. None of the nodes with a
-    /// majority hears it, and each of them needs the vote of one of these voters. The voter holds newer entries, which
-    /// may be committed for all that it knows, so Raft makes it refuse. It can't lead itself, and no other node can bring
-    /// the entries to where they are needed.
+    /// Such a leader can't reach a quorum itself, but its last entries still reach some voters. None of the nodes that
+    /// can reach a quorum receives those entries, and each of them needs the vote of a voter that did. That voter has
+    /// newer entries, which may be committed as far as it knows, so Raft requires it to reject the vote request. The
+    /// voter can't become leader itself, and no other node can forward the entries to the candidates.
     #[must_use]
     pub fn trap(self) -> Option<usize> {
         let able = || (0..NODES).filter(|node| self.reaches_quorum(*node));
@@ -69,7 +68,7 @@ impl Digraph {
         (0..NODES).filter(|node| !self.reaches_quorum(*node)).find(|leader| self.can_elect_leader() && traps(*leader))
     }
 
-    /// The same network with its nodes renamed: node `n` becomes `names[n]`.
+    /// Returns the same network with its nodes relabelled, so that node `n` becomes `names[n]`.
     #[must_use]
     pub fn renamed(self, names: [usize; NODES]) -> Self {
         let mut links = 0;
@@ -79,20 +78,21 @@ impl Digraph {
         Self(links)
     }
 
-    /// The links that the network has.
+    /// Returns the network's working links as `(from, to)` pairs.
     pub fn links(self) -> impl Iterator<Item = (usize, usize)> {
         let pairs = (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to)));
         pairs.filter(move |(from, to)| from != to && self.has(*from, *to))
     }
 
-    /// The links that the network lacks.
+    /// Returns the links that are missing from the network, as `(from, to)` pairs.
     pub fn cuts(self) -> impl Iterator<Item = (usize, usize)> {
         Self(!self.0 & Self::COMPLETE.0).links()
     }
 }
 
 impl fmt::Display for Digraph {
-    /// Writes the nodes as the letters a to e: `ab` is a link in both directions, `a>b` one from a to b.
+    /// Formats the network with the nodes named a to e. `ab` is a bidirectional link, and `a>b` is a one-way link from
+    /// a to b.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |node: usize| char::from(b'a' + node as u8);
         let mut words = Vec::new();
@@ -107,10 +107,10 @@ impl fmt::Display for Digraph {
     }
 }
 
-/// One network of each kind, in their order.
+/// Returns one representative of each isomorphism class of five-node networks, in ascending order of link bitmask.
 #[must_use]
 pub fn all() -> Vec<Digraph> {
-    // The link that each renaming maps a link to.
+    // For each permutation of the nodes, the link that each link maps to.
     let renamings: Vec<[u8; LINKS]> = permutations().into_iter().map(links_renamed).collect();
 
     let mut seen = vec![false; 1 << LINKS];
@@ -142,7 +142,7 @@ fn links_renamed(names: [usize; NODES]) -> [u8; LINKS] {
     renamed
 }
 
-/// All orders of five nodes.
+/// Returns all permutations of the five nodes.
 fn permutations() -> Vec<[usize; NODES]> {
     let mut orders: Vec<Vec<usize>> = vec![Vec::new()];
     for _ in 0..NODES {
@@ -170,7 +170,8 @@ mod tests {
                 assert!(kind.renamed(names) >= *kind, "{kind} has a lesser name");
             }
         }
-        // By Burnside: each orbit's size divides 120, and together they are all labelled networks.
+        // By the orbit-stabilizer theorem, each orbit's size divides 120. Together, the orbits must cover all labelled
+        // networks.
         let labelled: usize = kinds
             .iter()
             .map(|kind| 120 / permutations().into_iter().filter(|names| kind.renamed(*names) == *kind).count())

@@ -1,5 +1,5 @@
-//! Single difficult cases of disks: a disk that stalls, a log that can't shrink, and the damage that makes a log look
-//! torn.
+//! Tests for specific disk problems: a stalled disk, a WAL that can't be truncated, and corruption that looks like a
+//! torn write.
 
 use kv_core::{
     log::{
@@ -81,7 +81,7 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(3_000_000);
 
-    // The checkpoint thread stands still. There are no checkpoints, and all shards keep the oldest segment.
+    // Stall the checkpoint thread. Without checkpoints, all shards keep the oldest segment in use.
     world.machines[0].process.as_mut().unwrap().step_scheduled = true;
     world.run_until(15_000_000);
     let used =
@@ -93,7 +93,7 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
 
     world.machines[0].process.as_mut().unwrap().step_scheduled = false;
     world.schedule_step(0);
-    // Clients whose requests were refused for a long time return slowly.
+    // Clients whose requests were rejected for a long time ramp up slowly.
     world.run_until(40_000_000);
     let before = served(&world);
     world.run_until(45_000_000);
@@ -104,7 +104,7 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
     end(world);
 }
 
-/// The log that a small run has left, with its contents.
+/// Runs a short simulation, and returns one node's disk, its WAL settings and the recovered WAL contents.
 fn log() -> (SimDisk, LogSettings, Recovered) {
     let mut plan = calm(4);
     plan.segment_bytes = 64 * 1024;

@@ -1,20 +1,21 @@
-//! Imposes every directed network of five nodes on a running cluster, holds it for several elections, and heals it.
+//! Imposes every directed five-node network on a running cluster, holds it for several election timeouts, and then
+//! heals it.
 //!
-//! The cluster has five nodes, a replica of each shard on all of them, and light clients that reach every node. Every
-//! network must be *safe*, as in any run: all checkers watch. A network in which some node has two-way links with a
-//! majority must also be *live*: every shard must acknowledge a write in the last part of the hold. After healing,
+//! The cluster has five nodes, each with a replica of every shard, and a light client workload that can reach every
+//! node. Every network must be *safe*: all checkers run as usual. If some node has bidirectional links to a quorum, the
+//! network must also be *live*: every shard must acknowledge a write near the end of the hold. After healing,
 //! everything must recover.
 //!
-//! `tests/sim/networks-exceptions.txt` lists the networks that need not be live. They share one cause, which lies in Raft
-//! itself: a leader without a majority leaves entries with a voter whose vote every possible leader needs, and no other
-//! node can copy the entries from that voter. [`Digraph::trap`] finds such a leader.
+//! `tests/sim/networks-exceptions.txt` lists the networks that don't have to be live. They all have the same cause,
+//! which is inherent in Raft: a leader without a quorum replicates entries to a voter whose vote every possible leader
+//! needs, and no other node can fetch the entries from that voter. [`Digraph::trap`] finds such a leader.
 //!
-//! The number of the network determines which node has which place in it, and thereby which shards each place leads
-//! when the links are cut. It also determines whether senders hear of lost messages.
+//! The network's number seeds the assignment of nodes to positions in the graph, and therefore which shards each
+//! position leads when the links are cut. It also determines whether senders are notified of dropped messages.
 //!
-//! *Never produced*: a network that changes while it is held; loss, delay or reordering on the remaining links;
-//! crashes; clients that can't reach a node; shards with fewer replicas than nodes (three replicas see a network of
-//! three nodes, which is a part of one of these).
+//! *Not covered*: a network that changes during the hold; loss, delay or reordering on the remaining links; crashes;
+//! clients that can't reach a node; shards with fewer replicas than nodes (three replicas form a three-node network,
+//! which is a subgraph of one of these).
 
 use kv_core::{settings::Settings, types::ShardId};
 
@@ -25,38 +26,41 @@ use crate::simulator::{
     world::World,
 };
 
-/// How long the cluster runs undisturbed.
+/// Time for which the cluster runs before any links are cut, in microseconds.
 const WARM_UP_MICROS: u64 = 2_000_000;
-/// How long the network is held: about ten elections.
+/// Time for which the links stay cut, in microseconds. This allows for about ten elections.
 const HOLD_MICROS: u64 = 10_000_000;
-/// The length of the last part of the hold, in which a live network must serve writes.
+/// Length of the final window before the links are healed, in microseconds. In a live network, every shard must serve a
+/// write in this window.
 const SERVE_MICROS: u64 = 4_000_000;
 
-/// The networks in which a shard may stall although some node has links with a majority, by number. They are exactly
-/// those that have a [trap](Digraph::trap).
+/// The list of networks, by number, in which a shard may stall although some node can reach a quorum. These are exactly
+/// the networks that have a [trap](Digraph::trap).
 const EXCEPTIONS: &str = include_str!("../../../networks-exceptions.txt");
 
-/// The result for one network.
+/// The result of running a cluster on one network topology.
 #[derive(Debug)]
 pub struct NetworkOutcome {
-    /// The network's number.
+    /// The network's index among all five-node topologies.
     pub number: usize,
-    /// The network's links.
+    /// The network topology that was tested.
     pub network: Digraph,
-    /// The shards that served no write in the last part of the hold.
+    /// The shards that served no write in the final window before the links were healed.
     pub stalled: Vec<ShardId>,
-    /// The report of the run.
+    /// The simulator's report for the run.
     pub report: Report,
 }
 
 impl NetworkOutcome {
-    /// Whether the network was live, if it had to be.
+    /// Returns whether the liveness requirement was met: either no shard stalled, or the network doesn't allow a leader
+    /// to be elected.
     #[must_use]
     pub fn is_live(&self) -> bool {
         !self.network.can_elect_leader() || self.stalled.is_empty()
     }
 
-    /// The promise that was broken, if any.
+    /// Returns a description of the safety or liveness violation in this run, if any. Stalls in networks that are known
+    /// exceptions are ignored.
     #[must_use]
     pub fn violation(&self) -> Option<String> {
         if let Some(violation) = &self.report.failure {
@@ -73,7 +77,7 @@ impl NetworkOutcome {
     }
 }
 
-/// Whether this network may stall a shard.
+/// Returns whether the network with this number is a known exception, in which a shard is allowed to stall.
 #[must_use]
 pub fn is_excepted(number: usize) -> bool {
     let lines = EXCEPTIONS.lines().filter(|line| !line.starts_with('#'));
@@ -81,7 +85,8 @@ pub fn is_excepted(number: usize) -> bool {
     numbers.any(|word| word.parse() == Ok(number))
 }
 
-/// Runs a cluster under a network.
+/// Runs a five-node cluster on the given network topology, and reports any stalled shards. `number` is also used as the
+/// seed.
 #[must_use]
 pub fn run_network(number: usize, network: Digraph, trace: Trace) -> NetworkOutcome {
     let plan = plan(number as u64);
@@ -102,7 +107,7 @@ pub fn run_network(number: usize, network: Digraph, trace: Trace) -> NetworkOutc
     NetworkOutcome { number, network, stalled, report }
 }
 
-/// The plan of a light cluster of five nodes.
+/// Returns the plan for a five-node cluster with a light workload and no random faults.
 fn plan(seed: u64) -> Plan {
     let light = Plan::draw(seed, Options { light: true, ..Options::default() });
     let reported_percent = [0, 50, 100][light.stream("reported").usize(..3)];
@@ -110,7 +115,7 @@ fn plan(seed: u64) -> Plan {
         nodes: NODES as u64,
         replication: NODES as u64,
         shards: 3,
-        // Transfers to the preferred leaders should happen during the hold.
+        // Shorten the delays so that transfers to the preferred leaders happen while the links are cut.
         settings: Settings { hand_over_ticks: 60, hand_over_pause_ticks: 200, ..light.settings },
         links: Links { reported_percent, ..light.links },
         workload: Workload {

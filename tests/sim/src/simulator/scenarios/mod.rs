@@ -1,4 +1,5 @@
-//! Runs that are not drawn from a seed. Each visits one difficult case on purpose, or all cases of one kind.
+//! Scripted runs, as opposed to those generated entirely from a seed. Each targets one difficult case, or exhaustively
+//! covers all cases of one kind.
 
 pub mod bootstrap_steps;
 pub mod changes;

@@ -1,22 +1,24 @@
-//! Offers a cluster ten times the load that it can serve. Goodput must hold, the load may cause no election, and every
-//! queue must stay within its bound.
+//! Offers a cluster ten times the load that it can serve. Goodput must not collapse, the load must not cause an
+//! election, and every queue must stay within its limit.
 //!
-//! The first part finds the peak: the same cluster gets growing loads until more load yields no more operations that
-//! succeed within their deadline. The second part offers ten times that goodput for some seconds, without any fault,
-//! from clients that retry as the router says. [`OverloadReport::violations`] lists the promises that did not hold: a *goodput* of
-//! at least 90 % of the peak; *no election*; and at every check, bounded numbers of requests in the inbox and in each
-//! shard, and bounded tables and kept entries. Afterwards the cluster must recover, and all checkers judge its answers.
+//! The first phase finds the peak: the same cluster is run under increasing loads until the number of operations that
+//! succeed within their deadline stops growing. The second phase offers ten times that goodput for a few seconds,
+//! without faults, from clients that follow the router's retry policy. [`OverloadReport::violations`] lists the
+//! requirements that weren't met: *goodput* of at least 90% of the peak; *no elections*; and, at every sample, bounded
+//! numbers of requests in the inbox and in each shard, and bounded memtables and retained Raft entries. Afterwards the
+//! cluster must recover, and all checkers verify its responses.
 //!
-//! Two mechanisms make this possible. Under load the inbox ([`kv_core::inbox`]) handles the node's own inputs and
-//! peers' messages before requests, and refuses requests that have waited for too long. The clients' router throttles
-//! itself: it sends a node about twice as many operations as the node accepts.
+//! Two mechanisms make this possible. Under load, the inbox ([`kv_core::inbox`]) prioritizes the node's own inputs and
+//! peer messages over client requests, and rejects requests that have waited too long. The client-side router also
+//! throttles itself, sending a node about twice as many operations as the node accepts.
 //!
-//! The machines are slow on purpose, so that ten times their capacity can be simulated. An input costs
-//! [`INPUT_MICROS`], about fifty times as much as on a real machine. The bounds that count inputs are lower by the same
-//! factor ([`SLOWDOWN_FACTOR`]), so that a full queue takes as long to process as on a real node.
+//! The machines are deliberately slow, so that it is feasible to simulate ten times their capacity. An input costs
+//! [`INPUT_MICROS`], about fifty times as much as on a real machine. The limits on input counts are lowered by the same
+//! factor ([`SLOWDOWN_FACTOR`]), so a full queue takes as long to process as on a real node.
 //!
-//! *Left out*: the cost of a refusal in gRPC (a refusal at the inbox is assumed to cost a hundredth of an input);
-//! unfair clients; connections and memory of the shell; a slow disk as the bottleneck, which is the node's thread here.
+//! *Not covered*: the cost of a rejection in gRPC (a rejection at the inbox is assumed to cost 1% of an input); unfair
+//! clients; the server's connections and memory use; a slow disk as the bottleneck (here, the bottleneck is the node's
+//! thread).
 
 use kv_core::{inbox::Limits, settings::Settings};
 
@@ -26,71 +28,72 @@ use crate::simulator::{
     world::World,
 };
 
-/// How many times slower the simulated machine is than a real one.
+/// The factor by which a machine in the overload test is slower than a real one.
 pub const SLOWDOWN_FACTOR: u64 = 50;
-/// The cost of an input of a turn.
+/// Simulated time to process one input in an event loop turn, in microseconds.
 pub const INPUT_MICROS: u64 = 500;
-/// The cost of a refusal at the inbox.
+/// Simulated time to reject a request at the inbox, in microseconds.
 const REFUSE_MICROS: u64 = INPUT_MICROS / 100;
-/// The loads that are tried to find the peak, in operations a second.
+/// The loads to try when searching for peak goodput, in operations per second.
 const LOADS: [u64; 6] = [500, 1_000, 2_000, 3_000, 4_000, 6_000];
-/// The overload as a multiple of the peak's goodput.
+/// The load offered in the overload phase, as a multiple of peak goodput.
 const OVERLOAD_FACTOR: u64 = 10;
-/// The least share of the peak's goodput that must remain, in percent.
+/// Minimum goodput under overload, as a percentage of peak goodput.
 const GOODPUT_PERCENT_MIN: u64 = 90;
-/// The load runs for this long before anything is counted, so that sessions are open and queues filled.
+/// Time for which the load runs before measurement starts, in microseconds, so that sessions are open and queues have
+/// filled.
 const WARM_UP_MICROS: u64 = 2_500_000;
-/// How often the queues are checked.
+/// Interval between samples of the queue depths, in microseconds.
 const POLL_MICROS: u64 = 10_000;
 
-/// The highest fill of each queue, on any node or shard.
+/// The maximum depth of each queue, across all nodes and shards.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueDepths {
-    /// Requests in a node's inbox.
+    /// Maximum number of requests in a node's inbox.
     pub requests: usize,
-    /// Requests that wait for an answer of a shard.
+    /// Maximum number of requests waiting for a response from one shard.
     pub waiting: usize,
-    /// Bytes in a node's tables.
+    /// Maximum total size of a node's memtables, in bytes.
     pub table_bytes: usize,
-    /// Bytes in a shard's kept entries.
+    /// Maximum size of the Raft log entries that a shard retains, in bytes.
     pub kept_bytes: usize,
 }
 
-/// The measurements under one load.
+/// The results of running the cluster under one fixed load.
 #[derive(Clone, Debug)]
 pub struct LoadMeasurement {
-    /// Operations offered in a second.
+    /// The offered load, in operations per second.
     pub offered: u64,
-    /// Operations in a second that succeeded within their deadline.
+    /// Number of operations per second that succeeded within their deadline.
     pub goodput: u64,
-    /// Requests that clients sent in a second.
+    /// Number of requests that clients sent per second, including retries.
     pub attempts: u64,
-    /// Elections won during the measurement.
+    /// Number of leader elections won during the measurement.
     pub elections: u64,
-    /// The highest fill of each queue.
+    /// The maximum depth of each queue during the measurement.
     pub queues: QueueDepths,
-    /// The property that did not hold, if any.
+    /// A description of the violated property or exceeded queue limit, if any.
     pub failure: Option<String>,
 }
 
-/// The results for the peak and for the overload.
+/// The results of an overload test, at peak load and under overload.
 #[derive(Clone, Debug)]
 pub struct OverloadReport {
-    /// All loads that were tried: those up to the peak, and one more.
+    /// The measurements from the search for peak goodput: every load up to the peak, and one more.
     pub search: Vec<LoadMeasurement>,
-    /// The load with the best goodput.
+    /// The measurement with the highest goodput.
     pub peak: LoadMeasurement,
-    /// The results under the overload.
+    /// The measurement with an offered load of ten times the peak goodput.
     pub overload: LoadMeasurement,
 }
 
 impl OverloadReport {
-    /// The promises that did not hold.
+    /// Returns a description of each requirement that the overload test violated.
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
         let mut broken: Vec<String> =
             self.search.iter().chain([&self.overload]).filter_map(|measured| measured.failure.clone()).collect();
-        // If the cluster can't even serve the first load, there is no peak to compare with.
+        // If the cluster can't even serve the lowest load, there is no meaningful peak to compare against.
         if let Some(LoadMeasurement { offered, goodput, .. }) = self.search.first()
             && goodput * 100 < offered * GOODPUT_PERCENT_MIN
         {
@@ -108,7 +111,8 @@ impl OverloadReport {
     }
 }
 
-/// Finds the peak, then offers ten times as much. Each measurement takes `secs` seconds.
+/// Finds the peak goodput by trying `loads` in order, then offers ten times that goodput. Each measurement lasts `secs`
+/// simulated seconds.
 #[must_use]
 pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> OverloadReport {
     let mut search: Vec<LoadMeasurement> = Vec::new();
@@ -125,14 +129,14 @@ pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> OverloadReport {
     OverloadReport { search, peak, overload }
 }
 
-/// A short version with two loads of a second each: one that the cluster can serve, and one that about reaches the
-/// peak.
+/// Runs a short overload test that searches only two loads, for one second each: one that the cluster can serve, and
+/// one that roughly reaches the peak.
 #[must_use]
 pub fn measure_briefly(seed: u64) -> OverloadReport {
     measure(seed, 1, &[2_000, 6_000])
 }
 
-/// The loads that are tried to find the peak.
+/// Returns the loads to try when searching for peak goodput, in operations per second.
 #[must_use]
 pub fn loads() -> &'static [u64] {
     &LOADS
@@ -176,16 +180,16 @@ fn sample_queues(world: &World, most: &mut QueueDepths) {
     }
 }
 
-/// The upper bound of each queue.
+/// Returns the maximum allowed depth of each queue under the given plan.
 fn bounds(plan: &Plan) -> QueueDepths {
     let settings = &plan.settings;
-    // One turn may apply entries that were proposed before the bound was seen.
+    // Allow for one turn's worth of entries that were proposed before the limit was noticed.
     let turn_bytes = plan.inbox.turn_inputs_max * (plan.workload.value_bytes_max + 256);
     QueueDepths {
         requests: plan.inbox.requests_max,
         waiting: settings.waiting_requests_max,
         table_bytes: settings.tables_bytes_max + turn_bytes,
-        // Twice the entries behind the checkpoint, and those that are not committed yet.
+        // Twice the limit on entries retained behind the checkpoint, plus the uncommitted entries.
         kept_bytes: 2 * settings.kept_bytes_max + settings.uncommitted_bytes_max + turn_bytes,
     }
 }
@@ -224,7 +228,7 @@ fn plan(seed: u64, operations_per_second: u64) -> Plan {
             ..light.settings
         },
         workload: Workload {
-            // With so many clients, none has more operations open than one stream allows.
+            // Enough clients that none has more operations in flight than one stream allows.
             clients: 48,
             operations_per_second,
             open_max: usize::MAX,

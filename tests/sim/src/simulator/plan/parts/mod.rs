@@ -1,4 +1,4 @@
-//! The choices about one subject each, and how they are drawn from the seed.
+//! The plan's parameters grouped by topic, and how each group is generated from the seed.
 
 pub(super) mod backups;
 pub(super) mod bootstrap;

@@ -1,25 +1,26 @@
-//! How the cluster is operated, drawn from a random stream of its own.
+//! Plan parameters for how the cluster is operated, generated from a separate random stream.
 
 use fastrand::Rng;
 
 use crate::simulator::plan::mix;
 
-/// How the operation of this run's cluster differs from the default: one, three or five nodes, synchronous writes, no
-/// planned stops, and all nodes return in the quiet phase.
+/// Operational parameters of a simulated cluster. By default, the cluster has one, three or five nodes, writes are
+/// synchronous, there are no planned stops, and all nodes return in the quiet phase.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OperationsPlan {
-    /// Whether writes are asynchronous by default.
+    /// Whether writes are asynchronous unless the client specifies otherwise.
     pub async_by_default: bool,
-    /// How many nodes an operator stops in a simulated minute; they transfer their leaderships first.
+    /// Number of nodes that an operator stops gracefully per simulated minute. Each transfers its leaderships first.
     pub stops: f64,
-    /// The most nodes that stay away in the quiet phase until the others have served everything.
+    /// Maximum number of nodes that stay unavailable in the quiet phase until the remaining nodes have served all
+    /// requests.
     pub away: u64,
-    /// Whether absent nodes are cut off; otherwise they are without power.
+    /// Whether the nodes that stay unavailable in the quiet phase are partitioned. If false, they are powered off.
     pub away_cut_off: bool,
 }
 
 impl OperationsPlan {
-    /// Draws these choices.
+    /// Generates the operational parameters for a seed and a cluster of `nodes` nodes.
     pub(crate) fn draw(seed: u64, nodes: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "operated"));
         let async_by_default = rng.u32(..6) == 0;
@@ -30,7 +31,7 @@ impl OperationsPlan {
     }
 }
 
-/// Replaces the number of nodes that was drawn, in some seeds.
+/// Returns an unusual cluster size (2, 4 or 7) for one seed in twelve, and `nodes` otherwise.
 pub(crate) fn draw_nodes(seed: u64, nodes: u64) -> u64 {
     let mut rng = Rng::with_seed(mix(seed, "number of nodes"));
     if rng.u32(..12) == 0 { [2, 4, 7][rng.usize(..3)] } else { nodes }

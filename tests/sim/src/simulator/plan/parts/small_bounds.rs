@@ -1,27 +1,28 @@
-//! Bounds that are drawn so small that runs reach them.
+//! Lowers limits far enough that simulated runs reach them.
 //!
-//! Most production bounds are far beyond what minutes of simulated time can fill: 256 MiB of tables, a GiB of log
-//! files, turns of 4,096 inputs. The branches behind them are as easy to get wrong as any others. In a third of all
-//! seeds some of these bounds are therefore drawn small, from a random stream of their own; all other choices stay as
-//! they were.
+//! Most production limits are far beyond what a few minutes of simulated time can reach: 256 MiB of memtables, 1 GiB of
+//! WAL files, 4,096 inputs per event loop turn. The code that handles those limits is as error-prone as any other. A
+//! third of all seeds therefore lower some of them, using a separate random stream so that all other choices are
+//! unaffected.
 //!
-//! `draw.rs` and `clients.rs` draw other bounds small, each in some seeds: the pieces in which files are sent, the
-//! records in one step of the checkpoint thread, the deltas that start a merge, and the sessions and outcomes that a
-//! shard remembers. Work that takes many steps in production therefore takes many steps in these runs too.
+//! `draw.rs` and `clients.rs` lower other limits, each in some seeds: the chunk size for sending files, the number of
+//! records per checkpoint thread step, the number of deltas that triggers a compaction, and the number of sessions and
+//! outcomes that a shard retains. Work that takes many steps in production therefore takes many steps in these runs
+//! too.
 //!
-//! *Never produced*: bounds so small that nothing could proceed (a stream of files that must end before one file is
-//! sent), and fewer uncommitted bytes than one entry may hold, which raft does not accept.
+//! *Never generated*: limits so low that no progress is possible (for example, a snapshot stream that times out before
+//! one file is sent), and a limit on uncommitted bytes below the maximum entry size, which raft-rs rejects.
 
 use fastrand::Rng;
 
 use crate::simulator::plan::{Plan, mix};
 
-/// The most bytes of values in one entry. An entry holds all writes that clients send in one turn, and must fit into a
-/// segment beside the table.
+/// Maximum total size of the values in one Raft entry, in bytes. An entry contains all writes that clients send in one
+/// event loop turn, and must fit in a WAL segment along with the segment's table.
 const VALUES_IN_FLIGHT_BYTES_MAX: usize = 100 * 1024;
 
 impl Plan {
-    /// Draws some bounds small, in some seeds.
+    /// Lowers a random subset of the plan's limits, in a third of all seeds.
     pub(crate) fn tighten(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "tight bounds"));
         if rng.u32(..3) > 0 {
@@ -34,7 +35,7 @@ impl Plan {
         let settings = &mut self.settings;
 
         if apply.u32(..4) == 0 {
-            // One entry of each shard, or a few.
+            // Apply only one entry per shard in each turn, or just a few.
             settings.apply_bytes_max = [1, 2_000][apply.usize(..2)];
         }
         if sync {
@@ -45,10 +46,10 @@ impl Plan {
         }
 
         if log {
-            // The core's setting gets the same bound as the log, as in production. If it were a little lower, a log
-            // could exceed it with nothing left to give up.
+            // Give the core the same limit as the WAL, as in production. If the core's limit were slightly lower, the
+            // WAL could exceed it with nothing left to truncate.
             if self.workload.value_bytes_max <= 200 && !large {
-                // The writes that clients send in one turn take about 20 KiB.
+                // The writes that clients send in one turn total about 20 KiB, so they fit in this segment.
                 self.segment_bytes = 64 * 1024;
                 settings.block_bytes_max = settings.block_bytes_max.min(16 * 1024);
             }
@@ -63,7 +64,8 @@ impl Plan {
             settings.kept_node_bytes_max = [64, 128, 256][rng.usize(..3)] * 1024;
         }
         if stream && self.costs.step_micros <= 1_000 && self.chunk_bytes_max > 2_048 {
-            // A stream must be able to end: a file takes some steps of the checkpoint thread on both nodes.
+            // A stream must be able to finish in time, and each file takes several checkpoint thread steps on both
+            // nodes.
             settings.stream_ticks_max = rng.u64(60..=200);
         }
 
@@ -76,7 +78,7 @@ impl Plan {
         }
 
         if large {
-            // More than a session remembers of a write that asked for the previous entry.
+            // Too large for a session to retain in the outcome of a write that requested the previous entry.
             self.workload.value_bytes_max = 6_000;
             let open = VALUES_IN_FLIGHT_BYTES_MAX / self.workload.value_bytes_max / self.workload.clients as usize;
             self.workload.open_max = self.workload.open_max.min(open.max(1));

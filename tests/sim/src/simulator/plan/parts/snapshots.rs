@@ -1,30 +1,32 @@
-//! Runs with snapshots, drawn from a random stream of their own; see [`crate::simulator::world::snapshots`].
+//! Plan parameters for snapshot reads, generated from a separate random stream. See
+//! [`crate::simulator::world::snapshots`].
 
 use fastrand::Rng;
 
 use crate::simulator::plan::{Backups, Plan};
 
-/// The readers of snapshots.
+/// The workload of the simulated clients that open and read snapshots.
 #[derive(Clone, Copy, Debug)]
 pub struct Snapshots {
-    /// The number of readers, each of whom opens one snapshot after the other.
+    /// Number of snapshot readers, each of which opens snapshots sequentially.
     pub readers: usize,
-    /// The number of users that they belong to.
+    /// Number of distinct users that the snapshot readers act as.
     pub users: u64,
-    /// The longest pause between two snapshots of a reader, in microseconds.
+    /// Maximum pause between two snapshots of the same reader, in microseconds.
     pub pause_micros_max: u64,
-    /// The longest time for which a reader keeps a snapshot, in microseconds. It keeps most for a twentieth of that.
+    /// Maximum time that a reader keeps a snapshot open, in microseconds. Most snapshots are kept for a twentieth of
+    /// this time.
     pub keep_micros_max: u64,
-    /// Percentage of the snapshots that their readers don't close.
+    /// Percentage of snapshots that their reader never closes.
     pub abandoned_percent: u32,
-    /// The steps of cuts at which a fault strikes the sender or the receiver, in millionths.
+    /// Probability that a step of a snapshot cut triggers a fault on its sender or receiver, in parts per million.
     pub fault_ppm: u32,
-    /// The most replaced files that the pins of a node may keep open.
+    /// Maximum number of obsolete checkpoint files that a node's snapshot pins may keep open.
     pub replaced_files_max: u64,
 }
 
 impl Default for Snapshots {
-    /// Nobody opens any.
+    /// Returns a workload with no snapshot readers.
     fn default() -> Self {
         Self {
             readers: 0,
@@ -39,7 +41,7 @@ impl Default for Snapshots {
 }
 
 impl Plan {
-    /// Half of the seeds with data clients have snapshots, and a sixth of the others.
+    /// Enables snapshot readers for half of the seeds that have a data workload, and for a sixth of the others.
     pub(crate) fn draw_snapshots(&mut self) {
         let mut rng = self.stream("snapshots");
         let one_in = if self.data.operations_per_second > 0 { 2 } else { 6 };
@@ -48,7 +50,7 @@ impl Plan {
         }
     }
 
-    /// Adds readers, and in a quarter of the runs an operator who takes backups.
+    /// Adds snapshot readers to the plan. In a quarter of the runs, also adds an operator who takes backups.
     fn add_readers(&mut self, rng: &mut Rng) {
         self.snapshots = Snapshots {
             readers: rng.usize(1..=4),
@@ -65,14 +67,14 @@ impl Plan {
         }
     }
 
-    /// Removes the readers and the operator, from a run that aims at something else.
+    /// Disables snapshots and backups, for runs that focus on something else.
     pub(crate) fn disable_cuts(&mut self) {
         self.snapshots = Snapshots::default();
         self.backups = Backups::default();
     }
 
-    /// Turns the plan into a short run with many snapshots. Half of such runs consist mostly of transactions over shards.
-    /// The others keep all that they have drawn.
+    /// Turns the plan into a short run with many snapshots. Half of these runs consist mostly of cross-shard
+    /// transactions, and the others keep their generated parameters.
     pub fn aim_at_snapshots(&mut self) {
         let mut rng = self.stream("aimed at snapshots");
         if rng.bool() {
@@ -86,7 +88,8 @@ impl Plan {
         self.snapshots.pause_micros_max = 200_000;
         self.snapshots.keep_micros_max /= 4;
 
-        // A lost step costs a second, and a slow hold a long rest. Cuts meet far more locks and splits without these.
+        // A lost cut step costs a second, and a slow Hold step causes a long cooldown. With fewer of those, cuts
+        // overlap far more locks and splits.
         if rng.bool() {
             self.links.jitter_micros = self.links.jitter_micros.min(1_000);
             self.links.drop_ppm /= 20;
@@ -96,7 +99,8 @@ impl Plan {
             self.snapshots.keep_micros_max /= 10;
         }
 
-        // Pins keep the most beside frequent merges, and must give it up beside small budgets and full disks.
+        // Pins retain the most data when compactions are frequent, and must release it when memory budgets are small or
+        // disks are full.
         if rng.u32(..3) == 0 {
             self.merge_deltas = 2;
             self.settings.checkpoint_ticks = 20;

@@ -1,34 +1,36 @@
-//! How nodes compress their files, and how well the clients' values compress.
+//! Plan parameters for file compression, and for how compressible the clients' values are.
 //!
-//! Each start of a node draws its own settings. So the files of one chain, and of the replicas of one shard, differ as
-//! they do after an operator has changed a flag.
+//! A node gets new random settings each time it starts. The files in one checkpoint chain, and those of different
+//! replicas of a shard, can therefore differ, as they do after an operator changes a flag.
 
 use fastrand::Rng;
 use kv_core::checkpoint::COMPRESSED_BLOCK_BYTES;
 
 use crate::simulator::plan::mix;
 
-/// Sizes of blocks of which a simulated file has several. With its head and frame, a smaller one would seldom save a
-/// quarter.
+/// Compression block sizes, in bytes, that are small enough for a simulated file to have several blocks. With header
+/// and framing overhead, an even smaller block would rarely save a quarter of its size.
 const SMALL_BLOCK_BYTES: [usize; 3] = [128, 512, 2_048];
 
-/// The choices about stored bytes. By default nothing is compressed, so that older seeds keep the sizes of their files.
+/// Storage parameters of a simulation run, such as compression and compaction headroom. By default nothing is
+/// compressed, so that older seeds keep their file sizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Storage {
-    /// Percentage of starts after which a node compresses its new files.
+    /// Percentage of node starts that enable compression for new files.
     pub compression_percent: u32,
-    /// Percentage of those with smaller blocks than in production.
+    /// Percentage of node starts with compression that use smaller blocks than production does.
     pub small_blocks_percent: u32,
-    /// Percentage of starts after which a node's puts leave room for a merge.
+    /// Percentage of node starts in which the node reserves disk headroom for a compaction when it accepts puts.
     pub merge_room_percent: u32,
-    /// Percentage of the workload's values that are random bytes. The others repeat one byte.
+    /// Percentage of written values that consist of random, incompressible bytes. The others repeat a single byte.
     pub random_values_percent: u32,
-    /// Whether a node hears of its free space at every tick while its disk is limited, like a server on a filling disk.
+    /// Whether a node with a size-limited disk gets a free space report on every tick, as a real server does when its
+    /// disk is filling up.
     pub prompt_reports: bool,
 }
 
 impl Storage {
-    /// Some of everything, for runs that are not drawn.
+    /// A mix of all storage settings, for scripted scenarios that don't generate them at random.
     pub(crate) const MIXED: Self = Self {
         compression_percent: 80,
         small_blocks_percent: 75,
@@ -37,7 +39,8 @@ impl Storage {
         prompt_reports: true,
     };
 
-    /// Draws these choices. A quarter of all seeds compresses nothing, and so has the largest files.
+    /// Generates the storage parameters for a seed. A quarter of all seeds disable compression, and so have the largest
+    /// files.
     pub(crate) fn draw(seed: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "storage"));
         Self {
@@ -48,7 +51,8 @@ impl Storage {
         }
     }
 
-    /// The size of the compressed blocks of a process with this seed; 0 if it compresses nothing.
+    /// Returns the compression block size in bytes for the process with the given seed, or 0 if that process has
+    /// compression disabled.
     pub(crate) fn compressed_block_bytes(self, seed: u64) -> usize {
         let mut rng = Rng::with_seed(mix(seed, "compression"));
         if rng.u32(..100) >= self.compression_percent {
@@ -60,7 +64,7 @@ impl Storage {
         SMALL_BLOCK_BYTES[rng.usize(..SMALL_BLOCK_BYTES.len())]
     }
 
-    /// Whether the puts of a process with this seed leave room for a merge.
+    /// Returns whether the process with the given seed reserves disk headroom for a compaction when it accepts puts.
     pub(crate) fn reserves_compaction_headroom(self, seed: u64) -> bool {
         Rng::with_seed(mix(seed, "room for merges")).u32(..100) < self.merge_room_percent
     }

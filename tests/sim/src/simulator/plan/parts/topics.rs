@@ -1,9 +1,11 @@
-//! Runs that aim at topics. Half of the ordinary seeds with [data clients](super::data) have a topic too, at a slower pace.
+//! Plans for runs that focus on topics. Half of the ordinary seeds with a [data workload](super::data) also have a
+//! topic, at a lower message rate.
 
 use crate::simulator::plan::{Data, Plan};
 
 impl Plan {
-    /// Turns the plan into a short run with a busy topic, and the faults of runs that aim at transactions or at backups.
+    /// Turns the plan into a short run with a busy topic, using the same faults as runs that focus on transactions or
+    /// backups.
     pub fn aim_at_topics(&mut self) {
         let mut rng = self.stream("aimed at topics");
         if rng.u32(..3) == 0 {
@@ -21,7 +23,7 @@ impl Plan {
         };
         self.draw_forger();
 
-        // The level rises from 3 or 4 while the topic is in use.
+        // Raise the feature level from 3 or 4 while the topic is in use.
         if rng.u32(..3) == 0 {
             self.members.older = rng.u64(1..=self.nodes);
             self.members.third = self.nodes;

@@ -1,4 +1,5 @@
-//! Moves of a shard that is written so fast that its leader can't keep the log: the new replica catches up by files.
+//! Scenarios that move a shard whose write rate is too high for the leader to retain its Raft log, so the new replica
+//! must catch up from checkpoint files.
 
 use kv_core::{configuration::ConfigurationStep, log::record::Record, types::NodeId};
 
@@ -14,8 +15,8 @@ use crate::{
     },
 };
 
-/// Writes come at about half of the rate of moves, so files go four times as fast as they. A node keeps their entries
-/// for two seconds.
+/// Limits the memory for Raft log entries to about two seconds of writes. Writes arrive at about half the rate limit
+/// for moves, so files are sent four times as fast as new data is written.
 pub(super) fn little_memory(plan: &mut Plan) {
     plan.workload.keys = 1_000;
     plan.workload.value_bytes_max = 1_000;
@@ -25,17 +26,18 @@ pub(super) fn little_memory(plan: &mut Plan) {
     plan.settings.move_bytes_per_second = 24 * 1024;
     plan.chunk_bytes_max = 1024;
 
-    // The rate counts stored bytes. Compressed files might arrive before the log has outrun them.
+    // Disable compression. The rate limit counts stored bytes, so compressed files might arrive before the log is
+    // truncated past them.
     plan.storage = Storage::default();
 }
 
-/// The same with streams that end before the files are sent.
+/// Like `little_memory`, but snapshot streams time out before all files are sent.
 pub(super) fn short_streams(plan: &mut Plan) {
     little_memory(plan);
     plan.settings.stream_ticks_max = 40;
 }
 
-/// The same with enough memory, but with a log on disk that the move would fill.
+/// Like `little_memory`, but with enough memory and a WAL so small that the move would fill it.
 pub(super) fn little_log(plan: &mut Plan) {
     little_memory(plan);
     plan.settings.kept_node_bytes_max = 1024 * 1024;
@@ -45,7 +47,8 @@ pub(super) fn little_log(plan: &mut Plan) {
     plan.settings.log_bytes_max = 192 * 1024;
 }
 
-/// The move has to end and to send one base, while the leader's log stays within its bound.
+/// Checks that a move under heavy writes finishes and sends the base file only once, while the leader's WAL stays
+/// within its size limit.
 pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
     let (leader, receiver) = begin(stage)?;
     stage.finish_moves(|stage| {
@@ -63,7 +66,7 @@ pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
     streams(stage.world, receiver).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
 }
 
-/// The receiver loses its power at one of the disk's steps around the install of its second snapshot.
+/// Cuts the receiver's power at a random disk operation around the install of its second Raft snapshot.
 pub(super) fn crash_in_a_further_round(stage: &mut ScenarioDriver) -> StepResult {
     let (_, receiver) = begin(stage)?;
     stage.until("a further round begins", |world| {
@@ -74,18 +77,19 @@ pub(super) fn crash_in_a_further_round(stage: &mut ScenarioDriver) -> StepResult
     })?;
     let steps = stage.world.plan.stream("steps before the crash").u64(..12);
     stage.world.machines[receiver].disk.power_off_after(steps);
-    // A process that only reads would not notice.
+    // Restart the node explicitly, because a process that only reads wouldn't notice that the disk is off.
     if stage.within(SECOND, |world| world.machines[receiver].disk.is_off()) {
         stage.restart(receiver);
     }
-    // For so long the sender may wait for a stream that the receiver has forgotten.
+    // The sender may wait this long on a stream that the receiver lost in the crash.
     stage.within(20 * SECOND, |world| world.membership.map.members.plans.is_empty());
     stage.finish_moves(|stage| stage.run_for(SECOND / 10));
     stage.world.shorten_values();
     Ok(())
 }
 
-/// The leader is not the preferred one, and its hand-over becomes due while it sends the files.
+/// A transfer to the preferred leader becomes due while the current leader is sending files for a move. The transfer
+/// must wait for the move.
 pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = fill(stage);
     stage.reorder(SHARD, &[b, a, c])?;
@@ -93,7 +97,8 @@ pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
     stage.run_for((settings.hand_over_ticks * settings.tick_micros).saturating_sub(3 * SECOND));
     stage.request_move(SHARD, &[b, a, d])?;
     stage.until_voters_changed()?;
-    // Small replicas often have equal files, so the count of bases alone would seldom show a hand-over.
+    // Small replicas often have identical files, so counting base files alone would rarely reveal a leadership
+    // transfer.
     if stage.world.leader_of(SHARD) != Some(a) {
         stage.world.fail(base_sent_once::NAME, "the sender gave up its leadership during the move".to_owned());
     }
@@ -101,7 +106,7 @@ pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the preferred leader leads", |world| world.leader_of(SHARD) == Some(b))
 }
 
-/// The new replica falls behind the log just when it gets its vote, and the leader is the one to go.
+/// Moves the leader's own replica, and makes the new replica fall behind the Raft log just as it is promoted to voter.
 pub(super) fn leader_removed_while_receiver_lags(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = fill(stage);
     stage.request_move(SHARD, &[d, b, c])?;
@@ -124,14 +129,15 @@ pub(super) fn end_with_one_base(stage: &mut ScenarioDriver, receiver: usize) {
     stage.world.shorten_values();
 }
 
-/// Fills the shard. Returns its [nodes](ScenarioDriver::nodes).
+/// Runs the workload long enough to fill the shard with data. Returns the [nodes](ScenarioDriver::nodes), with the
+/// shard's leader first.
 fn fill(stage: &mut ScenarioDriver) -> [usize; 6] {
     let micros = stage.world.plan.stream("time to fill").u64(20 * SECOND..26 * SECOND);
     stage.run_for(micros);
     stage.nodes(SHARD)
 }
 
-/// Fills the shard and requests a move. Returns its leader and the node of the new replica.
+/// Fills the shard with data and requests a move. Returns the leader's node and the new replica's node.
 pub(super) fn begin(stage: &mut ScenarioDriver) -> Result<(usize, usize), &'static str> {
     let [a, b, _, d, ..] = fill(stage);
     stage.request_move(SHARD, &[a, b, d])?;

@@ -1,4 +1,4 @@
-//! A host with several members.
+//! A scenario with a host that runs several cluster members.
 
 use kv_core::{
     command::ClusterCommand,
@@ -17,7 +17,8 @@ pub(super) fn three_members(plan: &mut Plan) {
     plan.settings.shards_per_node = 0;
 }
 
-/// An operator tries to put a whole shard on the host. Then it fails, with three of eight nodes.
+/// An operator tries to place all replicas of a shard on one host. That host then fails, taking down three of the eight
+/// nodes, and the cluster must repair their replicas.
 pub(super) fn host_is_lost(stage: &mut ScenarioDriver) -> StepResult {
     let holds = |world: &World, node: &usize| {
         world.membership.map.shards.iter().any(|row| row.replica_on(NodeId(*node as u64 + 1)).is_some())

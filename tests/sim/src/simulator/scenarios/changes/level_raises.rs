@@ -1,5 +1,5 @@
-//! A move and a split during which the cluster rises to level 4. Their first files have format 1, and the later ones
-//! format 2.
+//! Scenarios in which the cluster's feature level rises to 4 during a move or a split. The first files use format 1,
+//! and later ones use format 2.
 
 use kv_core::{io::Input, level::Level, types::NodeId};
 
@@ -15,10 +15,10 @@ use crate::{
     },
 };
 
-/// The format of files below level 4.
+/// The uncompressed checkpoint file format, which is used below feature level 4.
 const RAW_FORMAT: u8 = 1;
 
-/// One node begins with the build of level 3, and so the cluster begins at that level.
+/// Starts one node on a level 3 build, so that the cluster starts at feature level 3.
 pub(super) fn third_level(plan: &mut Plan) {
     plan.members.older = 1;
     plan.members.third = 1;
@@ -36,7 +36,8 @@ pub(super) fn third_level_and_frequent_marks(plan: &mut Plan) {
     third_level(plan);
 }
 
-/// The level rises while the base is sent. A further round has to put compressed deltas on top of that base.
+/// Raises the feature level while a move is sending the base file. A later catch-up round must add compressed deltas on
+/// top of that uncompressed base.
 pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     upgrade_with_a_hold(stage)?;
     let (_, receiver) = catch_up::begin(stage)?;
@@ -49,12 +50,14 @@ pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     has_come
 }
 
-/// The level rises after a node has begun the child's base, and before the cut.
+/// Raises the feature level during a split, after a node has started writing the child's base file but before the split
+/// entry.
 pub(super) fn during_a_split(stage: &mut ScenarioDriver) -> StepResult {
     upgrade_with_a_hold(stage)?;
     let [a, b, c, ..] = stage.nodes(SHARD);
 
-    // The cut waits for a majority of copies. No step of a checkpoint thread is scheduled while one seems to be.
+    // The split waits for a majority of replicas to copy their files, so stall two checkpoint threads. No step is
+    // scheduled while `step_scheduled` is already set.
     let is_resting =
         |world: &World, node: usize| world.machines[node].process.as_ref().is_some_and(|it| !it.step_scheduled);
     stage.until("two checkpoint threads rest", |world| is_resting(world, b) && is_resting(world, c))?;
@@ -74,7 +77,8 @@ pub(super) fn during_a_split(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_split()
 }
 
-/// Requests the split, and raises the level once this node copies. Returns the directory of its replica of the child.
+/// Requests a split, and raises the feature level once `node` has started copying the child's files. Returns the
+/// directory of the node's replica of the child.
 fn raise_after_the_first_copy(stage: &mut ScenarioDriver, node: usize) -> Result<String, &'static str> {
     stage.request_split()?;
     let split = stage.world.membership.map.members.splits.get(&SHARD).ok_or("the split is planned")?;
@@ -87,7 +91,8 @@ fn raise_after_the_first_copy(stage: &mut ScenarioDriver, node: usize) -> Result
     Ok(directory)
 }
 
-/// Upgrades the older node, and keeps the cluster at level 3. The level can then rise without a further restart.
+/// Upgrades the older node while an upgrade hold keeps the cluster at level 3. The level can then be raised without
+/// another restart.
 fn upgrade_with_a_hold(stage: &mut ScenarioDriver) -> StepResult {
     hold_level(stage.world, true);
     stage.world.upgrade_all();
@@ -110,7 +115,7 @@ fn set_step_scheduled(world: &mut World, node: usize, is_scheduled: bool) {
     }
 }
 
-/// Whether a node has a file of this format, with this text in its path.
+/// Returns whether the node has a checkpoint file in the given format whose path contains `part`.
 fn has_file(world: &World, node: usize, part: &str, format: u8) -> bool {
     let files = world.machines[node].disk.checkpoint_files();
     files.iter().any(|file| file.format == format && file.path.contains(part))

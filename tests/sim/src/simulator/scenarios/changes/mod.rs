@@ -1,14 +1,15 @@
-//! Faults that are aimed at single steps of moves and splits.
+//! Scenarios that inject faults at specific steps of replica moves and shard splits.
 //!
-//! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
-//! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`hosts`], [`moves`], [`level_raises`], [`repairs`], [`replacements`], [`catch_up`], [`settings`], [`splits`]). The seed
-//! chooses the scenario, and draws load and delays. All checks of an ordinary run judge it, with the quiet phase at its end.
+//! A step takes milliseconds, and most of the rules about it only matter if two or three faults coincide there, which
+//! random faults rarely do. Each scenario sends an operation to a six-node cluster under load, waits for a particular
+//! step, and injects its faults ([`hosts`], [`moves`], [`level_raises`], [`repairs`], [`replacements`], [`catch_up`],
+//! [`settings`], [`splits`]). The seed selects the scenario and randomizes the load and delays. All checks of an
+//! ordinary run apply, including the final quiet phase.
 //!
-//! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
-//! find of a planted bug.
+//! A scenario that times out waiting for its step is reported as *missed*. That is not a violation, so it never counts
+//! as detecting a mutant.
 //!
-//! *Left out*: random faults at the same time, and changes of several shards at once. The ordinary runs have both.
+//! *Not covered*: concurrent random faults, and changes to several shards at the same time. Ordinary runs cover both.
 
 mod catch_up;
 mod hosts;
@@ -29,7 +30,7 @@ use crate::simulator::{
     world::World,
 };
 
-/// A scenario: its name, its changes of the plan, and its course.
+/// A scenario definition: its name, a function that adjusts the plan, and a function that drives the run.
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
@@ -94,21 +95,21 @@ const SCENARIOS: &[Scenario] = &[
     ("a dead node's replica is replaced at a raised rate", repairs::raised_rate, repairs::accelerated_repair),
 ];
 
-/// So many seeds in a row play each scenario once.
+/// Number of move and split scenarios. This many consecutive seeds run each scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
-/// The result of a run.
+/// The result of running one scripted scenario.
 #[derive(Debug)]
 pub struct ScenarioOutcome {
-    /// The scenario.
+    /// The name of the scenario that was run.
     pub name: &'static str,
-    /// The first property that did not hold.
+    /// The first property violation in the run, if any.
     pub failure: Option<Violation>,
-    /// The moment for which the scenario waited in vain.
+    /// A description of the condition that the scenario timed out waiting for, if any.
     pub missed: Option<&'static str>,
 }
 
-/// Plays the scenario of a seed, and judges the run.
+/// Runs the move or split scenario that `seed` selects, and checks the run for violations.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
@@ -154,7 +155,8 @@ fn short_log(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 10;
 }
 
-/// With so many keys, an altered record is not overwritten before the next mark.
+/// Makes checkpoint marks frequent, and uses enough keys that a corrupted record isn't overwritten before the next
+/// mark.
 fn frequent_marks(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
     plan.workload.keys = 200;

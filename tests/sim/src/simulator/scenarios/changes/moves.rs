@@ -1,4 +1,5 @@
-//! Scenarios of moves. At the beginning `a` leads the shard, `b` and `c` follow, and `d`, `e` and `f` have no replica of it.
+//! Scenarios for replica moves. Initially `a` is the shard's leader, `b` and `c` are followers, and `d`, `e` and `f`
+//! have no replica of the shard.
 
 use kv_core::{
     configuration::{Configuration, ConfigurationChange, ConfigurationStep},
@@ -10,15 +11,15 @@ use kv_core::{
 use super::stage::{SECOND, SHARD, ScenarioDriver, StepResult, holds, writes, writes_entry};
 use crate::simulator::world::{World, cluster::disturbances::MessageFilter};
 
-/// Whether a node's log is about to write such a change of the shard's configuration.
+/// Returns whether the node is about to write a Raft configuration change that matches `is_such` to its WAL.
 pub(super) fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bool) -> bool {
     writes_entry(world, node, |entry| {
         ConfigurationChange::decode(entry.context.clone()).is_ok_and(|change| is_such(&change.step))
     })
 }
 
-/// After each step that is committed the leader is cut off from its group, so that its next proposal is lost. It still
-/// reaches the meta shard.
+/// After each committed step of a move, isolates the leader from its Raft group, so that its next proposal is lost. The
+/// leader can still reach the meta shard.
 pub(super) fn leaders_cut_off(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -38,7 +39,8 @@ pub(super) fn leaders_cut_off(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// One of two new replicas never comes. The old voters have to stay, and bear a failure; the learner counts for nothing.
+/// One of a move's two new replicas never comes up. The old voters must remain and still tolerate a failure, since a
+/// learner doesn't count towards the quorum.
 pub(super) fn unresponsive_successor(stage: &mut ScenarioDriver) -> StepResult {
     let [a, _, _, d, e, _] = stage.nodes(SHARD);
     stage.lose(e);
@@ -48,7 +50,8 @@ pub(super) fn unresponsive_successor(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// With a vote for a fourth replica that never came, the shard would bear no failure.
+/// A fourth replica is added but never comes up. It must not become a voter, or the shard could no longer tolerate a
+/// failure.
 pub(super) fn unresponsive_addition(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.lose(d);
@@ -58,7 +61,8 @@ pub(super) fn unresponsive_addition(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The operation has to wait, since the voters that it leaves have no majority.
+/// Requests the removal of a live voter while another voter is down. The removal must wait, because the remaining
+/// voters would have no quorum.
 pub(super) fn unresponsive_survivor(stage: &mut ScenarioDriver) -> StepResult {
     let [a, _, c, ..] = stage.nodes(SHARD);
     stage.lose(c);
@@ -66,7 +70,8 @@ pub(super) fn unresponsive_survivor(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_move(SHARD, &[a, c])
 }
 
-/// A silent voter is replaced, and then the leader. The second learner is newer than the checkpoint that there is.
+/// Replaces an unresponsive voter, and then the leader. The second learner is added after the latest checkpoint was
+/// taken.
 pub(super) fn unresponsive_voter(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.lose(c);
@@ -74,15 +79,15 @@ pub(super) fn unresponsive_voter(stage: &mut ScenarioDriver) -> StepResult {
     stage.move_to(SHARD, &[e, b, d])
 }
 
-/// The leader is replaced while slow logs keep some writes uncommitted at each step.
+/// Replaces the leader's replica while slow WALs keep some writes uncommitted at every step of the move.
 pub(super) fn leader_replaced(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, d, ..] = stage.nodes(SHARD);
     stage.world.machines.iter_mut().for_each(|machine| machine.slow_factor = 20);
     stage.move_to(SHARD, &[d, b, c])
 }
 
-/// Three voters become five without `c`, while the acknowledgements of `b` are late. Then both are cut off: a majority of
-/// the old voters, which must not elect a leader.
+/// Grows the group from three voters to five while `c` is isolated and the acknowledgements of `b` are delayed. Then
+/// partitions `b` and `c` from the rest. They form a quorum of the old configuration, but must not elect a leader.
 pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
@@ -92,7 +97,7 @@ pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
     })?;
     stage.world.network.hold(b, a, stage.world.now + SECOND / 4);
     stage.run_for(SECOND / 5);
-    // `b` does not hear at once what its acknowledgements have committed.
+    // Delay the message from which `b` learns what its acknowledgements committed.
     stage.world.network.hold(a, b, stage.world.now + SECOND / 8);
     stage.until_voters_changed()?;
     stage.unmute();
@@ -101,7 +106,8 @@ pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The same, and then `b` restarts and is slow to load its state. Only its log tells it of the new voters.
+/// Runs `old_quorum_isolated`, then restarts `b` and makes it slow to load its state. `b` can only learn about the new
+/// voters from its Raft log.
 pub(super) fn old_quorum_restarts(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, ..] = stage.nodes(SHARD);
     old_quorum_isolated(stage)?;
@@ -111,8 +117,9 @@ pub(super) fn old_quorum_restarts(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Three voters become five without `b`. It gets all entries at once, in several blocks, and crashes before the last
-/// one, which has the commit index. Then it is cut off with `c`, whose log is shorter.
+/// Grows the group from three voters to five while `b` is down. `b` then receives all entries together, writes them in
+/// several WAL blocks, and crashes before the last block, which has the commit index. Finally, it is isolated together
+/// with `c`, whose log is shorter.
 pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.crash(b);
@@ -127,14 +134,15 @@ pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     })?;
     stage.isolate(&[b, c], MessageFilter::Shard(SHARD));
     stage.restart(b);
-    // `c` comes just in time for its vote: a campaign of its own would tell `b` the commit index.
+    // Start `c` just in time to vote. If it campaigned itself, `b` would learn the commit index.
     stage.run_for(SECOND / 2);
     stage.world.schedule_start(c, 0);
     stage.run_for(3 * SECOND);
     Ok(())
 }
 
-/// The leader is lost when only `c` has heard that it votes no more. The others still need it for an election.
+/// The leader fails when only the outgoing voter `c` knows that the joint configuration was left. The other replicas
+/// still need the vote of `c` to elect a leader.
 pub(super) fn leader_lost_while_leaving(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -148,7 +156,7 @@ pub(super) fn leader_lost_while_leaving(stage: &mut ScenarioDriver) -> StepResul
     Ok(())
 }
 
-/// A move is given up, and then a replica leads whose map still has it.
+/// Cancels a move, then transfers leadership to a replica whose outdated shard map still contains that move.
 pub(super) fn outdated_plan(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.crash(d);
@@ -160,7 +168,7 @@ pub(super) fn outdated_plan(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the replica with the old map leads", |world| world.leader_of(SHARD) == Some(b))
 }
 
-/// `c` has missed the move away from `b`, and asks it for its vote, before and after a restart of `b`.
+/// `c` misses the move that removes `b`, and requests a vote from `b` both before and after `b` restarts.
 pub(super) fn removed_replica_asked(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, f] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::All);
@@ -174,15 +182,16 @@ pub(super) fn removed_replica_asked(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Nobody tells a removed replica of the meta shard anything, so its node has to ask for the map.
+/// Removes a replica of the meta shard while its node is isolated. The node is never notified, so it has to request the
+/// shard map itself.
 pub(super) fn removed_without_notification(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, f] = stage.nodes(META_SHARD);
     stage.isolate(&[e], MessageFilter::All);
     stage.move_to(META_SHARD, &[a, b, c, d, f])
 }
 
-/// Two nodes with slow logs crash: one before the first term of its new replica is synced, the other before the tombstone
-/// of its old one is.
+/// Crashes both ends of a move while their WALs are slow: the destination before its new replica's first term is
+/// synced, and the source before its old replica's tombstone is synced.
 pub(super) fn crashes_at_both_ends(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.world.machines[d].slow_factor = 300;
@@ -201,7 +210,7 @@ pub(super) fn crashes_at_both_ends(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Each install takes longer than the leader keeps its log for followers that lag.
+/// Makes every snapshot install take longer than the leader retains its Raft log for lagging followers.
 pub(super) fn slow_installs(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -215,12 +224,13 @@ pub(super) fn slow_installs(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Two of six nodes are silent for twenty of the cluster's minutes. Only when one is back may the other be replaced.
+/// Two of six nodes are unresponsive for twenty of the cluster's shortened minutes. Neither may be declared dead until
+/// one returns, and then the other must be.
 pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(META_SHARD);
     stage.crash(b);
     stage.crash(c);
-    // No hold holds the meta shard.
+    // Holds on replica moves don't apply to the meta shard.
     let moves =
         |world: &World| world.membership.map.members.standings.values().any(|standing| *standing == Standing::Dead);
     if stage.within(20 * SECOND, moves) {
@@ -234,8 +244,8 @@ pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the other node is replaced", moves)
 }
 
-/// The state of `b` is altered while `c` is cut off, and then `c` is to go. Only `c` can tell whose state is right. It
-/// reaches the leader first, and `b` a while later.
+/// Corrupts the state of `b` while `c` is isolated, then requests the removal of `c`, the only replica that can decide
+/// whose state is correct. `c` reconnects to the leader first, and to `b` a while later.
 pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
@@ -248,7 +258,8 @@ pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Two of five voters are lost, and the state of `b` is altered. The other two are no majority before the group has shrunk.
+/// Isolates two of five voters and corrupts the state of `b`. The two correct replicas that remain are not a majority
+/// until the group has shrunk.
 pub(super) fn dispute_among_five(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.move_to(SHARD, &[a, b, c, d, e])?;
@@ -258,11 +269,11 @@ pub(super) fn dispute_among_five(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_group("the group has shrunk", |group| group.nodes.len() == 3)
 }
 
-/// Alters the state of `b`, and waits until `a` is in dispute with it.
+/// Corrupts the replica state on node `b`, and waits until node `a` reports the digest mismatch as a dispute.
 fn dispute(stage: &mut ScenarioDriver, a: usize, b: usize) -> StepResult {
     let is_disputed = |world: &World| world.machines[a].shard_status(SHARD).is_some_and(|status| status.disputed);
     let mut random = stage.world.plan.stream("altered record");
-    // A write may put the record right before the next mark.
+    // Retry, because a write may overwrite the corrupted record before the next checkpoint mark.
     let differs = (0..10).any(|_| {
         stage.world.atlas().admits_wrong_state(b, SHARD)
             && stage.world.alter(b, SHARD, random.u64(..))

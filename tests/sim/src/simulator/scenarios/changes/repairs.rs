@@ -1,4 +1,4 @@
-//! The pace at which the replica of a dead node is replaced.
+//! Scenarios that check the transfer rate at which a dead node's replica is replaced.
 
 use kv_core::{
     command::{Action, Condition, Write},
@@ -15,7 +15,8 @@ use crate::{
     },
 };
 
-/// The log has room for large values, and the cluster's minutes last a second.
+/// Sets up a repair with the default rate limit for moves. Enlarges the WAL to fit large values, and shortens the
+/// cluster's failure detection "minute" to one second.
 pub(super) fn default_rate(plan: &mut Plan) {
     plan.segment_bytes = 1024 * 1024;
     plan.settings.block_bytes_max = 256 * 1024;
@@ -33,17 +34,19 @@ pub(super) fn chosen_rate(plan: &mut Plan) {
     plan.chunk_bytes_max = 64 * 1024;
 }
 
-/// The default rate would take seven ticks for these 12 MiB.
+/// Checks that a repair of 12 MiB runs faster than the rate limit for moves. At the default rate, it would take seven
+/// ticks.
 pub(super) fn accelerated_repair(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 192)
 }
 
-/// The chosen rate takes two seconds for these 2 MiB.
+/// Checks that a repair of 2 MiB respects a lowered rate limit for moves, at which it takes two seconds.
 pub(super) fn rate_limited_repair(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 32)
 }
 
-/// Writes so many large values that do not compress, lets a follower die, and judges the stream to its successor.
+/// Writes `values` large incompressible values, crashes a follower, and checks the rate of the snapshot stream to its
+/// replacement.
 fn repair(stage: &mut ScenarioDriver, values: usize) -> StepResult {
     let mut rng = stage.world.plan.stream("large values");
     for number in 0..values {

@@ -1,4 +1,4 @@
-//! Empty nodes that ask to replace the member at their address.
+//! Scenarios in which an empty node requests to replace the member that has the same address.
 
 use kv_core::{
     cluster_settings::Setting,
@@ -21,7 +21,8 @@ pub(super) fn short_minutes(plan: &mut Plan) {
     plan.settings.silence_ticks = 20;
 }
 
-/// The address is free by then, but the member has to go all the same.
+/// An empty node claims the address of a member that was already declared dead. The address is free by then, but the
+/// old member must still be removed.
 pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
@@ -30,7 +31,8 @@ pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, lost)
 }
 
-/// The member runs, and restarts now and then. So does the leader that has to judge the claim.
+/// An empty node claims the address of a live member, which must not be replaced. The member restarts occasionally, and
+/// so does the meta shard leader that decides on the claim.
 pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("restarts");
     let member = rng.usize(..6);
@@ -38,7 +40,8 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     for round in 0..8 {
         assert_member_kept(stage, member, rng.u64(5..9), "no living member is replaced");
         let restarted = if rng.bool() { member } else { stage.nodes(META_SHARD)[0] };
-        // After a power cut the connections seem open until the node is back. Only after a kill does the leader miss it.
+        // After a power failure, connections appear open until the node is back. The leader only notices the member's
+        // absence after a kill.
         if round < 4 {
             stage.crash(restarted);
         } else {
@@ -51,7 +54,8 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, member)
 }
 
-/// The replacement waits until the partition ends.
+/// An empty node claims a lost member's address while a partition leaves the shard without a quorum. The replacement
+/// must wait until the partition heals.
 pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     let [_, lost, away, ..] = stage.nodes(SHARD);
     cut_off(stage.world, away);
@@ -63,7 +67,8 @@ pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, lost)
 }
 
-/// The replacement waits until repairs go on.
+/// An empty node claims a lost member's address while repairs are paused. The replacement must wait until repairs
+/// resume.
 pub(super) fn paused(stage: &mut ScenarioDriver) -> StepResult {
     set(stage, Setting::RepairPaused, Some(1))?;
     let lost = stage.nodes(SHARD)[1];
@@ -75,7 +80,8 @@ pub(super) fn paused(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, lost)
 }
 
-/// The first replacement is lost too, at any step of its filling.
+/// A lost member's replacement also fails, at a random point while it is receiving replicas, and must itself be
+/// replaced.
 pub(super) fn lost_twice(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("partitions");
     let lost = stage.nodes(SHARD)[rng.usize(..3)];
@@ -109,7 +115,8 @@ fn member_state(world: &World, node: usize) -> Standing {
     world.membership.map.members.standing(NodeId(node as u64 + 1))
 }
 
-/// Fails the run if the cluster gives a member up within so many seconds.
+/// Runs for `seconds` seconds, and fails the run with `property` if the cluster starts to remove the member in that
+/// time.
 fn assert_member_kept(stage: &mut ScenarioDriver, member: usize, seconds: u64, property: &'static str) {
     if stage.within(seconds * SECOND, |world| !member_state(world, member).takes_replicas()) {
         stage.world.fail(property, format!("node {} is being removed", member + 1));
@@ -120,7 +127,7 @@ fn until_replaced(stage: &mut ScenarioDriver, member: usize) -> StepResult {
     if !stage.within(60 * SECOND, |world| member_state(world, member) == Standing::Removed) {
         stage.world.fail("an empty node replaces the member at its address", format!("node {} stays", member + 1));
     }
-    // The other spare machine joins at an address of its own.
+    // The other spare machine joins with its own address.
     stage.world.ask_to_join(1);
     Ok(())
 }

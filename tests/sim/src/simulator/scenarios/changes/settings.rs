@@ -1,4 +1,4 @@
-//! Settings that change while the cluster serves.
+//! Scenarios that change cluster settings while the cluster is serving requests.
 
 use kv_core::{
     cluster_settings::Setting,
@@ -12,7 +12,8 @@ use kv_core::{
 use super::stage::{SECOND, SHARD, ScenarioDriver, StepResult};
 use crate::{invariants::shards::settings_hold, simulator::world::World};
 
-/// Three replicas become five and then three. Each time the leaders of the shard and of the meta shard crash on the way.
+/// Raises the replication factor from three to five and lowers it again. During each change, the leaders of both the
+/// shard and the meta shard crash.
 pub(super) fn five_and_back(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("crashes on the way");
     for replicas in [5, 3] {
@@ -30,7 +31,8 @@ pub(super) fn five_and_back(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A silent node is declared dead neither before its minutes, which last a second here, nor during a pause.
+/// Checks that an unresponsive node isn't declared dead before the configured repair delay elapses, or while repairs
+/// are paused. In this scenario, each minute of the delay lasts one second.
 pub(super) fn repair_waits(stage: &mut ScenarioDriver) -> StepResult {
     set(stage, Setting::RepairMinutes, Some(30))?;
     let lost = stage.nodes(SHARD)[1];
@@ -45,7 +47,7 @@ pub(super) fn repair_waits(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the repair begins", is_dead)
 }
 
-/// Asks for a value until the leader of the meta shard has it.
+/// Changes a cluster setting, retrying until the meta shard's leader has the new value.
 pub(crate) fn set(stage: &mut ScenarioDriver, setting: Setting, value: Option<u64>) -> StepResult {
     let has_it = |world: &World| {
         let leader = world.leader_of(META_SHARD).and_then(|leader| world.machines[leader].process.as_ref());

@@ -1,4 +1,5 @@
-//! Scenarios of splits. At the beginning `a` leads the shard, `b` and `c` follow, and `d`, `e` and `f` have no replica of it.
+//! Scenarios for shard splits. Initially `a` is the shard's leader, `b` and `c` are followers, and `d`, `e` and `f`
+//! have no replica of the shard.
 
 use kv_core::{
     command::{Command, decode_batch},
@@ -9,7 +10,7 @@ use kv_core::{
 use super::stage::{CHILD, SECOND, SHARD, ScenarioDriver, StepResult, holds, writes, writes_entry};
 use crate::simulator::world::cluster::disturbances::MessageFilter;
 
-/// Requests the split, and waits until a node is about to write its entry.
+/// Requests a split, and waits until `node` is about to write the split entry to its WAL.
 fn propose(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     let is_split = |entry: &LogEntry| {
         decode_batch(&entry.data)
@@ -19,7 +20,8 @@ fn propose(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     stage.until("the split is proposed", |world| writes_entry(world, node, is_split))
 }
 
-/// The followers' disks stall under the entry of the split. Writes queue behind it, and the leader proposes it again.
+/// Stalls the followers' disks so that the split entry stays uncommitted. Writes queue up behind it, and the leader
+/// proposes the split again.
 pub(super) fn uncommitted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
@@ -29,7 +31,7 @@ pub(super) fn uncommitted(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_split()
 }
 
-/// All replicas crash when the arc is cut and no disk has the new shard yet.
+/// Crashes all replicas after the split entry has divided the shard's range, but before any disk has the new shard.
 pub(super) fn all_crash(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
@@ -38,12 +40,12 @@ pub(super) fn all_crash(stage: &mut ScenarioDriver) -> StepResult {
     for node in [a, b, c] {
         stage.restart(node);
     }
-    // They elect a leader, and so know all that is committed, before their states are loaded.
+    // The replicas elect a leader, and so learn the commit index, before their states are loaded.
     stage.run_for(3 * SECOND);
     Ok(())
 }
 
-/// The new shard elects its leader while one node still copies its files.
+/// Slows one node during a split, so that the new shard elects a leader while that node is still copying its files.
 pub(super) fn slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let [a, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
@@ -55,8 +57,8 @@ pub(super) fn slow_node(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the slow node has the new shard", |world| holds(world, a, CHILD))
 }
 
-/// A node crashes between the new replica's files and its creation in the log. It comes back after the split, makes an
-/// empty replica, and crashes again before that is filled.
+/// Crashes a node after it writes the split child's files, but before it records the replica's creation in its WAL. The
+/// node returns after the split, creates an empty replica, and crashes again before that replica receives its data.
 pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.request_split()?;
@@ -74,7 +76,8 @@ pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The split is requested while a learner has no state. It has to wait, since the shard is about to leave its nodes.
+/// Requests a split during a move, while a learner has no state yet. The split must wait, because the shard is about to
+/// move to other nodes.
 pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     let [.., d, e, f] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[d, e, f])?;
@@ -82,7 +85,8 @@ pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_split()
 }
 
-/// The leader's sum is lost with it. After the next leader's drop, all load files that still have the child's records.
+/// Crashes the leader before it can commit the drop of the child's records, which loses the digest sum it computed for
+/// them. After the next leader's drop, all replicas restart and load files that still contain those records.
 pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     let is_drop = |entry: &LogEntry| {
@@ -102,8 +106,9 @@ pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A node is down from before the first cut. It is busy with the first mark while it applies all that follows, so its
-/// next checkpoint has writes to a half and the drop of that half.
+/// Keeps a node down during two splits. After it restarts, it is still busy with the first checkpoint mark while it
+/// applies the rest of the log. Its next checkpoint therefore contains both writes to a child's range and the drop of
+/// that range.
 pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
@@ -115,8 +120,8 @@ pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A node is down until it is too late to copy the child. The child is being split by then, and loses another node, so
-/// that split can't end without the late one.
+/// Keeps a node down until it is too late for it to copy the split child locally. By then the child is itself being
+/// split and loses another node, so the second split can't finish without the late node.
 pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
@@ -132,7 +137,8 @@ pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The new replica is requested while checkpoint threads are slow, so it may get a base that has the child's records.
+/// Requests a move right after a split while checkpoint threads are slow, so that the new replica may receive a base
+/// file that still contains the child's records.
 pub(super) fn move_after_drop(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_split()?;
@@ -140,7 +146,8 @@ pub(super) fn move_after_drop(stage: &mut ScenarioDriver) -> StepResult {
     stage.move_to(SHARD, &[a, b, d])
 }
 
-/// Waits until a node's merge of the drop is due. Checkpoint threads are slow from then on.
+/// Waits until `node` has a confirmed checkpoint that includes the drop of the child's records, which makes a
+/// compaction due. Also slows down all checkpoint threads.
 fn until_drop_confirmed(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     stage.until_dropped(1)?;
     let index = stage.world.observer.header(SHARD).map(|header| header.index);

@@ -1,4 +1,5 @@
-//! The means of a scenario: operations, waits for a certain step, and faults that last until they are ended.
+//! The building blocks of scenarios: cluster operations, waits for specific steps, and faults that last until they are
+//! explicitly healed.
 
 use fastrand::Rng;
 use kv_core::{
@@ -19,28 +20,31 @@ use crate::{
     },
 };
 
-/// The shard that is moved or split.
+/// The shard that scenarios move or split.
 pub(crate) const SHARD: ShardId = ShardId(1);
-/// The shard that is split off.
+/// The new shard that the first split of `SHARD` creates.
 pub(crate) const CHILD: ShardId = ShardId(2);
-/// A second, in microseconds.
+/// One second, in microseconds.
 pub(crate) const SECOND: u64 = 1_000_000;
-/// A phase with faults so long that the joins and splits of a plan come only when a scenario requests them.
+/// An effectively infinite duration for the fault phase, in microseconds, so that a plan's joins and splits only happen
+/// when a scenario requests them.
 pub(crate) const NEVER_MICROS: u64 = 1 << 60;
-/// The size of a [`large_value`].
+/// Size of a [`large_value`], in bytes.
 pub(crate) const LARGE_VALUE_BYTES: usize = 64 * 1024;
-/// The longest wait for a step, or for the end of a move that nothing hinders. Such a move takes about two seconds.
+/// Timeout for a scenario step, or for an unobstructed move to finish, in microseconds. Such a move normally takes
+/// about two seconds.
 const WAIT_MICROS_MAX: u64 = 30 * SECOND;
 
-/// `Err` names the moment for which a scenario waited in vain.
+/// The result of a scenario step. `Err` describes the condition that the scenario timed out waiting for.
 pub(crate) type StepResult = Result<(), &'static str>;
 
-/// A world in which a scenario is played.
+/// Drives a simulated cluster through a scripted scenario, with helpers to issue operations, wait for conditions and
+/// inject faults.
 pub(crate) struct ScenarioDriver<'a> {
     pub(crate) world: &'a mut World,
-    /// Nodes that stay down in the quiet phase, until the others have served everything.
+    /// The nodes that stay down in the quiet phase until the remaining nodes have served all requests.
     away: Vec<usize>,
-    /// The plan's time for a step of a checkpoint thread.
+    /// The plan's original duration of a checkpoint thread step, in microseconds, which is restored after a slowdown.
     step_micros: u64,
 }
 
@@ -49,7 +53,8 @@ impl<'a> ScenarioDriver<'a> {
         Self { away: Vec::new(), step_micros: world.plan.costs.step_micros, world }
     }
 
-    /// Waits until members can change, and there is some data.
+    /// Waits until the feature level allows membership changes, then runs the workload for one to two seconds so that
+    /// there is some data.
     pub(crate) fn begin(&mut self) -> StepResult {
         self.until("the level is raised", |world| world.observer.level(SHARD) >= Some(Level::MEMBERS))?;
         let micros = self.world.plan.stream("first order").u64(SECOND..2 * SECOND);
@@ -57,7 +62,8 @@ impl<'a> ScenarioDriver<'a> {
         Ok(())
     }
 
-    /// The six nodes: the shard's leader, its other replicas, then the rest.
+    /// Returns the indexes of all six nodes: first the shard's leader, then its other replicas, then the remaining
+    /// nodes.
     pub(super) fn nodes(&self, shard: ShardId) -> [usize; 6] {
         let mut nodes = [0, 1, 2, 3, 4, 5];
         nodes.sort_by_key(|node| (self.world.leader_of(shard) != Some(*node), !holds(self.world, *node, shard)));
@@ -68,12 +74,14 @@ impl<'a> ScenarioDriver<'a> {
         self.world.run_until(self.world.now + micros);
     }
 
-    /// Runs up to the first microsecond at which a condition holds.
+    /// Runs the simulation until `condition` first holds. On timeout, returns `moment`, which describes the condition,
+    /// as the error.
     pub(crate) fn until(&mut self, moment: &'static str, condition: impl Fn(&World) -> bool) -> StepResult {
         self.within(WAIT_MICROS_MAX, condition).then_some(()).ok_or(moment)
     }
 
-    /// The same for a limited time; false if the condition did not come to hold.
+    /// Runs the simulation until `condition` holds, for at most `micros` microseconds. Returns false on timeout or if
+    /// the run failed.
     pub(crate) fn within(&mut self, micros: u64, condition: impl Fn(&World) -> bool) -> bool {
         let limit = self.world.now + micros;
         while self.world.failure.is_none() && self.world.now < limit {
@@ -85,7 +93,8 @@ impl<'a> ScenarioDriver<'a> {
         false
     }
 
-    /// Sends an operation about a shard again and again, until the map shows it.
+    /// Sends a cluster command for `shard` to the meta shard's leader, retrying every second until `shows` holds for
+    /// the shard map.
     fn request(
         &mut self,
         shard: ShardId,
@@ -104,7 +113,7 @@ impl<'a> ScenarioDriver<'a> {
         Err("the operation is taken")
     }
 
-    /// Has a shard's replicas planned on these nodes.
+    /// Requests that a shard's replicas move to the given nodes, and waits until the plan appears in the shard map.
     pub(super) fn request_move(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         let are_these = |places: &[ReplicaPlace]| places.iter().map(|place| &place.node).eq(&nodes);
@@ -115,7 +124,7 @@ impl<'a> ScenarioDriver<'a> {
         )
     }
 
-    /// Gives a shard's replicas another order, and so the shard another preferred leader.
+    /// Reorders a shard's replicas to match `nodes`, which makes the first of them the preferred leader.
     pub(crate) fn reorder(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         self.request(
@@ -125,14 +134,16 @@ impl<'a> ScenarioDriver<'a> {
         )
     }
 
-    /// Requests a move that has to end.
+    /// Moves a shard's replicas to the given nodes and waits for the move. Fails the run if the move doesn't finish in
+    /// time.
     pub(crate) fn move_to(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         self.request_move(shard, nodes)?;
         self.finish_moves(|stage| stage.run_for(SECOND / 10));
         Ok(())
     }
 
-    /// Fails the run unless all moves end, in spite of the faults that last. `meanwhile` lets some time pass.
+    /// Waits for all moves to finish despite any active faults, and fails the run on timeout. `meanwhile` is called
+    /// between checks and must advance simulated time.
     pub(super) fn finish_moves(&mut self, meanwhile: impl Fn(&mut Self)) {
         let mut moves = MovesEnd::within(WAIT_MICROS_MAX);
         while self.world.failure.is_none() {
@@ -144,12 +155,12 @@ impl<'a> ScenarioDriver<'a> {
         }
     }
 
-    /// Has the split of [`SHARD`] planned.
+    /// Requests a split of [`SHARD`], and waits until the split appears in the shard map.
     pub(crate) fn request_split(&mut self) -> StepResult {
         self.request_split_of(SHARD)
     }
 
-    /// Has the split of a shard planned.
+    /// Requests a split of the given shard, and waits until the split appears in the shard map.
     pub(super) fn request_split_of(&mut self, shard: ShardId) -> StepResult {
         self.request(
             shard,
@@ -162,14 +173,14 @@ impl<'a> ScenarioDriver<'a> {
         self.until("the split is done", |world| world.membership.map.members.splits.is_empty())
     }
 
-    /// Waits until [`SHARD`] has committed the drop of so many children.
+    /// Waits until [`SHARD`] has committed the drop of the records of at least `children` split children.
     pub(crate) fn until_dropped(&mut self, children: usize) -> StepResult {
         self.until("the child is dropped", |world| {
             world.observer.header(SHARD).is_some_and(|header| header.dropped.len() >= children)
         })
     }
 
-    /// Waits until such a configuration of [`SHARD`] is committed.
+    /// Waits until the latest committed Raft configuration of [`SHARD`] matches `predicate`.
     pub(super) fn until_group(
         &mut self,
         moment: &'static str,
@@ -178,7 +189,8 @@ impl<'a> ScenarioDriver<'a> {
         self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&predicate))
     }
 
-    /// Waits until [`SHARD`] has entered a joint configuration, and left it. Only its leader knows yet.
+    /// Waits until [`SHARD`] has entered and left a joint configuration. At that point, only the leader knows that the
+    /// change is committed.
     pub(super) fn until_voters_changed(&mut self) -> StepResult {
         let before = self.world.observer.groups.newest(SHARD).map(|group| group.voters.clone());
         self.until_group("the voters have changed", |group| !group.is_joint() && Some(&group.voters) != before.as_ref())
@@ -189,7 +201,7 @@ impl<'a> ScenarioDriver<'a> {
         self.world.mutes.push(Mute { sides: [one.to_vec(), other.to_vec()], about });
     }
 
-    /// Loses messages between these nodes and all others.
+    /// Drops all messages that match `about` between `nodes` and the rest of the cluster.
     pub(super) fn isolate(&mut self, nodes: &[usize], about: MessageFilter) {
         let others: Vec<_> = (0..self.world.machines.len()).filter(|node| !nodes.contains(node)).collect();
         self.mute(nodes, &others, about);
@@ -199,12 +211,13 @@ impl<'a> ScenarioDriver<'a> {
         self.world.mutes.clear();
     }
 
-    /// From now on each step of a checkpoint thread takes so long; `None` ends that.
+    /// Sets the duration of every checkpoint thread step to `micros` microseconds, or restores the plan's duration if
+    /// `None`.
     pub(super) fn slow_checkpoints(&mut self, micros: Option<u64>) {
         self.world.plan.costs.step_micros = micros.unwrap_or(self.step_micros);
     }
 
-    /// A node loses its power, before its log has written anything of the block that waits.
+    /// Cuts a node's power, before any part of its pending WAL block is written.
     pub(super) fn crash(&mut self, node: usize) {
         if let Some(process) = &mut self.world.machines[node].process {
             process.writing = None;
@@ -217,44 +230,45 @@ impl<'a> ScenarioDriver<'a> {
         self.world.schedule_start(node, 0);
     }
 
-    /// A node crashes, and the others have to serve without it.
+    /// Crashes a node and keeps it down into the quiet phase, so that the other nodes must serve without it.
     pub(super) fn lose(&mut self, node: usize) {
         self.crash(node);
         self.away.push(node);
     }
 
-    /// Ends all faults but the absence of lost nodes.
+    /// Heals all faults and starts the quiet phase. Nodes that were stopped with `lose` stay down.
     pub(super) fn heal_faults(mut self) {
         self.unmute();
         self.slow_checkpoints(None);
         self.world.begin_quiet_phase();
         for node in self.away {
-            // Cancels the start that was just scheduled.
+            // Cancel the restart that `begin_quiet_phase` just scheduled.
             self.world.machines[node].start += 1;
             self.world.away.insert(node);
         }
     }
 }
 
-/// A value that begins with so many random bytes. Compression leaves next to nothing of the others.
+/// Returns a large value that starts with `random_bytes` random bytes. The rest is padding that compresses to almost
+/// nothing.
 pub(crate) fn large_value(rng: &mut Rng, random_bytes: usize) -> Value {
     let mut bytes = vec![b'.'; LARGE_VALUE_BYTES];
     rng.fill(&mut bytes[..random_bytes]);
     Value::new(bytes).expect("it is below the limit")
 }
 
-/// Whether a node runs with a replica of a shard.
+/// Returns whether the node is running and has a replica of the shard.
 pub(super) fn holds(world: &World, node: usize, shard: ShardId) -> bool {
     world.machines[node].shard_status(shard).is_some()
 }
 
-/// Whether a node's log is about to write such a record.
+/// Returns whether the node is about to write a record that matches `predicate` to its WAL.
 pub(super) fn writes(world: &World, node: usize, predicate: impl Fn(&Record) -> bool) -> bool {
     let batch = world.machines[node].process.as_ref().and_then(|process| process.writing.as_ref());
     batch.is_some_and(|batch| batch.records.iter().any(predicate))
 }
 
-/// Whether a node's log is about to write such an entry of [`SHARD`].
+/// Returns whether the node is about to write a Raft entry of [`SHARD`] that matches `predicate` to its WAL.
 pub(crate) fn writes_entry(world: &World, node: usize, predicate: impl Fn(&LogEntry) -> bool) -> bool {
     writes(world, node, |record| matches!(record, Record::Entry { shard: SHARD, entry } if predicate(entry)))
 }

@@ -1,16 +1,16 @@
-//! Continues with the whole cluster after a crash at a random step: the scenario is played to its end, faults stop, and
-//! all properties of an ordinary run must hold.
+//! Runs the whole cluster past a crash at a random disk step. The scenario runs to its end, faults stop, and all
+//! properties of an ordinary run must hold.
 
 use fastrand::Rng;
 
 use super::recording::Recording;
 use crate::simulator::{report::trace::Trace, world::World};
 
-/// Plays the scenario `times` times. Each time the power is lost at another step, in each part in turn.
-/// `count` counts the runs.
+/// Replays the recorded scenario `times` times, each time cutting the power at a random disk step. The runs cycle
+/// through the recording's parts. Increments `count` for each successful run.
 ///
 /// # Errors
-/// The first property that does not hold, with the step of the crash.
+/// Returns the first property violation, along with the step of the crash.
 pub(super) fn continue_after_crashes(recording: &Recording, times: u64, count: &mut u64) -> Result<(), String> {
     let mut rng = Rng::with_seed(recording.plan.seed);
     for (_, part) in (0..times).zip(recording.parts.iter().cycle()) {

@@ -1,11 +1,11 @@
-//! The recorded run of a fourth machine, under load: it joins, a replica moves to it, that shard is split, and the replica
-//! moves away again.
+//! The recorded run of a fourth machine under load: the machine joins, a replica moves to it, that shard is split, and
+//! the replica moves away again.
 //!
-//! The parts of the run are read from the recorded disk and its log, not from the operations that were given. A run in which
-//! one of them left no trace there fails.
+//! The parts of the run are identified from the recorded disk and its WAL, not from the commands that were issued. The
+//! run fails if any part left no evidence on disk.
 //!
-//! *Left out*: the file in which a machine keeps its incarnation before it has an id (the simulator holds that in memory),
-//! and the disks of the nodes that admit it.
+//! *Not covered*: the file in which a machine stores its incarnation before it has a node id (the simulator keeps that
+//! in memory), and the disks of the nodes that admit the machine.
 
 use kv_core::{
     disk::FileDisk,
@@ -27,10 +27,11 @@ use crate::{
     },
 };
 
-/// The recorded node.
+/// Index of the joining node, whose disk is recorded.
 pub(super) const NODE: usize = 3;
 
-/// The plan: one shard, of which the planner gives the new node no share.
+/// Returns the plan for the growth run. It has a single shard, so the planner doesn't move any replica to the new node
+/// automatically.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..recording::plan(seed) };
     plan.members.joins = 1;
@@ -40,7 +41,8 @@ pub(super) fn plan(seed: u64) -> Plan {
     plan
 }
 
-/// Plays the run. It has to come to its end with a crash too.
+/// Runs the join, move and split sequence. Fails the run if the sequence doesn't complete, even when a crash is
+/// injected.
 pub(super) fn play(world: &mut World) {
     if let Err(moment) = grow(&mut ScenarioDriver::new(world)) {
         world.fail("a join, a move and a split end", format!("it waited in vain until {moment}"));
@@ -61,7 +63,7 @@ fn grow(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the replica is gone", |world| world.membership.map.members.removed.is_empty())
 }
 
-/// The answer that the machine got when it joined, with the first map that it stored.
+/// Returns the response that the recorded machine received when it joined, with the first shard map that it stored.
 pub(super) fn join_response(world: &World, moments: &[(Image, ExpectedState)]) -> Option<JoinResponse> {
     let machine = &world.machines[NODE];
     let stored = |(image, _): &(Image, ExpectedState)| {
@@ -70,12 +72,13 @@ pub(super) fn join_response(world: &World, moments: &[(Image, ExpectedState)]) -
     Some(JoinResponse { map: moments.iter().find_map(stored), ..machine.join_response.clone()? })
 }
 
-/// The parts of the run, each up to the step at which the disk shows its result.
+/// Divides the recorded run into its parts (join, move here, split, move away). Each part ends at the first step at
+/// which the disk shows its result.
 ///
 /// # Errors
-/// The first part that is missing.
+/// Names the first part whose result never appears on disk.
 pub(super) fn parts(moments: &[(Image, ExpectedState)]) -> Result<Vec<Part>, String> {
-    /// Whether the names in the directory and the synced log show the result of a part.
+    /// Checks whether the data directory's file names and the synced WAL show that a part of the run has completed.
     type PartPredicate = fn(&[String], &Recovered) -> bool;
     let results: [(&str, PartPredicate); 4] = [
         ("join", |names, _| names.iter().any(|name| name == IDENTITY)),
@@ -84,7 +87,7 @@ pub(super) fn parts(moments: &[(Image, ExpectedState)]) -> Result<Vec<Part>, Str
                 .get(&SHARD)
                 .is_some_and(|own| own.install.is_some() && own.hard_state.commit > own.boundary.index)
         }),
-        // The replica was made from the old shard's files, and did not come from a peer.
+        // The child replica was created from the parent's local files, not installed from a peer.
         ("split", |_, log| {
             log.shards.get(&CHILD).is_some_and(|own| own.boundary.index > LogIndex(0) && own.install.is_none())
         }),

@@ -1,21 +1,22 @@
-//! Crashes at every step. One machine of a recorded run loses its power before each change of its disk, and is started
-//! again on every legal state that the crash can leave.
+//! Crash-point testing. One machine in a recorded run loses power before each change to its disk, and is restarted from
+//! every legal disk state that the crash can leave.
 //!
-//! A whole cluster for each of a million states would take days. Each [`Kind`] of run is therefore recorded once:
-//! images of one machine's disk, and the promises that the machine had made by then ([`tape`](crate::simulator::world::cluster::tape)). For each image the
-//! machine's process is started alone, with the same code as in production and with silent peers, and judged against
-//! the promises ([`restart`]). These include all that the node has reported as synced, voted and acknowledged, since
-//! nothing leaves a node before its batch is synced.
+//! Running a whole cluster for each of a million states would take days. Each [`Kind`] of run is therefore recorded
+//! once, as images of one machine's disk together with the durability promises that the machine had made by then
+//! ([`tape`](crate::simulator::world::cluster::tape)). For each image, the machine's process is started alone, running
+//! production code with unresponsive peers, and checked against those promises ([`restart`]). The promises cover
+//! everything that the node reported as synced, voted for or acknowledged, because nothing leaves a node before its WAL
+//! batch is synced.
 //!
-//! Some of these starts are recorded in turn, and crashed again at every step of the recovery, and at a batch that is
-//! written where a torn one stood before. In others the process is first only killed. Its unsynced writes are then
-//! still in the page cache, the next start finds them there and writes more, and then the power is lost. The key index
-//! is not part of the promises: it may be in the state of any earlier moment. For a sample of steps the whole cluster
-//! continues ([`cluster`]), and must recover as after any fault.
+//! Some of these restarts are themselves recorded, and crashed again at every step of recovery and while writing a
+//! batch over a torn one. In other cases, the process is first only killed. Its unsynced writes are then still in the
+//! page cache, where the next start finds them and writes more before the power fails. The key index is not covered by
+//! the promises, so it may be rolled back to any earlier state. For a sample of the steps, the whole cluster keeps
+//! running ([`cluster`]), and must recover as it would from any other fault.
 //!
-//! *Left out*: the cases that [`recording`] lists as missing from the recorded run, and the states beyond the bound of
-//! [`mod@subsets`]; crashes of two machines at once, damage on top of a crash, and more than two crashes without
-//! progress in between. The random runs of the simulator have the last three.
+//! *Not covered*: the cases that [`recording`] lists as missing from the recorded run, and the states that
+//! [`mod@subsets`] doesn't select; simultaneous crashes of two machines, corruption combined with a crash, and more
+//! than two crashes with no progress in between. The simulator's random runs cover the last three.
 
 pub(crate) mod cluster;
 mod growth;
@@ -35,48 +36,49 @@ use crate::{
 
 pub use self::recording::{Kind, Part, RecordingStats};
 
-/// The amount of work to do.
+/// Configures a crash-point test: which run to record, and how many crash states to check.
 #[derive(Clone, Copy, Debug)]
 pub struct CrashTestConfig {
-    /// The run that is recorded.
+    /// The kind of run to record and crash.
     pub kind: Kind,
-    /// The seed of the recorded run.
+    /// The random seed for the recorded run.
     pub seed: u64,
-    /// The approximate number of disk states to visit.
+    /// Approximate number of post-crash disk states to check.
     pub states: u64,
-    /// The number of whole clusters that continue after a crash.
+    /// Number of additional runs in which the whole cluster keeps running after a crash.
     pub clusters: u64,
 }
 
-/// The results.
+/// The results of a crash-point test.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// The contents of the recorded run.
+    /// Statistics on what happened in the recorded run.
     pub stats: RecordingStats,
-    /// Its parts.
+    /// The parts of the recorded run, each with the number of crash states checked.
     pub parts: Vec<Part>,
-    /// Disk states visited after one crash.
+    /// Number of disk states checked after a single crash.
     pub first: u64,
-    /// Steps of which all legal states were visited.
+    /// Number of disk steps for which every legal post-crash state was checked.
     pub complete: u64,
-    /// Disk states visited after a second crash, during the recovery from the first.
+    /// Number of disk states checked after a second crash during recovery from the first.
     pub in_recovery: u64,
-    /// Disk states visited after a second crash, during the batch that was written in place of a torn one.
+    /// Number of disk states checked after a second crash while a WAL batch was being written over a torn one.
     pub same_block: u64,
-    /// Disk states visited after a kill: that of the kill itself, and those of crashes during or after the next start.
+    /// Number of disk states checked after a process kill, including those from crashes during or after the next start.
     pub after_kill: u64,
-    /// Replicas whose state was compared with that in the recorded run.
+    /// Number of recovered replica states whose digest was compared with the recorded run.
     pub compared: u64,
-    /// Replicas at an index whose state did not occur in the recorded run.
+    /// Number of recovered replica states that couldn't be compared, because the recorded run has no digest for their
+    /// log index.
     pub not_seen: u64,
-    /// Whole clusters that continued after a crash.
+    /// Number of runs in which the whole cluster kept running after a crash and passed all checks.
     pub clusters: u64,
-    /// The first failure, with its place.
+    /// A description of the first failure and the step at which it occurred, if any.
     pub failure: Option<String>,
 }
 
 impl Summary {
-    /// The number of all disk states on which a machine was started.
+    /// Returns the total number of disk states from which the machine was restarted.
     #[must_use]
     pub fn states(&self) -> u64 {
         self.first + self.in_recovery + self.same_block + self.after_kill
@@ -113,7 +115,8 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Records the run and crashes its machine at every step.
+/// Runs a crash-point test: records a run, then crashes the recorded machine at every disk step and checks its
+/// recovery.
 #[must_use]
 pub fn run(effort: CrashTestConfig) -> Summary {
     let mut summary = Summary::default();
@@ -143,13 +146,13 @@ pub fn run(effort: CrashTestConfig) -> Summary {
     summary
 }
 
-/// The number of states to visit for each step of a recovery.
+/// Maximum number of disk states to check for each disk step during recovery.
 const RECOVERY_SUBSETS: usize = 3;
-/// The key index may be in the state of a moment that lies at most so many steps back.
+/// Maximum number of disk steps by which a crash may roll back the key index.
 const TREE_MOMENTS_BACK: usize = 300;
-/// The number of states to visit for each step of a write in place of a torn block.
+/// Maximum number of disk states to check for each disk step while a torn WAL block is overwritten.
 const SAME_BLOCK_SUBSETS: usize = 32;
-/// The most bytes of that write: several sectors.
+/// Maximum payload size of the write that overwrites a torn WAL block, in bytes. This spans several sectors.
 const SAME_BLOCK_BYTES: usize = 1_600;
 
 struct Crasher<'a> {
@@ -160,9 +163,10 @@ struct Crasher<'a> {
 }
 
 impl Crasher<'_> {
-    /// Visits states of every step. Half of the states are for first crashes, spread evenly over the steps; the share
-    /// that a step does not need goes to the later ones. If there are fewer states than steps, the steps are drawn. An
-    /// eighth of the states is for kills, and the rest for second crashes.
+    /// Checks crash states at every disk step of the recording. Half of the state budget goes to first crashes, spread
+    /// evenly over the steps, with any unused share carried over to later steps. If the budget is smaller than the
+    /// number of steps, steps are sampled at random. An eighth of the budget goes to process kills, and the rest to
+    /// second crashes.
     fn crash_everywhere(&mut self, recording: &Recording) -> Result<(), String> {
         let steps = recording.moments.len() as u64;
         for (number, (image, promise)) in (0..).zip(&recording.moments) {
@@ -193,8 +197,8 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Starts the machine. As long as there were fewer than `second_most` second crashes, half of the starts are also
-    /// crashed at every step of the recovery.
+    /// Restarts the machine from `disk` and checks it. Until `second_most` states have been checked after second
+    /// crashes, half of the restarts are also crashed at every step of recovery.
     fn crash_twice(&mut self, disk: &SimDisk, promise: &ExpectedState, second_most: u64) -> Result<(), String> {
         if self.summary.in_recovery + self.summary.same_block >= second_most || self.rng.bool() {
             return self.restarter.restart_and_check(disk.clone(), promise, None).map(drop);
@@ -205,7 +209,8 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Starts the machine as it is after a kill, as long as fewer than `most` states were visited after kills.
+    /// Restarts the machine as if its process had been killed, then crashes it at every step of recovery. Does nothing
+    /// once `most` states have been checked after kills.
     fn kill_first(&mut self, image: &Image, promise: &ExpectedState, most: u64) -> Result<(), String> {
         if self.summary.after_kill < most {
             let (in_recovery, same_block) = self.crash_at_each_recovery_step(&image.disk(), promise)?;
@@ -214,15 +219,16 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// In half of the cases, replaces the key index by an older state of it, since the index is never made durable.
+    /// Returns a copy of `promise` whose key index is rolled back to an older state half of the time, because the index
+    /// is never synced.
     fn with_stale_tree(&mut self, recording: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
         let (_, older) = &recording.moments[number.saturating_sub(back)];
         ExpectedState { tree: older.tree.clone(), ..promise.clone() }
     }
 
-    /// Starts the machine, and crashes it at every step of its recovery and of the next batch. Returns how many states
-    /// of each kind were visited.
+    /// Restarts the machine, then crashes it at every disk step of its recovery and of the next WAL batch. Returns the
+    /// number of states checked in each of those two phases.
     fn crash_at_each_recovery_step(&mut self, disk: &SimDisk, promise: &ExpectedState) -> Result<(u64, u64), String> {
         let mut tape = Tape::new(self.restarter.node, disk);
         let told = self.restarter.restart_and_check(disk.clone(), promise, Some(&mut tape))?;

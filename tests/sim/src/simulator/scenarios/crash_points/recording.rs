@@ -1,16 +1,16 @@
-//! The recorded runs. [`Kind::Growth`] is in [`super::growth`]. [`Kind::Faults`] is twelve seconds of three nodes, in
-//! which a disk is caught in every kind of work:
+//! The runs that are recorded for crash-point testing. [`Kind::Growth`] is defined in [`super::growth`].
+//! [`Kind::Faults`] runs three nodes for twelve seconds, and exercises every kind of disk activity:
 //!
 //! | second | event on the recorded node |
 //! |---|---|
-//! | 0 | its first start: log, identity, the records that create its replicas |
-//! | 0 to 12 | writes, elections, recycled segments, dozens of checkpoints, merges into a base |
-//! | 3 | it is cut off until the others have given up the log that it lacks, and then installs snapshots |
-//! | 7.5 | it is killed, and a checkpoint file damaged: its state comes from a peer |
-//! | 9.5 | it loses its power |
+//! | 0 | first start: creates the WAL, the identity file and the records for its replicas |
+//! | 0 to 12 | writes, elections, segment recycling, dozens of checkpoints, major compactions |
+//! | 3 | partitioned until the others have truncated the log entries it is missing, then installs Raft snapshots |
+//! | 7.5 | killed, and a checkpoint file is corrupted, so it fetches that state from a peer |
+//! | 9.5 | loses power |
 //!
-//! *Left out*: async writes, more than three nodes, and a second fault at the same time, which the simulator's random
-//! runs have; values of more than a few sectors.
+//! *Not covered*: async writes, more than three nodes, and concurrent faults, all of which the simulator's random runs
+//! cover; values larger than a few sectors.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -32,20 +32,20 @@ use crate::{
     },
 };
 
-/// The recorded node. It is the preferred leader of one shard and a follower in others.
+/// Index of the node whose disk is recorded. It is the preferred leader of one shard and a follower in the others.
 const NODE: usize = 0;
 
-/// The runs that are recorded.
+/// The kind of run that is recorded for crash-point testing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A founding member is cut off, damaged and crashed.
+    /// A run in which an initial member is partitioned, has a file corrupted, and crashes.
     Faults,
-    /// A machine joins, gets a replica, takes part in a split, and gives a replica up.
+    /// A run in which a machine joins, receives a replica, takes part in a split, and has a replica removed.
     Growth,
 }
 
 impl Kind {
-    /// The recorded node.
+    /// Returns the index of the node whose disk is recorded in this kind of run.
     pub(super) fn node(self) -> usize {
         match self {
             Self::Faults => NODE,
@@ -53,7 +53,7 @@ impl Kind {
         }
     }
 
-    /// Plays the run in a new world.
+    /// Executes this kind of run in `world`, which must be newly created.
     pub(super) fn play(self, world: &mut World) {
         match self {
             Self::Faults => play(world),
@@ -62,50 +62,50 @@ impl Kind {
     }
 }
 
-/// A part of a recorded run.
+/// A named phase of a recorded run, such as a join or a split.
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// Its name.
+    /// The name of the phase, as shown in the test summary.
     pub name: &'static str,
-    /// Its steps of the recorded disk.
+    /// The range of recorded disk steps that this phase covers.
     pub steps: Range<usize>,
-    /// Disk states visited after a first crash at one of these steps.
+    /// Number of disk states checked after a first crash during this phase.
     pub states: u64,
 }
 
-/// A recorded run.
+/// A recording of one machine's disk throughout a simulation run, used for crash-point testing.
 pub(super) struct Recording {
     pub(super) kind: Kind,
     pub(super) plan: Plan,
     pub(super) parts: Vec<Part>,
-    /// The cluster's answer to the recorded machine, if that joins.
+    /// The cluster's response to the recorded machine's join request, or `None` if the machine is an initial member.
     pub(super) newcomer: Option<JoinResponse>,
-    /// The disk before each step, with the promises at that moment.
+    /// An image of the disk before each step, with the state that must be recoverable after a crash at that step.
     pub(super) moments: Vec<(Image, ExpectedState)>,
-    /// The digest of each state that occurred, on any node.
+    /// The digest of every replica state that occurred on any node, by shard and log index.
     pub(super) digests: BTreeMap<(ShardId, LogIndex), Digest>,
-    /// Counts that show the contents of the run.
+    /// Statistics on what happened in the recorded run.
     pub(super) stats: RecordingStats,
 }
 
-/// Counts that show that the run contains what it should.
+/// Statistics on a recorded run, used to confirm that it exercises the intended kinds of disk activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecordingStats {
-    /// Steps of the recorded disk.
+    /// Number of steps that the recorded disk performed.
     pub steps: usize,
-    /// Checkpoints of all nodes.
+    /// Number of checkpoints written, across all nodes.
     pub checkpoints: u64,
-    /// New base files of the recorded node.
+    /// Number of major compactions on the recorded node, each of which writes a new base file.
     pub major_compactions: usize,
-    /// Snapshots installed on all nodes.
+    /// Number of Raft snapshots installed, across all nodes.
     pub installs: u64,
-    /// States that came from a peer, on all nodes.
+    /// Number of replica states that were lost and fetched from a peer, across all nodes.
     pub states_lost: u64,
-    /// Log segments given up by the recorded node.
+    /// Number of WAL segments that the recorded node recycled.
     pub recycled: u64,
 }
 
-/// The plan of the run: small segments and tables, and checkpoints all the time.
+/// Returns the plan for a recorded run, with small WAL segments, small memtables and very frequent checkpoints.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options { sim_secs: Some(12), light: true });
     plan.shards = 2;
@@ -142,8 +142,8 @@ fn play(world: &mut World) {
     let start = world.machines[NODE].start;
     assert!(world.injector.atlas.admits_all_files(NODE, start), "the others are whole");
     let disk = &world.machines[NODE].disk;
-    // All checkpoints of the meta shard are based on this file, so that no older one can replace the newest. That
-    // shard's log is short, so that no raft snapshot comes first.
+    // All of the meta shard's checkpoints build on this base file, so the node can't fall back to an older checkpoint.
+    // That shard's log is short, so no Raft snapshot arrives first.
     if let Some(path) = disk.paths().into_iter().find(|path| path.contains("base-")) {
         disk.flip_bit(&path, 300);
     }
@@ -156,10 +156,10 @@ fn play(world: &mut World) {
 }
 
 impl Recording {
-    /// Plays the run and records it.
+    /// Executes a run of the given kind and records one machine's disk.
     ///
     /// # Errors
-    /// If a property fails even without a crash, or the run lacks one of its parts.
+    /// Fails if a property is violated even without an injected crash, or if one of the run's parts is missing.
     pub(super) fn record(kind: Kind, seed: u64) -> Result<Self, String> {
         let plan = if kind == Kind::Growth { growth::plan(seed) } else { plan(seed) };
         let node = kind.node();

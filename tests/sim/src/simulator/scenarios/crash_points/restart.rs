@@ -1,9 +1,9 @@
-//! Starts one machine on a disk that a loss of power has left, with silent peers, and judges the result.
+//! Restarts one machine from a post-crash disk, with unresponsive peers, and checks the result.
 //!
-//! These properties must hold. The log opens and returns exactly what was promised, with or without the batch in
-//! flight. The checkpoints that were reported as durable exist. Every state that was not lost is proven and applies all
-//! entries that the log knows to be committed, and its digest is that of the same state in the recorded run. No replica
-//! is taken out of service, no removed one keeps a file, and nothing panics.
+//! The following must hold. The WAL opens and returns exactly what was promised, with or without the batch that was in
+//! flight. Every checkpoint that was reported as durable exists. Every state that wasn't lost passes verification,
+//! applies all entries that the WAL records as committed, and has the same digest as in the recorded run. No replica is
+//! quarantined, no removed replica has files left, and nothing panics.
 
 use std::collections::BTreeMap;
 
@@ -25,20 +25,22 @@ use crate::{
     },
 };
 
-/// The machine must come to rest within so many rounds of log, worker and turn.
+/// Maximum number of rounds for a restarted machine to become idle. Each round runs the WAL, the checkpoint worker and
+/// one event loop turn.
 const ROUNDS_MAX: usize = 100_000;
 
-/// The time at which the machine starts, in microseconds: after the end of the recorded run.
+/// The time at which the machine restarts, in microseconds. This is later than the end of the recorded run.
 const NOW_MICROS: u64 = 100_000_000;
 
-/// A machine that is started again and again, each time on another disk.
+/// Repeatedly restarts a single machine, each time from a different post-crash disk, and checks its recovery.
 pub(super) struct Restarter<'a> {
     recording: &'a Recording,
     pub(super) node: usize,
     machine: Machine,
     outputs: Vec<Output>,
     inputs: Vec<Input>,
-    /// The number of states whose digest was compared, and of those that did not occur in the recorded run.
+    /// Number of recovered replica states whose digest was compared with the recorded run. `not_seen` counts those for
+    /// which that run has no digest.
     pub(super) compared: u64,
     pub(super) not_seen: u64,
 }
@@ -51,10 +53,11 @@ impl<'a> Restarter<'a> {
         Self { recording, node, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
     }
 
-    /// Starts the machine on this disk and judges it. Records its disk if there is a tape.
+    /// Restarts the machine from `disk` and checks its recovery against `promise`. If `tape` is given, also records the
+    /// disk activity. Returns the recovered WAL contents.
     ///
     /// # Errors
-    /// The property that does not hold.
+    /// Returns a description of the violated property.
     pub(super) fn restart_and_check(
         &mut self,
         disk: SimDisk,
@@ -64,7 +67,7 @@ impl<'a> Restarter<'a> {
         self.machine.process = None;
         self.machine.refused = None;
         self.machine.disk = disk;
-        // Only a machine without an identity asks to join again, and takes the map from this answer.
+        // Only a machine without an identity file joins again, and it takes the shard map from this response.
         self.machine.join_response.clone_from(&self.recording.newcomer);
         self.machine.store = promise.tree.fork();
         self.outputs.clear();
@@ -92,8 +95,8 @@ impl<'a> Restarter<'a> {
         Ok(told)
     }
 
-    /// Makes the started machine's log write another batch, of so many bytes, at the place where the first crash may
-    /// have left a torn one.
+    /// Makes the restarted machine write another WAL batch with a payload of `bytes` bytes, at the position where the
+    /// first crash may have left a torn batch.
     pub(super) fn write_another(&mut self, told: &Recovered, bytes: usize, tape: &mut Tape) -> Result<(), String> {
         let Some((shard, found)) = told.shards.iter().next() else { return Ok(()) };
         let process = self.machine.process.as_mut().expect("it was started");
@@ -113,7 +116,7 @@ impl<'a> Restarter<'a> {
         Ok(())
     }
 
-    /// Lets log, worker and node work until they can do no more without the peers.
+    /// Runs the WAL, the checkpoint worker and the node until they can make no more progress without peers.
     fn settle(&mut self, mut tape: Option<&mut Tape>) -> Result<(), String> {
         self.inputs.push(Input::DiskFree { bytes: 1 << 40 });
         for _ in 0..ROUNDS_MAX {
@@ -167,7 +170,8 @@ impl<'a> Restarter<'a> {
     }
 
     fn check_durable(&mut self, promise: &ExpectedState) -> Result<(), String> {
-        // Works on a copy: looking at the files may make them durable, and must not help the start that follows.
+        // Use a copy of the disk. Inspecting the files may make them durable, which must not help the restart that
+        // follows.
         let footers = newest_footers(&mut self.machine.disk.fork().files()).map_err(|error| format!("{error:?}"))?;
         let found: BTreeMap<ReplicaId, LogIndex> =
             footers.into_iter().map(|(replica, footer)| (replica, footer.header.index)).collect();

@@ -1,27 +1,27 @@
-//! Chooses which of the unsynced disk changes survive a loss of power: all subsets of a few changes, selected ones of
-//! many.
+//! Chooses which unsynced disk changes survive a power failure: every subset if there are few changes, and a selection
+//! otherwise.
 //!
-//! If all subsets are no more than are asked for, all are visited. Otherwise the selection has: none, all, each change
-//! alone, each one missing, the first and the last so many, and then random subsets, each with a density of its own. If
-//! even the regular ones are too many, some of them are drawn. This can't show a fault that needs a particular set of
-//! many sectors, unless that is nearly all or nearly none of them, or in one piece.
+//! If the number of subsets is within the requested limit, all are used. Otherwise the selection consists of the empty
+//! set, the full set, each change alone, all but each change, every prefix and suffix, and then random subsets of
+//! varying density. If even the systematic subsets exceed the limit, they are sampled. This can't find a bug that needs
+//! a specific set of many sectors, unless that set is contiguous or contains almost all or almost none of them.
 
 use fastrand::Rng;
 
-/// A subset of the numbers below some bound.
+/// A subset of the unsynced disk changes, identified by their indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subset {
-    /// The numbers whose bit is set.
+    /// The indexes whose bit is set in this mask.
     Bits(u64),
-    /// The numbers below this one.
+    /// All indexes below the given one.
     First(usize),
-    /// This number and those above it.
+    /// All indexes from the given one upwards.
     From(usize),
-    /// This number alone.
+    /// Only the given index.
     Only(usize),
-    /// All numbers but this one.
+    /// All indexes except the given one.
     Without(usize),
-    /// Each number with this chance in percent, drawn from a seed.
+    /// A pseudorandom subset, given by a seed and the percentage probability that each index is included.
     Drawn(u64, u8),
 }
 
@@ -40,7 +40,7 @@ impl Subset {
     }
 }
 
-/// At most `most` subsets of `count` changes; the flag tells whether these are all subsets.
+/// Returns up to `most` subsets of `count` disk changes, and whether they include every possible subset.
 pub(super) fn subsets(count: usize, most: usize, rng: &mut Rng) -> (Vec<Subset>, bool) {
     if count < 32 && 1_usize << count <= most {
         return ((0..1_u64 << count).map(Subset::Bits).collect(), true);

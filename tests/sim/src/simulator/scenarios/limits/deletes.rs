@@ -1,4 +1,4 @@
-//! Deletes and compression give room on the disk back.
+//! Scenarios that check that deletes and compression free up disk space.
 
 use kv_core::{
     command::{Action, Condition, Write},
@@ -14,9 +14,10 @@ use crate::simulator::{
 };
 
 const MIB: u64 = 1024 * 1024;
-/// The size of the disk that is filled. Two fifths of the values that it takes are enough for a base merge.
+/// Capacity of the disk in the full-disk scenarios, in bytes. Deleting two fifths of the values that fit on it is
+/// enough to trigger a major compaction.
 const DISK_BYTES: u64 = 36 * MIB;
-/// Writes in a second. A node hears of the size of its files about once in that time.
+/// Number of writes per second in the full-disk scenarios. A node learns the size of its files about once per second.
 const WRITES_PER_SECOND: u64 = 20;
 
 pub(crate) fn always_compressed(plan: &mut Plan) {
@@ -25,14 +26,15 @@ pub(crate) fn always_compressed(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
 }
 
-/// Values of 2 MiB are deleted. In the files they take an eighth of that, which alone would not be worth a merge.
+/// Checks that deleting 2 MiB of compressible values frees their disk space. They only take an eighth of that size on
+/// disk, which by itself wouldn't justify a compaction.
 pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     const VALUES: usize = 32;
     const VALUES_PER_CHECKPOINT: usize = 4;
     stage.world.closing = true;
     let mut rng = stage.world.plan.stream("large values");
 
-    // A large delta would stay raw, so the values are spread over several checkpoints.
+    // A large delta would be written uncompressed, so spread the values over several checkpoints.
     for first in (0..VALUES).step_by(VALUES_PER_CHECKPOINT) {
         for number in first..first + VALUES_PER_CHECKPOINT {
             write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
@@ -56,9 +58,10 @@ pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A bulk load ends with a delta that stays raw, and is too small for a merge. The idle nodes must compress it later.
+/// Checks that idle nodes eventually compress the last delta of a bulk load, which is written uncompressed and is too
+/// small to trigger a compaction.
 pub(crate) fn bulk_load(stage: &mut ScenarioDriver) -> StepResult {
-    // So many values outweigh the first base, and are merged into a compressed one.
+    // Enough values to outweigh the initial base file, so that they are compacted into a compressed base.
     const BASE_VALUES: usize = 80;
     const VALUES: usize = 120;
     stage.world.closing = true;
@@ -82,12 +85,13 @@ pub(crate) fn bulk_load(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The size of the checkpoint files of all nodes.
+/// Returns the total size of the checkpoint files on all nodes, in bytes.
 fn stored_bytes(world: &World) -> u64 {
     world.machines.iter().flat_map(|machine| machine.disk.checkpoint_files()).map(|file| file.bytes).sum()
 }
 
-/// A single node has nobody to hand its leadership to when its disk is full.
+/// Configures a single node with a small WAL and disk reserve. With one node, leadership can't be transferred away when
+/// the disk is full.
 pub(crate) fn one_small_disk(plan: &mut Plan) {
     plan.nodes = 1;
     plan.replication = 1;
@@ -97,15 +101,17 @@ pub(crate) fn one_small_disk(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
 }
 
-/// The operator has chosen the reserve, so puts leave only the room of the log. With all its spares the log would take
-/// half of the disk, but the writes are too slow to make it that large.
+/// Like `one_small_disk`, but with a disk reserve set by the operator, so puts leave headroom only for the WAL and not
+/// for a compaction. With all its spare segments the WAL would take half the disk, but the writes are too slow for it
+/// to grow that large.
 pub(crate) fn chosen_reserve(plan: &mut Plan) {
     one_small_disk(plan);
     plan.storage.merge_room_percent = 0;
     plan.spares_max = 17;
 }
 
-/// Puts fill the disk, and two fifths of their keys are deleted. Then puts must go on, without any help.
+/// Fills the disk with puts, then deletes two fifths of the keys. Puts must then succeed again without operator
+/// intervention.
 pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     stage.world.machines[0].disk.set_bytes_max(Some(DISK_BYTES));
@@ -114,7 +120,7 @@ pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
         is_written(stage, number, Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES)))
     };
 
-    // A refusal for a moment proves nothing, since the log shrinks and makes room for further puts.
+    // A brief rejection doesn't mean that the disk is full, because WAL truncation frees space for more puts.
     let mut values = 0;
     let mut refusals = 0;
     while refusals < 5 * WRITES_PER_SECOND {
@@ -133,7 +139,7 @@ pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Sends a write once, without a client that would retry it. Returns whether it is done when the next write is due.
+/// Sends a single write without retries. Returns whether it succeeded by the time the next write is due.
 fn is_written(stage: &mut ScenarioDriver, number: usize, action: Action) -> bool {
     let write =
         Write { key: key(0, number), action, condition: Condition::Always, return_previous: false, session: None };

@@ -1,4 +1,5 @@
-//! How late keys go. Where a single key is due, nothing else is written meanwhile, so no other entry brings the shard's time.
+//! Scenarios that bound how late keys expire. In the scenarios with a single expiring key, nothing else is written in
+//! the meantime, so no other entry advances the shard's time.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -20,16 +21,16 @@ use crate::simulator::{
     world::data::key,
 };
 
-/// Most keys that expire by one entry, unless writes have just set deadlines.
+/// Maximum number of keys that one Raft entry expires, unless recent writes set new deadlines.
 const KEYS_PER_EXPIRY_MAX: usize = 256;
-/// The keys that one transaction writes.
+/// Number of keys per hash tag, all of which are written by one transaction.
 const KEYS_PER_TAG: usize = 128;
 
 fn ttl(seconds: u64) -> Ttl {
     Ttl::from_millis(seconds * 1_000).expect("the times are short")
 }
 
-/// Writes a key with a time to live, and returns when it is due.
+/// Writes a key with a TTL of `seconds`, and returns the simulated time at which it should expire.
 fn write_with_ttl(stage: &mut ScenarioDriver, number: usize, seconds: u64) -> Result<u64, &'static str> {
     stage.world.closing = true;
     write(stage, key(0, number), Action::PutWithTtl(stage.world.data.value(number), ttl(seconds)))?;
@@ -38,7 +39,7 @@ fn write_with_ttl(stage: &mut ScenarioDriver, number: usize, seconds: u64) -> Re
     Ok(stage.world.now + seconds * SECOND)
 }
 
-/// Fails the run unless all keys with deadlines are gone at this time.
+/// Runs the simulation until time `micros`, and fails the run if any key with a TTL still exists.
 fn assert_expired_at(stage: &mut ScenarioDriver, micros: u64) {
     stage.world.run_until(micros.max(stage.world.now));
     stage.world.take_effects();
@@ -58,13 +59,14 @@ fn transfer(stage: &mut ScenarioDriver, to: usize) -> StepResult {
     stage.until("the leadership has moved", |world| world.leader_of(SHARD) == Some(to))
 }
 
-/// Writes a key for whose sake the time is noted only every 8 s, and returns when it is due.
+/// Writes a key with a TTL so long that the shard only records its time every 8 s. Returns the simulated time at which
+/// the key should expire.
 fn write_with_long_ttl(stage: &mut ScenarioDriver) -> Result<u64, &'static str> {
     stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::SHARED_TIME))?;
     write_with_ttl(stage, 0, 250)
 }
 
-/// An election does not give a key its time again.
+/// Checks that a leader election doesn't restart a key's TTL.
 pub(crate) fn election(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_with_long_ttl(stage)?;
     stage.run_for(6 * SECOND);
@@ -74,7 +76,8 @@ pub(crate) fn election(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A replica that has just started gets the time with the leadership.
+/// Checks that a key expires on time after leadership moves to a freshly restarted replica, which must receive the
+/// shard's time with the transfer.
 pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_with_ttl(stage, 0, 30)?;
     stage.run_for(20 * SECOND);
@@ -86,8 +89,9 @@ pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Lets time pass, and returns for how much of it a time that no replica had applied waited for a leader. Replicas count from
-/// when they apply a time, so the shard loses that much. `timed` follows the newest entry with a time.
+/// Runs the simulation for `micros` microseconds, and returns how long the shard was leaderless while a time entry was
+/// in a log but not yet applied anywhere. Replicas measure time from when they apply such an entry, so the shard's time
+/// falls behind by that amount. `timed` tracks the index of the latest time entry.
 fn pass_with_loss(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex>) -> u64 {
     const STEP_MICROS: u64 = 10_000;
     let note = |entry: &LogEntry| {
@@ -109,8 +113,9 @@ fn pass_with_loss(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex
     lost
 }
 
-/// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
-/// throughout, and no restart loses time. Every second leader is back before the others miss it.
+/// Checks that rolling restarts don't delay a key's expiry. Each round restarts both followers and then the leader, so
+/// every new leader has only just started, and a quorum is always up. In every second round, the leader is back before
+/// the others notice its absence.
 pub(crate) fn rolling_restarts(stage: &mut ScenarioDriver) -> StepResult {
     let mut due = write_with_long_ttl(stage)?;
     let timed = Cell::default();
@@ -129,7 +134,8 @@ pub(crate) fn rolling_restarts(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A crash of all nodes costs a key the time for which they are down, and a thirtieth of what it has left.
+/// Checks that a crash of all nodes delays a key's expiry only by the downtime plus a thirtieth of the key's remaining
+/// TTL.
 pub(crate) fn restart_of_all(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_with_ttl(stage, 0, 60)?;
     stage.run_for(29 * SECOND);
@@ -138,8 +144,9 @@ pub(crate) fn restart_of_all(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The followers restart while the leader is paused, so the shard's time falls behind the leader's estimate. Then a key gets
-/// a deadline, and the old leader leads again. Its old estimate must not make that key go early.
+/// Checks that a deposed leader's outdated time estimate doesn't expire a key early. The followers restart while the
+/// leader is paused, so the shard's time falls behind that estimate. A key is then written with a TTL, and the old
+/// leader becomes leader again.
 pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
     let first_due = write_with_long_ttl(stage)?;
     stage.run_for(6 * SECOND);
@@ -154,7 +161,8 @@ pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A restore writes in any order. So no key may expire while it runs, or a timer of a topic would fire too soon.
+/// Checks that no key expires during a restore. A restore writes keys in any order, so a topic's timer could otherwise
+/// fire too early.
 pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
     let note = |stage: &mut ScenarioDriver, progress| {
         let restore = Restore { number: 1, backup: 1, progress };
@@ -180,14 +188,16 @@ pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Begins a transaction that writes all keys of a hash tag with a time to live.
+/// Starts a transaction that writes `KEYS_PER_TAG` keys under one hash tag with the given TTL, without waiting for the
+/// response.
 fn begin_timed_writes(stage: &mut ScenarioDriver, tag: usize, ttl: Ttl) {
     let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl))) };
     let transaction = Transaction { mutations: (0..KEYS_PER_TAG).map(put).collect(), ..Transaction::default() };
     stage.world.call(0, Operation::Transact(Box::new(transaction)));
 }
 
-/// 6,144 keys are due at once. They go in small entries, and within half a second. One entry a tick would take 1.2 s.
+/// Checks that 6,144 keys that are due at the same time expire in small batches and within half a second. One batch per
+/// tick would take 1.2 s.
 pub(crate) fn mass_expiry(stage: &mut ScenarioDriver) -> StepResult {
     const TAGS: usize = 48;
     for tag in 0..TAGS {
@@ -214,7 +224,8 @@ pub(crate) fn slow_syncs(plan: &mut Plan) {
     plan.costs.sync_micros_max = 40_000;
 }
 
-/// For two seconds, writers set 512 deadlines in the time of one sync. Expiries of 256 keys would fall ever further behind.
+/// Checks that expiry keeps up with writers that set 512 deadlines per WAL sync for two seconds. With a fixed batch
+/// size of 256 keys, expiry would fall further and further behind.
 pub(crate) fn writers_outrun_commits(stage: &mut ScenarioDriver) -> StepResult {
     const TAGS: usize = 200;
     stage.world.closing = true;
@@ -224,7 +235,7 @@ pub(crate) fn writers_outrun_commits(stage: &mut ScenarioDriver) -> StepResult {
         stage.run_for(SECOND / 100);
     }
 
-    // This key was written 0.8 s ago. That is enough for its time to live, its own commit, and two expiries.
+    // This key was written 0.8 s ago, which is long enough for its TTL, its own commit and two expiry batches.
     stage.world.take_effects();
     let old = key(TAGS - 80, KEYS_PER_TAG - 1);
     if stage.world.data.versions.of(&old).last().ok_or("the key is written")?.exists() {

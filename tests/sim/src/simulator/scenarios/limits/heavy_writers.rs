@@ -1,6 +1,7 @@
-//! Heavy writers make neither the short puts of others fail, nor a replacement go on for ever.
+//! Scenarios that check that heavy writers neither cause other clients' small puts to fail, nor prevent a replica
+//! replacement from finishing.
 //!
-//! Values and bounds are about a sixteenth of those of a node with 512 MiB that gets values of 256 KiB.
+//! Values and limits are scaled to about a sixteenth of those on a node with 512 MiB that receives 256 KiB values.
 
 use fastrand::Rng;
 use kv_core::{
@@ -24,10 +25,10 @@ use crate::{
 const KIB: usize = 1024;
 const LONG_BYTES: usize = 16 * KIB;
 const SHORT_BYTES: usize = 8;
-/// The time between two looks of the callers.
+/// Interval at which the simulated writers poll for responses and send new requests, in microseconds.
 const STEP_MICROS: u64 = 20_000;
 
-/// The shard's log reaches its bounds first.
+/// Configures limits so that the shard's Raft log fills up first.
 pub(super) fn small_shard(plan: &mut Plan) {
     plan.settings.active_bytes_max = 256 * KIB;
     plan.settings.kept_bytes_max = 256 * KIB;
@@ -36,7 +37,7 @@ pub(super) fn small_shard(plan: &mut Plan) {
     plan.storage = Storage::default();
 }
 
-/// The node's memtables and logs reach their bounds first.
+/// Configures limits so that the node-wide memtable and Raft log budgets fill up first.
 pub(super) fn small_nodes(plan: &mut Plan) {
     small_shard(plan);
     plan.shards = 6;
@@ -44,7 +45,8 @@ pub(super) fn small_nodes(plan: &mut Plan) {
     plan.settings.kept_node_bytes_max = 2048 * KIB;
 }
 
-/// Many callers write long values faster than checkpoints take them. Short puts must succeed at their first attempt.
+/// Many clients write large values faster than checkpoints can flush them. Over 99% of concurrent small puts must still
+/// succeed on their first attempt.
 pub(super) fn short_puts(stage: &mut ScenarioDriver) -> StepResult {
     const CALLERS: usize = 64;
     const STEPS: usize = 600;
@@ -52,7 +54,7 @@ pub(super) fn short_puts(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("heavy writers");
     let step_micros = std::mem::replace(&mut stage.world.plan.costs.step_micros, rng.u64(40_000..80_000));
 
-    // A caller stays with its key until that is written, as a client that retries does.
+    // Each writer keeps its key until the write succeeds, like a client that retries.
     let mut callers: Vec<_> = (0..CALLERS).map(|number| (number, None)).collect();
     let mut short = Vec::new();
     let mut written_late = 0;
@@ -93,7 +95,8 @@ pub(super) fn short_puts(stage: &mut ScenarioDriver) -> StepResult {
     (refused > 0).then_some(()).ok_or("long puts are refused")
 }
 
-/// There is a spare node, the cluster's minutes last a second, and the log can't bridge the copy of the shard.
+/// Configures a spare node, a failure detection "minute" of one second, and moves so slow that the leader can't retain
+/// its Raft log while the shard is copied.
 pub(super) fn slow_moves(plan: &mut Plan) {
     plan.nodes = 4;
     plan.settings.silence_ticks = 20;
@@ -104,8 +107,8 @@ pub(super) fn slow_moves(plan: &mut Plan) {
     plan.storage = Storage::default();
 }
 
-/// A node dies, and its shard is overwritten at one to six times the rate of moves. The new replica must be there
-/// before the shard has been overwritten three times.
+/// Crashes a node while its shard is overwritten at one to six times the rate limit for moves. The replacement replica
+/// must be in place before the shard has been overwritten three times.
 pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
     const KEYS: usize = 256;
     const VALUE_BYTES: usize = 4 * KIB;
@@ -149,7 +152,7 @@ pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
     (streams(stage.world) != Ok(1)).then_some(()).ok_or("a further round is needed")
 }
 
-/// Sends a put of random bytes to the leader of its shard, without a client that would retry it.
+/// Sends a put with a random value of `bytes` bytes directly to the shard's leader, without retries.
 fn put(world: &mut World, number: usize, bytes: usize, rng: &mut Rng) -> Result<RequestId, &'static str> {
     let key = key(number, 0);
     let position = position(key.as_bytes());

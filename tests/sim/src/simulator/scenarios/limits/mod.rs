@@ -1,8 +1,9 @@
-//! Limits on time and work of scans, watches, expiry and transactions, on the room that deleted keys take, and on what
-//! heavy writers cost others.
+//! Scenarios that bound the latency and work of scans, watches, expiry and transactions, the disk space used by deleted
+//! keys, and the impact of heavy writers on other clients.
 //!
-//! Under all faults together nothing bounds how late things are. So each scenario here has at most four nodes and one
-//! kind of fault. The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge it too.
+//! With all kinds of faults combined, there is no bound on latency. Each scenario therefore has at most four nodes and
+//! one kind of fault. The seed selects the scenario and randomizes the load and delays. All checks of an ordinary run
+//! also apply.
 
 mod deletes;
 mod expiry;
@@ -23,7 +24,7 @@ use crate::simulator::{
     world::World,
 };
 
-/// A scenario: its name, its changes of the plan, and its course.
+/// A scenario definition: its name, a function that adjusts the plan, and a function that drives the run.
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
@@ -55,19 +56,20 @@ const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// So many seeds in a row play each scenario once.
+/// Number of limit scenarios. This many consecutive seeds run each scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
-/// Plays the scenario of a seed, and judges the run.
+/// Runs the limit scenario that `seed` selects, and checks the run for violations.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize], seed, trace)
 }
 
-/// The same for the scenario of this name. A seed that is kept so still means the same when scenarios are added.
+/// Runs the limit scenario with the given name, and checks the run for violations. A seed saved with a scenario name
+/// keeps its meaning when more scenarios are added.
 ///
 /// # Panics
-/// If no scenario has the name.
+/// Panics if there is no scenario with that name.
 #[must_use]
 pub fn run_named(name: &str, seed: u64, trace: Trace) -> ScenarioOutcome {
     let scenario = SCENARIOS.iter().find(|(other, ..)| *other == name).expect("a scenario has this name");

@@ -1,4 +1,4 @@
-//! The work of a scan in one turn.
+//! A scenario that bounds the work a scan does in one event loop turn.
 
 use kv_core::{
     command::{Action, Mutation, Transaction},
@@ -15,9 +15,10 @@ use crate::simulator::{
 };
 
 const VALUE_BYTES: usize = 64 * 1024;
-/// The deleted keys. Their values are three times the work of a page.
+/// The numbers of the keys to delete. Their values add up to three times the work limit of one scan page.
 const DELETED: std::ops::Range<usize> = 100..196;
-/// Most bytes that a turn may read: its budget, the work of a page, and the last read of that page.
+/// Maximum number of bytes that a scan may read in one event loop turn: the turn's budget, plus the work limit of one
+/// page, plus that page's last read.
 const TURN_BYTES_MAX: usize = VALUE_BYTES + (2 << 20) + ((1 << 20) + 2 * VALUE_BYTES);
 
 pub(crate) fn small_turns(plan: &mut Plan) {
@@ -25,8 +26,8 @@ pub(crate) fn small_turns(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 100;
 }
 
-/// The key index still holds many keys that are deleted. Pages end among them without an entry, and the scan has to find the
-/// key behind them.
+/// Scans a range in which the key index still contains many deleted keys. Some pages end among those keys and return no
+/// entries, and the scan must still find the live key that follows them.
 pub(crate) fn deleted_keys(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     for number in DELETED {

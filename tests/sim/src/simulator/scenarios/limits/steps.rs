@@ -1,4 +1,4 @@
-//! Steps that several of these scenarios take.
+//! Helpers shared by the limit scenarios.
 
 use kv_core::{
     command::{Action, Condition, Write},
@@ -8,7 +8,7 @@ use kv_core::{
 
 use crate::simulator::scenarios::changes::stage::{SHARD, ScenarioDriver, StepResult};
 
-/// Writes a key, and waits for the answer.
+/// Writes a key through a simulated client, and waits for the response.
 pub(super) fn write(stage: &mut ScenarioDriver, key: Key, action: Action) -> StepResult {
     let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
     stage.world.data.last += 1;

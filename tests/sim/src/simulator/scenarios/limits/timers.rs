@@ -1,4 +1,4 @@
-//! The timers of topics harm neither their node nor the expiry of other keys.
+//! Scenarios that check that topic timers neither harm their node nor delay the expiry of other keys.
 
 use kv_core::{
     command::{Action, Lifetime, Mutation, Transaction},
@@ -33,7 +33,7 @@ fn ttl(micros: u64) -> Ttl {
     Ttl::from_millis(micros / 1_000).expect("the times are short")
 }
 
-/// Creates a partition in [`SHARD`].
+/// Creates a topic partition that is stored in [`SHARD`].
 pub(crate) fn create_partition(stage: &mut ScenarioDriver) -> Result<Partition, &'static str> {
     stage.until("the shard has level 5", |world| world.observer.level(SHARD) >= Some(Level::FAIR_EXPIRY))?;
 
@@ -49,7 +49,7 @@ pub(crate) fn create_partition(stage: &mut ScenarioDriver) -> Result<Partition, 
     Ok(partition)
 }
 
-/// Sends a command once, without a client that would retry it.
+/// Sends a topic command directly to the shard's leader, without retries.
 fn send(stage: &mut ScenarioDriver, partition: &Partition, action: TopicAction) -> Result<RequestId, &'static str> {
     let leader = leader(stage)?;
     let command = TopicCommand { partition: partition.clone(), topic_id: 0, action };
@@ -59,7 +59,7 @@ fn send(stage: &mut ScenarioDriver, partition: &Partition, action: TopicAction) 
     Ok(stage.world.ask_for_answer(leader, SHARD, Operation::Transact(Box::new(transaction))))
 }
 
-/// Sends delayed messages, and returns whether they are stored a tenth of a second later.
+/// Publishes `messages` with a delivery delay, and returns whether the publish succeeded within 100 ms.
 pub(crate) fn publish(
     stage: &mut ScenarioDriver,
     partition: &Partition,
@@ -77,15 +77,15 @@ fn small_messages(world: &mut World) -> Vec<Value> {
     (0..100).map(|number| world.data.value(number)).collect()
 }
 
-/// With slow syncs, few transactions are enough for locks that overlap.
+/// Configures two shards with slow WAL syncs, so that a few transactions are enough for their locks to overlap.
 pub(crate) fn long_held_locks(plan: &mut Plan) {
     plan.shards = 2;
     plan.costs.sync_micros_min = 10_000;
     plan.costs.sync_micros_max = 15_000;
 }
 
-/// Transactions that only read keep locks on ever new keys of a partition. Its timers must fire, a later key of
-/// the shard must expire, and a publish must get through.
+/// Read-only transactions continuously lock new keys in a topic partition. The partition's timers must still fire, a
+/// key with a later deadline in the same shard must expire, and a publish must succeed.
 pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     let partition = create_partition(stage)?;
@@ -113,7 +113,8 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
     Ok(())
 }
 
-/// Keeps so many transactions under way, which read a key of their primary shard and one of the partition.
+/// Keeps `readers` read-only transactions in flight for `micros` microseconds. Each reads one key in its primary shard
+/// and one key in the topic partition.
 fn read_for(
     world: &mut World,
     partition: &Partition,
@@ -145,14 +146,15 @@ fn read_for(
                 *call = Some((request, transaction));
             }
 
-            // Readers that ran in step would all free their locks at once.
+            // Stagger the readers. In lockstep, they would all release their locks at the same time.
             world.run_until(world.now + SECOND / 250);
         }
     }
     Ok(())
 }
 
-/// Half of the seeds have a chosen reserve.
+/// Configures a single node with a small disk. Half of the seeds simulate a reserve set by the operator, with no
+/// compaction headroom.
 pub(crate) fn small_disk(plan: &mut Plan) {
     one_small_disk(plan);
     if plan.stream("reserve").bool() {
@@ -160,15 +162,15 @@ pub(crate) fn small_disk(plan: &mut Plan) {
     }
 }
 
-/// Delayed messages fill the disk, and come due together. The node must keep the room for deletes, and a later key must
-/// expire. With a larger disk, all messages must arrive.
+/// Fills the disk with delayed messages that all come due together. The node must keep enough free space for deletes,
+/// and a key with a later deadline must still expire. Once the disk is enlarged, all messages must be delivered.
 pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("large values");
     stage.world.machines[0].disk.set_bytes_max(Some(rng.u64(14..20) * MIB));
 
-    // More timers than one expiry takes stand between the large ones and the key.
+    // Put more timers between the large messages and the key than one expiry batch can process.
     let due = stage.world.now + 40 * SECOND;
     for _ in 0..6 {
         let messages = small_messages(stage.world);
@@ -186,7 +188,7 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
         refusals = if publish(stage, &partition, vec![message], left_micros) { 0 } else { refusals + 1 };
     }
 
-    // Under a chosen reserve, a merge may fill the disk for a moment, until it gives up.
+    // With a reserve set by the operator, a compaction may briefly fill the disk before it aborts.
     stage.world.run_until(due);
     let is_spent =
         |world: &World| world.machines[0].disk.bytes_free() < Some(world.plan.settings.disk_reserve_bytes / 2);
@@ -205,7 +207,8 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
     Ok(())
 }
 
-/// Large values are put under the keys of timers that claim to be empty. They must expire as other keys do.
+/// Writes large values under timer keys that declare a size of zero. These forged timers must expire like ordinary
+/// keys.
 pub(crate) fn forged_timers(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     create_partition(stage)?;

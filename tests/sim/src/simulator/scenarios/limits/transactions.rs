@@ -1,4 +1,4 @@
-//! Progress of transactions that meet each other's locks.
+//! Scenarios that check that transactions make progress under lock contention.
 
 use kv_core::{
     command::{Lifetime, Mutation, Transaction},
@@ -19,19 +19,19 @@ use crate::simulator::{
 };
 
 const OTHER_SHARD: ShardId = ShardId(2);
-/// Readers must get through in each period of this length.
+/// Length of one measurement period, in microseconds. Readers must make progress in every period.
 const PERIOD_MICROS: u64 = 4 * SECOND;
-/// The writer's share is judged over so many periods. One has only three turns of the writer, and random pauses decide how
-/// late each of them begins.
+/// Number of periods over which the writer's throughput is measured. A single period is too noisy: the writer only gets
+/// three turns in it, and random backoff delays the start of each.
 const PERIODS: usize = 6;
 
 pub(crate) fn two_shards(plan: &mut Plan) {
     plan.shards = 2;
 }
 
-/// Callers without a session write, or only read, the same two keys again and again, half of them with each key as the primary
-/// shard. One node coordinates all, or two do. Their tries stay in step unless they wait for different times. Some must commit in
-/// each second.
+/// Clients without sessions repeatedly write, or only read, the same two keys in transactions. Half of them use each
+/// key's shard as the primary, and either one or two nodes coordinate. Their retries stay in lockstep unless they back
+/// off for different times. At least one transaction must commit every second.
 pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("callers");
     let callers = [8, 32][rng.usize(..2)];
@@ -70,7 +70,8 @@ pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Sends a transaction that writes or reads a key in each of two shards. The read of a key that is never written makes it unique.
+/// Sends a transaction that writes or reads one key in each of two shards. It also reads a key that is never written,
+/// which makes the transaction unique.
 fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bool) -> (RequestId, Transaction) {
     world.data.last += 1;
     let mutations =
@@ -87,7 +88,7 @@ fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bo
     (world.ask_for_answer(node, primary, Operation::Transact(Box::new(transaction.clone()))), transaction)
 }
 
-/// A hash tag of each shard.
+/// Returns each of the two shards together with the number of a hash tag that maps to it.
 pub(super) fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str> {
     let tags = [SHARD, OTHER_SHARD].map(|shard| {
         let arc = world.machines[0].shard_status(shard)?.arc?;
@@ -97,8 +98,8 @@ pub(super) fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str>
     Ok([one, other])
 }
 
-/// One caller writes two keys again and again, first alone, and then beside callers that read both as often as they can. The
-/// writer must keep half of its commits, and the readers must get through too.
+/// One client repeatedly writes two keys, first alone and then while other clients read both keys as fast as they can.
+/// The writer must keep at least half of its throughput, and the readers must make progress too.
 pub(crate) fn readers_yield_to_writer(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("both shards have level 3", |world| {
         [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::READ_ONLY_PREPARES))
@@ -112,7 +113,8 @@ pub(crate) fn readers_yield_to_writer(stage: &mut ScenarioDriver) -> StepResult 
     Ok(())
 }
 
-/// The commits of one writer and of so many readers in each of `N` periods. Half of the readers have each key as their primary shard.
+/// Runs one writer concurrently with `readers` readers for `N` periods, and returns the commits per period of the
+/// writer and of the readers. Half of the readers use each key's shard as their primary.
 fn contend<const N: usize>(world: &mut World, readers: usize) -> Result<[[u64; N]; 2], &'static str> {
     let [one, other] = tags(world)?;
     let start = world.now;

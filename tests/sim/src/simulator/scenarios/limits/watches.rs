@@ -1,4 +1,4 @@
-//! Watches that fall behind the history, or must not.
+//! Scenarios that check when a watch falls behind the retained change history, and when it must not.
 
 use kv_core::{command::Action, range::KeyRange};
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// The history holds the changes of about a second.
+/// Size limit of the watch history, in bytes. It holds about one second of changes.
 const HISTORY_BYTES: usize = 8 * 1024;
 
 pub(crate) fn short_history(plan: &mut Plan) {
@@ -20,8 +20,9 @@ pub(crate) fn short_history(plan: &mut Plan) {
     plan.workload.operations_per_second = 100;
 }
 
-/// Other keys change for much longer than the history lasts, and the watch keeps its place. So it does when it begins
-/// again from its token. Then its reader stops while its key changes. That costs the watch its place, and the nodes nothing.
+/// Checks that an idle watch keeps its position while other keys change for much longer than the history covers, even
+/// when it resumes from its token. The client then stops reading while the watched key changes. The watch must lose its
+/// position, and the nodes must not use more memory.
 pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.add_watch(KeyRange::key(&key(0, 0)), false, 0);
     pass(stage, 12);
@@ -54,7 +55,8 @@ pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Lets seconds pass in which no node keeps much more than its bound. A node cuts its histories at each tick.
+/// Runs the simulation for `seconds` seconds, and fails the run if any node's watch history exceeds twice its limit.
+/// Nodes trim their histories on every tick.
 fn pass(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
         stage.run_for(SECOND / 10);

@@ -1,4 +1,4 @@
-//! A node fails, and its shards go on elsewhere.
+//! Failover scenarios: a node fails, and other nodes take over its shards.
 
 use kv_core::types::Term;
 
@@ -10,9 +10,11 @@ use crate::simulator::{
 };
 
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
-/// The followers' promises run out after 375 ms, which they notice at their next tick.
+/// Maximum time to elect a new leader with read leases enabled, in microseconds. The followers' lease promises expire
+/// after 375 ms, which they notice on their next tick.
 const ELECTION_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
-/// Each step of the election waits for a slow sync. A slow node's own election timeout is over a second.
+/// Maximum time to elect a new leader when the election involves a slow node, in microseconds. Each step of the
+/// election waits for a slow sync. The slow node's own election timeout is over a second.
 const ELECTION_WITH_SLOW_NODE_MICROS_MAX: u64 = 700 * MILLI;
 const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
 
@@ -37,12 +39,13 @@ pub(super) fn kill_with_leases(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.stop(stage.draw_leader(), false, "killed");
     assert_elected_within(stage, ELECTION_WITH_LEASES_MICROS_MAX);
 
-    // A client that has just missed the new leader waits a quarter of the time for which it has searched.
+    // A client that just missed the new leader backs off for a quarter of the time it has spent searching.
     stage.assert_pause_at_most(ELECTION_WITH_LEASES_MICROS_MAX / 4);
     Ok(())
 }
 
-/// One follower gets the leader's last appends only as the connection ends, so its log is shorter than the other's.
+/// Kills a leader whose last appends reach one follower only as the connection closes, so that follower's log is
+/// shorter than the other's. Writes must still resume quickly.
 pub(super) fn kill_with_late_messages(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let kill_at = stage.world.now + 200 * MILLI;
@@ -55,7 +58,8 @@ pub(super) fn kill_with_late_messages(stage: &mut ScenarioDriver) -> StepResult 
     Ok(())
 }
 
-/// Four voters can split the vote, but that must be rare.
+/// Kills one of five nodes, and checks that most of its shards quickly elect a new leader. The four remaining voters
+/// can split the vote, but that must be rare.
 pub(super) fn kill_one_of_five(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let led: Vec<_> =
@@ -77,7 +81,8 @@ pub(super) fn kill_gathered(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Only a follower on a slow node gets the leader's last appends, so the other one can't win the election.
+/// Kills a leader whose last appends only reached the follower on a slow node, so the healthy follower can't win the
+/// election. A leader must still be elected in time.
 pub(super) fn kill_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let slow = stage.draw_leader();
     stage.world.set_slow(slow, SlownessKind::Disk, true);
@@ -95,7 +100,7 @@ pub(super) fn kill_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Lets so much time pass. Fails the run if a shard has had no leader in all of it.
+/// Runs the simulation for `micros_max` microseconds, and fails the run if any shard had no leader for that whole time.
 fn assert_elected_within(stage: &mut ScenarioDriver, micros_max: u64) {
     let mut leaderless = stage.world.shards();
     for _ in 0..micros_max / (10 * MILLI) {
@@ -121,13 +126,13 @@ pub(super) fn freeze(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// One follower alone loses its leader. That must depose nobody.
+/// Repeatedly resets one follower's connection to its leader, and checks that this doesn't depose any leader.
 pub(super) fn resets(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("resets");
     let leader = stage.draw_leader();
     let before = terms(stage.world);
 
-    // The planner's first hand-over comes after ten seconds.
+    // Finish before the planner's first leadership transfer, which comes after ten seconds.
     for _ in 0..10 {
         stage.world.reset_connection((leader + 1) % 3, leader);
         stage.run_for(rng.u64(..600 * MILLI));
@@ -140,7 +145,7 @@ pub(super) fn resets(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The highest term of each shard.
+/// Returns the highest Raft term of each shard, across all of its replicas.
 fn terms(world: &World) -> Vec<Option<Term>> {
     let highest = |shard| world.machines.iter().filter_map(|machine| Some(machine.shard_status(shard)?.term)).max();
     world.shards().into_iter().map(highest).collect()

@@ -1,4 +1,4 @@
-//! The steps and measurements that these scenarios share.
+//! Helpers and measurements shared by the pause scenarios.
 
 use std::ops::Range;
 
@@ -12,13 +12,13 @@ use crate::simulator::{
     world::{World, clients::latencies::CompletedCall},
 };
 
-/// A millisecond, in microseconds.
+/// One millisecond, in microseconds.
 pub(super) const MILLI: u64 = 1_000;
 
-/// The property of the scenarios that bound a pause.
+/// The property name that failure reports use when clients see a longer pause than a scenario allows.
 pub(super) const NO_PAUSE: &str = "clients notice no pause";
 
-/// The number of shards with keys that each node leads.
+/// Returns the number of shards that each node leads, excluding the meta shard.
 pub(super) fn leaderships(world: &World) -> Vec<usize> {
     let mut counts = vec![0; world.machines.len()];
     for leader in world.membership.map.shards[1..].iter().filter_map(|row| world.leader_of(row.shard)) {
@@ -27,7 +27,7 @@ pub(super) fn leaderships(world: &World) -> Vec<usize> {
     counts
 }
 
-/// Whether the planner has placed all leaders, and these lead.
+/// Returns whether the planner has finished placing leaders, and every shard is led by its preferred leader.
 fn is_settled(world: &World) -> bool {
     let is_led = world
         .membership
@@ -40,9 +40,10 @@ fn is_settled(world: &World) -> bool {
 }
 
 impl ScenarioDriver<'_> {
-    /// Fails the run unless the leaders are placed within so many seconds. Then the cluster is left alone for a moment.
+    /// Waits until every shard is led by its preferred leader, and fails the run if that takes more than `seconds`
+    /// seconds. Then runs the cluster for up to one more second.
     pub(super) fn settle_within(&mut self, seconds: u64) {
-        // A look at all shards after each event would take most of the run's time.
+        // Poll every 100 ms, because checking all shards after each event would dominate the run time.
         let limit = self.world.now + seconds * SECOND;
         while self.world.failure.is_none() && !is_settled(self.world) {
             if self.world.now >= limit {
@@ -56,7 +57,8 @@ impl ScenarioDriver<'_> {
         self.run_for(micros);
     }
 
-    /// Gathers the leaders, and returns their node.
+    /// Switches the cluster to the `gathered` leader mode, waits until one node leads all shards, and returns that
+    /// node.
     pub(super) fn gather(&mut self) -> Result<usize, &'static str> {
         self.set_leaders("gathered")?;
         self.settle_within(20);
@@ -69,7 +71,7 @@ impl ScenarioDriver<'_> {
         set(self, Setting::Leaders, value.map(|value| value as u64))
     }
 
-    /// Runs `part` while the clients begin no operation.
+    /// Runs `part` with the workload paused, so that clients start no new operations.
     pub(super) fn without_writes(&mut self, part: impl FnOnce(&mut Self)) {
         self.world.closing = true;
         part(self);
@@ -80,20 +82,21 @@ impl ScenarioDriver<'_> {
         }
     }
 
-    /// A node that leads some shard.
+    /// Returns a random node that leads at least one shard.
     pub(super) fn draw_leader(&self) -> usize {
         let counts = leaderships(self.world);
         let leaders: Vec<usize> = (0..counts.len()).filter(|node| counts[*node] > 0).collect();
         self.world.plan.stream("the victim").choice(leaders).unwrap_or(0)
     }
 
-    /// The operations that began within these times, and have ended.
+    /// Returns the completed client operations whose start time is in the range `began`.
     pub(super) fn calls(&self, began: Range<u64>) -> impl Iterator<Item = &CompletedCall> {
         self.world.completed_calls.iter().flatten().filter(move |call| began.contains(&call.began))
     }
 
-    /// Lets two seconds pass. Fails the run if a write in a session fails, or ends more than `micros_max` after both
-    /// now and its own beginning. A write without a session can only wait for its node.
+    /// Runs the simulation for two seconds, and fails the run if a write in a session fails or takes more than
+    /// `micros_max`. The time is measured from now or from the write's start, whichever is later. Writes without a
+    /// session are exempt, because they can only wait for their original node.
     pub(super) fn assert_pause_at_most(&mut self, micros_max: u64) {
         let from = self.world.now;
         self.run_for(2 * SECOND);

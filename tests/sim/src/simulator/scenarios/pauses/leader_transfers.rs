@@ -1,4 +1,4 @@
-//! Hand-overs that no client notices.
+//! Scenarios that check that leadership transfers are invisible to clients.
 
 use kv_core::types::{NodeId, ShardId};
 
@@ -11,7 +11,8 @@ use crate::simulator::{
 
 const LEADER_TRANSFER_MICROS_MAX: u64 = 60 * MILLI;
 
-/// Few shards with many writes, some async and some without a session. Lookups miss, so entries are applied late.
+/// Configures two shards with many writes, some async and some without a session. Lookups miss the cache, so entries
+/// are applied late.
 pub(super) fn mixed_writes(plan: &mut Plan) {
     plan.shards = 2;
     plan.workload.operations_per_second = 400;
@@ -29,7 +30,7 @@ pub(super) fn under_load(stage: &mut ScenarioDriver) -> StepResult {
         let leader = stage.world.leader_of(shard).ok_or("the shard has a leader")?;
         let successor = (leader + rng.usize(1..=2)) % 3;
 
-        // The followers have an entry long before its leader may apply it.
+        // Slow the leader down, so that the followers have each entry long before the leader can apply it.
         stage.world.machines[leader].slow_factor = 6;
         stage.run_for(20 * MILLI);
         stage.world.ask_for_transfer(leader, shard, NodeId(successor as u64 + 1));
@@ -49,11 +50,11 @@ pub(super) fn under_load(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The leader never applies what it has proposed, and must hand over all the same.
+/// Stalls a leader's disk. The leader can't apply the entries it proposed, but must still transfer its leadership.
 pub(super) fn stalled_disk(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     stage.world.machines[victim].stalled_until = stage.world.now + 4 * SECOND;
-    // Half a second to notice the stall, a quarter to wait, and the client's own pause.
+    // Allow 500 ms to detect the stall, 250 ms of waiting, and the client's own backoff.
     stage.assert_pause_at_most(1_400 * MILLI);
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Limits on the pauses that clients see when a node fails or is slow, and on the placement of leaders.
+//! Scenarios that bound the pauses clients see when a node fails or is slow, and that check leader placement.
 //!
-//! Unless it says otherwise, each scenario has three nodes, twelve shards, syncs of a millisecond, and clients that
-//! only write. The seed chooses the scenario, and draws the node, the moment and all delays. All checks of an ordinary
-//! run judge it too.
+//! Unless stated otherwise, each scenario has three nodes, twelve shards, 1 ms syncs and a write-only workload. The
+//! seed selects the scenario and randomizes the target node, the timing and all delays. All checks of an ordinary run
+//! also apply.
 
 mod failover;
 mod helpers;
@@ -21,7 +21,7 @@ use crate::simulator::{
     world::{World, faults::bursts::slowness::SlownessKind},
 };
 
-/// A scenario: its name, its changes of the plan, and its course.
+/// A scenario definition: its name, a function that adjusts the plan, and a function that drives the run.
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
@@ -54,10 +54,10 @@ const SCENARIOS: &[Scenario] = &[
     ("equal nodes are in distant sites", slow_nodes::several_nodes, slow_nodes::sites),
 ];
 
-/// So many seeds in a row play each scenario once.
+/// Number of pause scenarios. This many consecutive seeds run each scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
-/// Plays the scenario of a seed, and judges the run.
+/// Runs the pause scenario that `seed` selects, and checks the run for violations.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];

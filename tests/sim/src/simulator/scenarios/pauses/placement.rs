@@ -1,4 +1,4 @@
-//! Leaders go where the settings and the operator put them, and stay there.
+//! Scenarios that check that leaders move to where the settings and the operator place them, and stay there.
 
 use kv_core::{
     cluster_settings::{Setting, zone_hash},
@@ -17,7 +17,8 @@ use crate::{
     },
 };
 
-/// A leader waits a minute between two hand-overs of one shard to the preferred leader.
+/// Timeout for leaders to settle a second time, in seconds. A leader waits one minute between two transfers of the same
+/// shard to its preferred leader.
 const SETTLE_AGAIN_SECONDS: u64 = 80;
 
 pub(super) fn any_size(plan: &mut Plan) {
@@ -42,7 +43,8 @@ pub(super) fn one_large_key(plan: &mut Plan) {
     plan.workload.operations_per_second = 10;
 }
 
-/// A leadership can pass only to another replica of its shard, so only those nodes are compared with its leader.
+/// Fails the run unless leaderships are evenly spread. Leadership can only move to another replica of the same shard,
+/// so each leader is only compared with the nodes that host those replicas.
 fn expect_even(stage: &mut ScenarioDriver) {
     let counts = leaderships(stage.world);
     let is_uneven = stage.world.membership.map.shards[1..].iter().any(|row| {
@@ -55,7 +57,7 @@ fn expect_even(stage: &mut ScenarioDriver) {
     }
 }
 
-/// Runs `part`, and fails the run if any row changes meanwhile.
+/// Runs `part`, and fails the run if any row of the shard map has changed afterwards.
 fn without_reordering(stage: &mut ScenarioDriver, part: impl FnOnce(&mut ScenarioDriver)) {
     let before = stage.world.membership.map.shards.clone();
     part(stage);
@@ -95,12 +97,13 @@ pub(super) fn modes(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// An operator gives one node two thirds of the shards, and takes that back later.
+/// An operator makes one node the preferred leader of two thirds of the shards, and later reverts that. The choice must
+/// persist until then.
 pub(super) fn choices(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.plan.workload.operations_per_second = 10;
     stage.settle_within(20);
     for shard in (1..=8).map(ShardId) {
-        // Through another order first, since the shard may have this one already.
+        // Switch to a different order first, because the shard may already have the target order.
         stage.reorder(shard, &[0, 2, 1])?;
         stage.reorder(shard, &[0, 1, 2])?;
     }

@@ -1,4 +1,5 @@
-//! A slow node gives its leaderships away once, and a cluster that is slow as a whole keeps them.
+//! Scenarios that check that a slow node transfers its leaderships away exactly once, and that leaderships stay put if
+//! the whole cluster is slow.
 
 use std::ops::Range;
 
@@ -12,7 +13,8 @@ use crate::simulator::{
 const HIDDEN: &str = "a slow node slows no client";
 const STEADY: &str = "leaderships do not flap";
 
-/// An input takes about fifty times as long as on a real machine, so that an overload can be simulated.
+/// Makes each input about fifty times as expensive as on a real machine, so that it is feasible to simulate an
+/// overload.
 pub(super) fn weak_machines(plan: &mut Plan) {
     plan.costs.input_micros = 500;
     plan.inbox.turn_inputs_max /= 50;
@@ -22,14 +24,14 @@ pub(super) fn weak_machines(plan: &mut Plan) {
     plan.workload.keys = 4_000;
 }
 
-/// The latency that so many hundredths of the operations kept to.
+/// Returns the given latency percentile, in microseconds, of the operations whose start time is in the range `began`.
 fn percentile(stage: &ScenarioDriver, began: Range<u64>, percent: usize) -> u64 {
     let mut micros: Vec<u64> = stage.calls(began).map(|call| call.ended - call.began).collect();
     micros.sort_unstable();
     micros.get(micros.len() * percent / 100).copied().unwrap_or(u64::MAX)
 }
 
-/// Runs `part`. Fails the run if a shard elects a leader meanwhile, or a node turns slow.
+/// Runs `part`, and fails the run if any shard elects a leader or any node classifies itself as slow in the meantime.
 fn without_changes(stage: &mut ScenarioDriver, part: impl FnOnce(&mut ScenarioDriver)) {
     let changes = |stage: &ScenarioDriver| (stage.world.counts.elections, stage.world.counts.turned_slow);
     let before = changes(stage);
@@ -42,7 +44,8 @@ fn without_changes(stage: &mut ScenarioDriver, part: impl FnOnce(&mut ScenarioDr
     }
 }
 
-/// Settles the leaders in either mode, and returns a node that leads.
+/// Waits for the leaders to settle, randomly either gathered on one node or spread. Returns a node that leads at least
+/// one shard.
 fn settled_leader(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
     if stage.world.plan.stream("mode").bool() {
         return stage.gather();
@@ -57,7 +60,7 @@ pub(super) fn one_is_slow(stage: &mut ScenarioDriver, how: SlownessKind) -> Step
     let onset = stage.world.now;
     let healthy = percentile(stage, onset - 5 * SECOND..onset, 99);
 
-    // Longer than a recovery and a return would take.
+    // Keep the node slow for longer than it would take to be considered healthy and regain its leaderships.
     stage.world.set_slow(victim, how, true);
     stage.run_for(5 * SECOND);
     without_changes(stage, |stage| stage.run_for(28 * SECOND));
@@ -73,7 +76,8 @@ pub(super) fn one_is_slow(stage: &mut ScenarioDriver, how: SlownessKind) -> Step
     Ok(())
 }
 
-/// The node is never well for as long as a recovery takes.
+/// Alternates a node's disk between slow and healthy, and checks that leaderships don't flap. The node is never healthy
+/// for long enough to count as recovered.
 pub(super) fn intermittently_slow(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settled_leader(stage)?;
     stage.world.set_slow(victim, SlownessKind::Disk, true);
@@ -102,7 +106,8 @@ pub(super) fn all_are_slow(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The leader answers pings late and its followers at once, but they would fare no better in its place.
+/// Overloads the node that leads all shards, and checks that it keeps its leaderships. It responds to pings late while
+/// its followers respond immediately, but they would do no better as leader.
 pub(super) fn overload(stage: &mut ScenarioDriver) -> StepResult {
     stage.gather()?;
     let usual = stage.world.plan.workload.operations_per_second;
@@ -115,7 +120,8 @@ pub(super) fn overload(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Without writes there are no syncs that would show the disk to be slow.
+/// Checks that a node with a slow disk doesn't regain leaderships while the cluster is idle, when there are no syncs to
+/// reveal that the disk is still slow.
 pub(super) fn slow_and_idle(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settled_leader(stage)?;
     stage.world.set_slow(victim, SlownessKind::Disk, true);
@@ -134,7 +140,8 @@ pub(super) fn several_nodes(plan: &mut Plan) {
     plan.workload.operations_per_second = 10;
 }
 
-/// Most of a node's partners may be far away, but each node has a near one.
+/// Spreads equally fast nodes over two distant sites, and checks that none is classified as slow. Most of a node's
+/// peers may be far away, but every node has at least one nearby.
 pub(super) fn sites(stage: &mut ScenarioDriver) -> StepResult {
     let distance_micros = stage.world.plan.stream("distance").u64(10_000..50_000);
     let positions = (0..stage.world.plan.nodes).map(|node| node % 2 * distance_micros).collect();

@@ -1,4 +1,5 @@
-//! A leader that can't lead, or should not, gives way even if its preferred successor is in trouble too.
+//! Scenarios that check that a leader which can't or shouldn't lead steps down, even if its preferred successor is also
+//! unhealthy.
 
 use kv_core::{
     cluster_settings::{Setting, zone_hash},
@@ -21,7 +22,7 @@ use crate::simulator::{
 const COMMITS: &str = "a shard whose healthy majority can talk commits again within 10 s";
 const STEPS_DOWN: &str = "a node that should not lead gives way";
 
-/// The node that [`shared_zone`] leaves outside the zone of the other two.
+/// Index of the node that [`shared_zone`] places in a different zone from the other two.
 const OUTSIDER: usize = 2;
 
 pub(super) fn long_values(plan: &mut Plan) {
@@ -41,7 +42,8 @@ pub(super) fn shared_zone(plan: &mut Plan) {
     plan.workload.operations_per_second = 10;
 }
 
-/// Lets time pass, and fails the run if a shard acknowledges no write for ten seconds.
+/// Runs the simulation for `seconds` seconds, and fails the run if any shard goes ten seconds without acknowledging a
+/// write.
 fn expect_commits(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
         stage.run_for(SECOND / 10);
@@ -61,7 +63,8 @@ fn expect_no_leadership(stage: &mut ScenarioDriver, node: usize) {
     }
 }
 
-/// Heartbeats pass, so the followers see no reason for an election.
+/// Drops large messages on a leader's links, and checks that its shards keep committing. Heartbeats still get through,
+/// so the followers have no reason to start an election.
 pub(super) fn long_messages_are_lost(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let mut links = stage.world.peer_links_of(victim);
@@ -70,7 +73,7 @@ pub(super) fn long_messages_are_lost(stage: &mut ScenarioDriver) -> StepResult {
     }
 
     stage.world.network.limit_length(&links, 1_400);
-    // Long enough for the leadership to come back several times.
+    // Run long enough for leadership to return to the faulty node several times.
     expect_commits(stage, 160);
     Ok(())
 }
@@ -96,7 +99,8 @@ pub(super) fn drain_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Moves all leaders to the zone of the first two nodes, and returns one of these.
+/// Makes the zone of the first two nodes the leader zone, and waits for all leaders to move there. Returns one of those
+/// nodes that leads a shard.
 fn settle_in_the_leader_zone(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
     stage.until("the zones are known", |world| world.membership.map.nodes.iter().all(|node| !node.zone.is_empty()))?;
     let zone = zone_hash(&stage.world.membership.map.nodes[0].zone);
@@ -107,7 +111,7 @@ fn settle_in_the_leader_zone(stage: &mut ScenarioDriver) -> Result<usize, &'stat
 
 pub(super) fn stop_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settle_in_the_leader_zone(stage)?;
-    // Under writes, the other node of the zone could lag just when the leader chooses.
+    // Pause writes. Otherwise the zone's other node might be lagging just when the leader picks its successor.
     stage.without_writes(|stage| {
         stage.run_for(SECOND);
         stage.world.enqueue_input(victim, Input::PrepareToStop);
@@ -127,7 +131,8 @@ pub(super) fn kill_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult 
     Ok(())
 }
 
-/// Each run of the node is long enough for an ordinary hand-over.
+/// Kills a node repeatedly, and checks that it stops receiving leaderships from the third crash on. Each time, the node
+/// stays up long enough for a normal leadership transfer.
 pub(super) fn crash_loop(stage: &mut ScenarioDriver) -> StepResult {
     stage.settle_within(20);
     let victim = stage.draw_leader();
