@@ -27,7 +27,7 @@ pub(crate) fn always_compressed(plan: &mut Plan) {
 }
 
 /// Checks that deleting 2 MiB of compressible values frees their disk space. They only take an eighth of that size on
-/// disk, which by itself wouldn't justify a compaction.
+/// disk, which alone wouldn't justify a compaction.
 pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     const VALUES: usize = 32;
     const VALUES_PER_CHECKPOINT: usize = 4;
