@@ -61,7 +61,7 @@ fn read(from: &mut dyn Read, name: &str) -> Result<Vec<u8>, Exit> {
     let bound = VALUE_BYTES_MAX as u64 + 1;
     from.take(bound).read_to_end(&mut value).map_err(|error| Exit::Failure(format!("{name}: {error}")))?;
     if value.len() > VALUE_BYTES_MAX {
-        return Err(Exit::Usage(format!("{name} exceeds the maximum value size: {VALUE_BYTES_MAX} bytes")));
+        return Err(Exit::Usage(format!("{name} is longer than the maximum value size of {VALUE_BYTES_MAX} bytes")));
     }
     Ok(value)
 }

@@ -180,7 +180,7 @@ fn unsettled(layout: &Layout) -> Option<String> {
         let preferred = shard.replicas.first().map(|replica| replica.node);
         shard.leader != preferred && preferred.and_then(|node| layout.node(node)).is_some_and(can_lead)
     };
-    shards_have(layout, awaits_leader).map(|shards| format!("{shards} a leader other than the preferred one"))
+    shards_have(layout, awaits_leader).map(|shards| format!("{shards} another leader, not the preferred one"))
 }
 
 /// Estimates the remaining work for the progress bar: pending elections, plus replicas that still have to be loaded or
