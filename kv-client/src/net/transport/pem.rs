@@ -152,12 +152,12 @@ mod tests {
         let key = ONE.replace("CERTIFICATE", "PRIVATE KEY");
         for (error, cause) in [
             (pem(&key[..35]).key().unwrap_err(), "cut short"),
-            (pem(key.replace('\n', " ")).key().unwrap_err(), "damaged"),
+            (pem(key.replace('\n', " ")).key().unwrap_err(), "truncated or corrupt"),
             (pem(key.replace("PRIVATE", "ENCRYPTED PRIVATE")).key().unwrap_err(), "password"),
             (pem(ONE).key().unwrap_err(), "BEGIN PRIVATE KEY"),
             (pem(&key[..]).certificates().unwrap_err(), "BEGIN CERTIFICATE"),
             (pem([0x30, 0x82, 0x01]).certificates().unwrap_err(), "DER"),
-            (pem(ONE).authorities().unwrap_err(), "damaged"),
+            (pem(ONE).authorities().unwrap_err(), "truncated or corrupt"),
             (Pem::read(Path::new(&key)).unwrap_err(), "name of its file"),
         ] {
             assert!(error.contains(cause), "{error}");

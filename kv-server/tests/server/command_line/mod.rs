@@ -139,7 +139,7 @@ fn the_help_lists_the_exit_codes() {
         (Trouble::Configuration, "a configuration error"),
         (Trouble::DataDirectory, "the data directory"),
         (Trouble::Damaged, "the data is corrupt"),
-        (Trouble::Address, "an address"),
+        (Trouble::Address, "can't listen on an address"),
         (Trouble::Disk, "the disk failed"),
     ];
     for (trouble, what) in ways {

@@ -170,8 +170,8 @@ async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
 
     for (request, status, says) in [
         ("PUT /v1/keys/k?ttls=1s", 400, "did you mean `ttl`?"),
-        ("PUT /v1/keys/k?ttl=soon", 400, "the parameter `ttl` is wrong"),
-        ("PUT /v1/keys/k?ttl", 400, "the parameter `ttl` is wrong"),
+        ("PUT /v1/keys/k?ttl=soon", 400, "the parameter `ttl` is invalid"),
+        ("PUT /v1/keys/k?ttl", 400, "the parameter `ttl` is invalid"),
         ("PUT /v1/keys/k?ttl=0", 400, "1 millisecond"),
         ("PUT /v1/keys/k?ttl=1s&ttl=2s", 400, "twice"),
         ("PUT /v1/keys/k?timeout=2m", 400, "at most 1m"),

@@ -33,7 +33,7 @@ fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {
             "another purpose",
         ),
         (made(None, names, |_| {}), "not signed by a trusted authority"),
-        (made(None, names, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "self-made"),
+        (made(None, names, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "self-signed"),
         (made(Some(foreign.path()), names, |_| {}), "not signed by a trusted authority"),
     ]
 }
