@@ -217,9 +217,7 @@ fn run(sim: &mut Command, first: u64) -> Option<SearchResult> {
     let under_load = text.lines().find_map(|line| line.strip_prefix("FAILED: "));
     let failure = failed_seed(&text).or_else(|| under_load.map(|by| Failure { seed: first, property: by.to_owned() }));
 
-    // Status 3 is also accepted, to mean that time ran out before a seed failed. `sim` itself exits with 0 in that
-    // case.
-    let is_verdict = failure.is_some() || matches!(output.status.code(), Some(0 | 3));
+    let is_verdict = failure.is_some() || output.status.success();
     is_verdict.then_some(SearchResult { failure, seconds })
 }
 
