@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 
 use crate::support::locks::lock;
 
-/// Maximum number of rejected peers to track. The table is cleared when it is full, so that unknown callers can't make
-/// it grow without bound.
+/// Maximum number of rejections to track, counting each peer and reason once. The table is cleared when it is full, so
+/// that unknown callers can't make it grow without bound.
 const REFUSED_MAX: usize = 64;
 /// Maximum number of distinct connection errors logged during one outage of a peer.
 const REASONS_MAX: usize = 8;
@@ -68,7 +68,6 @@ struct PeerOutage {
 
 #[derive(Debug)]
 struct RefusedCaller {
-    reason: String,
     streak: FailureStreak,
     has_warned: bool,
 }
@@ -88,8 +87,8 @@ pub(crate) struct PeerContacts {
     reached: Mutex<BTreeSet<NodeId>>,
     /// For each peer, its most recent rejection of this node that was logged as an error.
     refused_by: Mutex<BTreeMap<NodeId, String>>,
-    /// Peers whose handshakes this node rejected, keyed by the node id they claimed.
-    refused: Mutex<BTreeMap<u64, RefusedCaller>>,
+    /// Peers whose handshakes this node rejected, keyed by the node id they claimed and the reason.
+    refused: Mutex<BTreeMap<(u64, String), RefusedCaller>>,
     had_inbound_peer: AtomicBool,
     /// The fastest handshake round trip measured for each peer.
     handshake_times: Mutex<BTreeMap<NodeId, Duration>>,
@@ -212,20 +211,17 @@ impl PeerContacts {
 
     fn should_log_refusal(&self, from: u64, reason: &str, grace_micros: u64, now: Time) -> bool {
         let mut refused = lock(&self.refused);
-        if refused.len() >= REFUSED_MAX && !refused.contains_key(&from) {
+        let key = (from, reason.to_owned());
+        if refused.len() >= REFUSED_MAX && !refused.contains_key(&key) {
             refused.clear();
         }
-        let first = || RefusedCaller { reason: reason.to_owned(), streak: FailureStreak::new(now), has_warned: false };
-        let caller = refused.entry(from).or_insert_with(first);
-        if caller.reason != reason {
-            *caller = first();
-        }
+        let caller = refused.entry(key).or_insert(RefusedCaller { streak: FailureStreak::new(now), has_warned: false });
         caller.streak.record(now) >= grace_micros && !std::mem::replace(&mut caller.has_warned, true)
     }
 
     /// Records that this node accepted a handshake from peer `from`.
     pub(crate) fn record_accepted_caller(&self, from: NodeId) {
-        lock(&self.refused).remove(&from.0);
+        lock(&self.refused).retain(|(node, _), _| *node != from.0);
         self.had_inbound_peer.store(true, Ordering::Relaxed);
     }
 
@@ -293,5 +289,15 @@ mod tests {
         let contacts = PeerContacts::default();
         let due = [0, 3, 20, 23, 26, 27].map(|at| contacts.should_log_refusal(7, "still runs", 6_000_000, second(at)));
         assert_eq!(due, [false, false, false, false, true, false]);
+    }
+
+    #[test]
+    fn alternating_refusals_are_each_logged_once() {
+        let contacts = PeerContacts::default();
+        let is_due = |at: &u64| {
+            let reason = if at.is_multiple_of(2) { "one reason" } else { "another" };
+            contacts.should_log_refusal(7, reason, 6_000_000, second(*at))
+        };
+        assert_eq!((0..60).filter(is_due).collect::<Vec<_>>(), [6, 7]);
     }
 }
