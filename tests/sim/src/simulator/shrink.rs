@@ -1,14 +1,14 @@
-//! Shrinks a failing run: the same property must still fail, with fewer faults, a smaller cluster, less load, and less
-//! time.
+//! Shrinks a failing run: searches for a plan that violates the same property with fewer faults, a smaller cluster,
+//! less load and less time.
 //!
-//! A trial is a whole run of a changed plan. The changes that remove most are tried first, and those that remove a
-//! single fault last. Each plan that still fails is kept. The search starts again until nothing changes or the time is
-//! up. Trials are compared by the property that fails, not by its message, since the same bug shows at another moment
-//! and another key.
+//! Each trial is a complete run of a modified plan. The changes that remove the most are tried first, and those that
+//! remove a single fault last. Every plan that still fails is kept. The search repeats until nothing changes or time
+//! runs out. Trials are compared by the violated property instead of the failure message, because the same bug can
+//! appear at a different time and on a different key.
 //!
-//! *Left out*: the random choices of a run (delays, the node that a fault hits) follow from the seed and are not
-//! searched. If a fault is removed, the later ones draw other nodes. A trial may therefore pass although the removed
-//! fault had no part in the failure.
+//! *Limitation*: a run's random choices (delays, the node that a fault hits) follow from the seed and are not searched.
+//! Removing a fault changes which nodes the later faults hit, so a trial may pass even though the removed fault played
+//! no part in the failure.
 
 use kv_judge::history::History;
 
@@ -18,20 +18,20 @@ use super::{
     run,
 };
 
-/// A failing run, as small as the search could make it.
+/// The smallest failing run that shrinking found.
 pub struct ShrunkRun {
-    /// The report of its end.
+    /// The final report of the shrunk run.
     pub report: Report,
-    /// The history of its clients.
+    /// The history of client operations in the shrunk run.
     pub history: History,
-    /// The number of trials.
+    /// Number of trial runs that the shrinker performed.
     pub trials: u64,
 }
 
-/// Shrinks a failing run for as long as `should_continue` allows; it is asked before each trial.
+/// Shrinks a failing run. Calls `should_continue` before each trial, and skips the trial if it returns false.
 ///
 /// # Panics
-/// If the run did not fail.
+/// Panics if the run did not fail.
 #[must_use]
 pub fn shrink(report: Report, history: History, should_continue: &mut dyn FnMut() -> bool) -> ShrunkRun {
     let property = report.failure.as_ref().expect("only what fails is shrunk").property;
@@ -61,7 +61,7 @@ pub fn shrink(report: Report, history: History, should_continue: &mut dyn FnMut(
     }
 }
 
-/// Choices and the smaller values to try, in order.
+/// Plan parameters that the shrinker can reduce, each with the smaller values to try, in order.
 const SHRINK_CANDIDATES: &[(&str, &[u64])] = &[
     ("nodes", &[3]),
     ("replication", &[3]),
@@ -106,8 +106,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Runs the best plan with changes. If the same property fails, the changed plan becomes the best; returns whether
-    /// it did.
+    /// Runs the best plan so far with `settings` applied. If it violates the same property, makes it the new best plan
+    /// and returns true.
     fn still_fails_with(&mut self, settings: &[String]) -> bool {
         let mut plan = self.best.report.plan.clone();
         for setting in settings {
@@ -126,7 +126,7 @@ impl Search<'_> {
         same
     }
 
-    /// Ends the phase with faults at the moment of the failure, or earlier.
+    /// Tries to end the fault phase at the time of the failure, and then earlier by repeated halving.
     fn shorten(&mut self) {
         let failed_at = self.best.report.failure.as_ref().map_or(0, |failure| failure.at.micros);
         if failed_at < self.best.report.plan.faults_micros {
@@ -168,7 +168,7 @@ impl Search<'_> {
                 .collect()
         };
 
-        // Tries to leave out all kinds at once, then each half, and so on down to single kinds.
+        // Try to remove all fault kinds together, then each half, and so on down to single kinds.
         let mut pieces = 1;
         loop {
             let all = kinds(&self.best.report.plan);
@@ -203,8 +203,8 @@ impl Search<'_> {
         }
     }
 
-    /// Leaves out single faults by their numbers, beginning with the last, since the faults before a removed one stay
-    /// the same.
+    /// Tries to remove individual faults by their sequence numbers. Starts from the last fault, because removing a
+    /// fault doesn't change the ones before it.
     fn drop_single_faults(&mut self, name: &str, kept: FaultSelection, drawn: fn(&Counts) -> u64) {
         let mut kept: Vec<u64> = match kept {
             FaultSelection::All => (1..=drawn(&self.best.report.counts)).collect(),

@@ -1,16 +1,17 @@
-//! Clusters that lose a majority for good, and are recovered from the disks that are left.
+//! Scenarios in which a cluster permanently loses its quorum and is recovered from the surviving disks.
 //!
-//! A run is drawn from a seed, with all its faults, and stops at a random moment. A random part of the nodes is lost. The
-//! disks of the others go through [`kv_core::recovery`], which is often interrupted by a loss of power and begun again. Then
-//! the nodes that are left go on, without faults, and the clients with them.
+//! Each run is generated from a seed, with all its faults, and stops at a random time. A random subset of the nodes is
+//! lost. The disks of the survivors go through [`kv_core::recovery`], which is often interrupted by a power loss and
+//! restarted. The survivors and the clients then continue without faults.
 //!
-//! Each shard must go on from exactly the state that its kept log says: the model of the state is built anew from the
-//! committed entries up to where that log begins, and from the log itself. Every shard must get a leader, every operation of a
-//! client must end, and the cluster must make its replicas anew. If a majority of a shard is left, it must have all entries
-//! that were ever committed. No shard may let a watch go on from a place of its earlier incarnation.
+//! Each shard must resume from exactly the state that its kept Raft log describes. To check this, the state model is
+//! rebuilt from the committed entries up to the start of that log, and then from the log itself. Every shard must elect
+//! a leader, every client operation must finish, and the cluster must rebuild its replicas. If a quorum of a shard's
+//! replicas survives, the shard must keep every entry that was ever committed. No shard may let a watch resume from a
+//! position in its previous incarnation.
 //!
-//! *Left out*: the other properties of [`crate::invariants`], which don't hold over a loss of committed entries; nodes that
-//! were left behind and come back (tests of the real server have them).
+//! *Not covered*: the other properties in [`crate::invariants`], which don't hold once committed entries are lost;
+//! nodes that were left out of the recovery and come back (the tests of the real server cover those).
 
 use std::collections::BTreeMap;
 
@@ -47,27 +48,27 @@ use crate::{
     },
 };
 
-/// Interruptions of one recovery, at most.
+/// Maximum number of times that a single cluster recovery is interrupted.
 const INTERRUPTIONS_MAX: u32 = 3;
 
-/// The wall clock at the start of a run: a day in 2027.
+/// Wall-clock time at the start of a run, in microseconds since the Unix epoch. It is a day in 2027.
 const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
 
-/// The findings of a run.
+/// Outcome counts from a run of the cluster recovery scenario.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryStats {
-    /// Shards of which nothing was left.
+    /// Number of shards that had no surviving replica and were recreated.
     pub recreated: usize,
-    /// Shards that lost committed entries.
+    /// Number of shards that lost committed entries in the recovery.
     pub truncated: usize,
-    /// Shards that kept all of them.
+    /// Number of shards that kept all their committed entries.
     pub intact: usize,
-    /// Recoveries that were interrupted.
+    /// Number of recovery attempts that were interrupted.
     pub interrupted: u32,
 }
 
 impl RecoveryStats {
-    /// The sum of two runs.
+    /// Returns the field-wise sum of the counts of two runs.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -79,18 +80,18 @@ impl RecoveryStats {
     }
 }
 
-/// Runs a cluster until it loses nodes for good, and recovers it.
+/// Runs a cluster until it permanently loses nodes, then recovers it from the surviving disks.
 ///
 /// # Errors
-/// The property that does not hold.
+/// Returns a description of the violated property.
 pub fn run(seed: u64, trace: Trace) -> Result<RecoveryStats, String> {
     recovered(seed, 0, trace).map(|(_, told)| told)
 }
 
-/// The same run, in which some or all of the nodes that are left have lost their logs too.
+/// Runs the recovery scenario like [`run`], except that some or all of the surviving nodes have also lost their WAL.
 ///
 /// # Errors
-/// The property that does not hold.
+/// Returns a description of the violated property.
 pub fn run_without_logs(seed: u64, trace: Trace) -> Result<RecoveryStats, String> {
     let lose_logs = |world: &World, left: &[usize]| {
         let mut rng = world.plan.stream("recovery without logs");
@@ -104,22 +105,25 @@ pub fn run_without_logs(seed: u64, trace: Trace) -> Result<RecoveryStats, String
     recovered_after(seed, 0, trace, lose_logs).map(|(_, told)| told)
 }
 
-/// The plan of a seed, with room at each shard for the watch of a client that outlives a restore.
+/// Generates the plan for a seed. Each shard gets capacity for one more waiting request, for the watch of a client that
+/// outlives a restore.
 pub(super) fn draw_plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options::default());
     plan.settings.waiting_requests_max = plan.settings.waiting_requests_max.max(plan.data.watches + 1);
-    // The judge of backups knows nothing of lost entries.
+    // The backup checker cannot account for lost entries.
     plan.backups.operators = 0;
     plan
 }
 
-/// The same, with the cluster if any node was left. Each `future` recovers the same disks, an hour later than the one before
-/// and with other random numbers.
+/// Runs the recovery scenario like [`run`], and also returns the recovered cluster if any node survived.
+///
+/// Every value of `future` recovers the same disks. Each increment moves the recovery an hour later and changes the
+/// random numbers.
 pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, RecoveryStats), String> {
     recovered_after(seed, future, trace, |_, _| Ok(Vec::new()))
 }
 
-/// Deletes logs of the nodes that are left, and returns those nodes.
+/// A function that deletes the WALs of some surviving nodes and returns those nodes.
 type LoseLogs = fn(&World, &[usize]) -> Result<Vec<usize>, DiskError>;
 
 fn recovered_after(
@@ -131,13 +135,13 @@ fn recovered_after(
     let mut plan = draw_plan(seed);
     let mut rng = plan.stream("recovery");
     plan.faults_micros = rng.u64(2_000_000..=30_000_000);
-    // A state that was altered on purpose is no reference.
+    // A deliberately corrupted replica state cannot serve as a reference.
     plan.divergences = Default::default();
     plan.founding.from_empty = false;
     plan.operated.away = 0;
-    // The observer has no place for the numbers that shards get after a recovery.
+    // The observer cannot track the shard ids that are assigned after a recovery.
     plan.members.own_splits = 0;
-    // A stored map is seldom older than a split, so a third of the runs begins to split at once.
+    // A stored shard map is rarely older than a split, so a third of the runs start splitting immediately.
     if plan.stream("recovery in a split").u32(..3) == 0 {
         plan.members = Members { splits: 3, ..Members::default() };
         plan.faults_micros = plan.faults_micros.min(8_000_000);
@@ -145,11 +149,11 @@ fn recovered_after(
 
     let mut world = World::new(plan, trace);
     world.observer.keep_committed();
-    // Half of the runs with splits end soon after one is planned.
+    // Half of the runs with splits stop soon after a split is planned.
     let mut now = 0;
     let mut end = world.plan.faults_micros;
     let after_a_split = rng.bool().then(|| rng.u64(..3_000_000));
-    // A random moment seldom has such logs, so half of the runs end as soon as there are some.
+    // Diverged Raft logs are rare at a random time, so half of the runs stop as soon as they appear.
     let awaits_divergence = world.plan.stream("recovery of diverged logs").bool();
     while now < end && !(awaits_divergence && world.has_long_stale_log()) {
         now += 20_000;
@@ -169,7 +173,7 @@ fn recovered_after(
         return Ok((None, RecoveryStats::default()));
     }
 
-    // A running node soon repairs rot, so a recovery would hardly ever meet any.
+    // A running node repairs corruption quickly, so a recovery would otherwise hardly ever encounter it.
     if world.plan.stream("recovery of rotten files").u32(..3) == 0 {
         for node in &left {
             let what = world.corrupt_file(*node, ANY_REPLICA, false);
@@ -187,8 +191,8 @@ fn recovered_after(
 
     world.membership.users.recovered(&left);
     world.data.record_data_loss();
-    // The recovery may have undone a split that a client knows. A real client has lost all its streams by now, so it
-    // gets the map when it connects again, whether or not its router wants one.
+    // The recovery may have undone a split that is in a client's shard map. A real client has lost all its streams by
+    // now, so it receives the map when it reconnects, whether or not its router requests it.
     world.plan.clients.pushes = true;
 
     world.begin_incarnation(&recovery, &survivors, &mut told)?;
@@ -201,7 +205,7 @@ fn recovered_after(
 }
 
 impl World {
-    /// Whether the longest log of a shard ends in an older term than another log of it.
+    /// Checks whether some shard's longest Raft log ends in an older term than the log of another of its replicas.
     fn has_long_stale_log(&self) -> bool {
         self.shards().into_iter().any(|shard| {
             let statuses = self.machines.iter().filter_map(|machine| machine.shard_status(shard));
@@ -210,7 +214,7 @@ impl World {
         })
     }
 
-    /// The newest revision of each shard that a replica may have told a watch.
+    /// Returns, for each shard, the newest revision that a replica may have sent to a watch.
     fn newest_revisions(&self) -> BTreeMap<ShardId, Revision> {
         let newest = |shard| {
             let statuses = self.machines.iter().filter_map(|machine| machine.shard_status(shard));
@@ -219,7 +223,8 @@ impl World {
         self.shards().into_iter().filter_map(newest).collect()
     }
 
-    /// Asks a shard for the changes behind a revision of its earlier incarnation. The watch may have heard of changes that are lost.
+    /// Tries to resume a watch from a revision in the shard's previous incarnation, and fails the run if the shard
+    /// allows it. Such a watch may have received changes that were lost.
     fn resume_watch(&mut self, shard: ShardId, after: Revision) {
         let Some(leader) = self.leader_of(shard).filter(|_| self.failure.is_none()) else { return };
         let Some(arc) = self.machines[leader].shard_status(shard).and_then(|status| status.arc) else { return };
@@ -238,7 +243,7 @@ impl World {
         }
     }
 
-    /// Stops all nodes. A random part of those with a whole disk is left.
+    /// Stops all nodes and returns the survivors: a random subset of the members whose disks are intact.
     fn lose_nodes(&mut self, rng: &mut Rng) -> Vec<usize> {
         let mut left: Vec<usize> = Vec::new();
         for node in 0..self.machines.len() {
@@ -274,7 +279,7 @@ impl World {
         left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?).max_by_key(|map| map.version)
     }
 
-    /// Only the nodes in `logless` may lack a whole log.
+    /// Reads the disks of the surviving nodes in `left`. Only the nodes in `logless` may have a missing or corrupt WAL.
     fn read_survivors(
         &self,
         left: &[usize],
@@ -291,7 +296,8 @@ impl World {
         left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
     }
 
-    /// Recovers the cluster, with interruptions. Gives what was committed at first, and what was there then.
+    /// Recovers the cluster, retrying after random interruptions. Returns the recovery plan of the first attempt, and
+    /// the state of the surviving nodes before that attempt.
     fn recover(
         &mut self,
         left: &[usize],
@@ -313,7 +319,7 @@ impl World {
             let survivors = self.read_survivors(left, logless, &settings)?;
             let map = self.newest_stored_map(left);
             let record = self.machines[left[0]].record().clone();
-            // Each attempt takes a second of the wall clock.
+            // Each attempt advances the wall clock by one second.
             let revision_bump = Leap { floor: revision_bump.floor + (attempt - 1) * 1_000_000, ..revision_bump };
             let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(revision_bump);
 
@@ -346,7 +352,7 @@ impl World {
                 _ => told.interrupted += 1,
             }
             for node in left {
-                // All processes end; one machine has lost its power.
+                // All processes exit, and one machine lost power.
                 let machine = &mut self.machines[*node];
                 if machine.disk.is_off() { machine.disk.crash(rng) } else { machine.disk.kill() }
             }
@@ -359,7 +365,7 @@ impl World {
             return Err(format!("a kept replica starts from whole files does not hold: it has {damaged:?}"));
         }
 
-        // Shards of which nothing was left may have begun on another node after an interruption.
+        // After an interruption, a shard with no surviving replica may have been recreated on a different node.
         for shard in recovery.shards.iter_mut().filter(|shard| shard.left == Left::Nothing) {
             let here = now.iter().find_map(|survivor| {
                 let replica = survivor.recovered.shards.get(&shard.shard)?.replica;
@@ -370,8 +376,8 @@ impl World {
         Ok((recovery, first))
     }
 
-    /// Judges what is on the disks now, and starts the nodes that are left. From now on replicas are compared with the model of
-    /// what the kept logs say.
+    /// Checks the recovered disks and starts the surviving nodes. From then on, replicas are compared with a model
+    /// rebuilt from the kept Raft logs.
     fn begin_incarnation(
         &mut self,
         recovery: &Recovery,
@@ -385,7 +391,8 @@ impl World {
 
         let mut models = Model::default();
         for kept in &recovery.shards {
-            // A shard that was split off began from all that the older shards had committed, whatever is left of those.
+            // A shard created by a split started from everything that the older shards had committed, however much of
+            // those shards survives.
             let mut model = Model::new(&layout, self.plan.settings.session_bounds);
             for older in (1..kept.shard.0).map(ShardId).filter(|_| layout.row(kept.shard).is_none()) {
                 for entry in self.observer.kept_entries(older) {
@@ -439,7 +446,7 @@ impl World {
     }
 }
 
-/// Judges that every shard goes on of which a replica with a state is left.
+/// Checks that the recovery keeps every shard that has a surviving replica with state.
 fn check_no_shard_lost(recovery: &Recovery, survivors: &[SurvivingNode]) -> Result<(), String> {
     for left in survivors {
         for (shard, found) in &left.recovered.shards {

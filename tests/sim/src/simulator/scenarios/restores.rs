@@ -1,14 +1,15 @@
-//! Clusters whose disks are all put back, while a client lives on.
+//! Scenarios in which all of a cluster's disks are restored from copies while a client keeps running.
 //!
-//! A run is deterministic, so two runs of one seed are two copies of the same disks. The first goes on, and a client uses it.
-//! That future is lost. The second is the restored cluster: its nodes draw other random numbers, and the client comes to it
-//! with all that it has learnt. The checkers of each run see only one future, so all of them stay on.
+//! Runs are deterministic, so two runs of the same seed produce two copies of the same disks. The first run continues
+//! and serves a client, and that future is then lost. The second run is the restored cluster: its nodes use different
+//! random numbers, and the client connects to it with all the state it acquired in the first run. Each run's checkers
+//! see only one future, so they all stay enabled.
 //!
-//! The restored cluster must give no session that the client has. No replica may let the client's watch go on. After a
-//! recovery, each revision must also be above those of the lost future. A topic gives its offsets again, so it must refuse
-//! the client's acknowledgement, and the client's cursor must not fit.
+//! The restored cluster must not reissue a session id that the client holds, and no replica may let the client's watch
+//! resume. After a cluster recovery, every revision must also be greater than those of the lost future. A topic reuses
+//! its offsets, so it must reject the client's acknowledgement, and the client's cursor must not match.
 //!
-//! *Left out*: the maps of clients, which the tests of the router have; faults after the restore.
+//! *Not covered*: the clients' shard maps, which the router's tests cover; faults after the restore.
 
 use fastrand::Rng;
 use kv_core::{
@@ -27,41 +28,41 @@ use kv_core::{
 use super::recovery;
 use crate::simulator::{report::trace::Trace, world::World};
 
-/// The property.
+/// Name of the property that the restore scenario checks, as shown in failure reports.
 const NAME: &str = "a restore does no harm to clients that live on";
-/// The key that the client writes. It has the hash tag of the client's partition.
+/// The key that the surviving client writes. It has the same hash tag as the client's topic partition.
 const KEY: &str = "{survivor/0}key";
-/// How long the client waits for an answer, and how often it asks.
+/// The client's response timeout in microseconds, and its maximum number of attempts.
 const TIMEOUT_AND_ATTEMPTS: (u64, u32) = (1_100_000, 20);
 
-/// The way in which a cluster comes back.
+/// The way in which a cluster is restored from copies of its disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Restore {
-    /// All nodes were stopped for the copy, and start from it.
+    /// All nodes were stopped while their disks were copied, and restart from the copies.
     OfStopped,
-    /// The disks of running nodes were copied at one moment, and the nodes start from them.
+    /// The disks of the running nodes were copied at the same instant, and the nodes restart from the copies.
     OfRunning,
-    /// The same copy is recovered a second time.
+    /// Cluster recovery runs a second time on the same copy of the disks.
     Recovered,
 }
 
-/// The knowledge of a client.
+/// The state that a client holds after using a cluster: its session, its first write's revision and its watch position.
 #[derive(Debug)]
 struct SurvivingClient {
     session: SessionId,
     first_write: Revision,
-    /// The last answer to its watch.
+    /// The last response to the client's watch, which gives the position to resume from.
     place: Changes,
 }
 
-/// The knowledge of a client that has claimed and read the first message of a topic.
+/// The state that a client holds after claiming and reading the first message of a topic.
 #[derive(Debug)]
 struct Consumer {
     token: u64,
     message: Entry,
 }
 
-/// The name of its topic, and of its group.
+/// Returns the name used for both the client's topic and its consumer group.
 fn name() -> Name {
     Name::new("survivor").expect("it is a name")
 }
@@ -75,10 +76,10 @@ fn on_topic(action: TopicAction) -> Transaction {
     Transaction { topic: Some(Box::new(command)), ..Transaction::default() }
 }
 
-/// Restores the cluster of a seed. Returns how; `None` if the run gives nothing to restore.
+/// Runs the restore scenario for a seed. Returns the kind of restore, or `None` if the run left nothing to restore.
 ///
 /// # Errors
-/// The property that does not hold.
+/// Returns a description of the violated property.
 pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, String> {
     let how = [Restore::OfStopped, Restore::OfRunning, Restore::Recovered][(seed % 3) as usize];
     let future = |number: u64| match how {
@@ -107,7 +108,8 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
     }
 }
 
-/// A cluster that has had faults and is healthy again; `None` if it has no generations, because a founder never came back.
+/// Runs a cluster through its faults until it is healthy again. Returns `None` if the cluster never reached the level
+/// that has generations, because an initial member never came back.
 fn copied(seed: u64, trace: Trace) -> Option<World> {
     let mut plan = recovery::draw_plan(seed);
     plan.faults_micros = plan.faults_micros.min(8_000_000);
@@ -120,7 +122,7 @@ fn copied(seed: u64, trace: Trace) -> Option<World> {
 }
 
 impl World {
-    /// Stops all nodes and starts them again. Each `future` gives them other random numbers.
+    /// Restarts all running nodes. Each value of `future` gives the nodes different random numbers.
     fn restart_all(&mut self, future: u64) {
         for node in (0..self.machines.len()).filter(|node| self.machines[*node].runs()).collect::<Vec<_>>() {
             self.stop(node, true, "stops with all others");
@@ -130,7 +132,7 @@ impl World {
         self.run_until(self.now + 5_000_000);
     }
 
-    /// A client opens a session, writes so often, and takes the place of a watch.
+    /// Simulates a client that opens a session, performs `writes` writes and gets a watch position.
     fn serve_a_client(&mut self, writes: u32) -> Option<SurvivingClient> {
         let key = Key::new(KEY).expect("the key is short");
         let Answer::SessionOpened(session) = self.ask_leader(|_| Operation::OpenSession(UserId::NOBODY, None))? else {
@@ -139,7 +141,7 @@ impl World {
 
         let mut first_write = None;
         for _ in 0..writes {
-            // The checkers want each value to be put once.
+            // The checkers require each value to be written only once.
             let put = |now: u64| {
                 let action = Action::Put(Value::new(format!("{KEY}-{now}")).expect("the value is short"));
                 let write = Write {
@@ -159,7 +161,8 @@ impl World {
         Some(SurvivingClient { session, first_write: first_write?, place: *place })
     }
 
-    /// A client creates a topic, publishes and claims. Both futures may do so at the same revisions, but not at one time.
+    /// Simulates a client that creates a topic, publishes a message and claims it. The lost and the restored cluster
+    /// may do this at the same revisions, but `future` makes them do it at different times.
     fn serve_a_consumer(&mut self, future: u64) -> Option<Consumer> {
         self.observer.map().filter(|map| map.members.level >= Level::TOPICS)?;
         let put = Some((Value::new(Head::default().encode()).ok()?, Lifetime::Forever));
@@ -208,13 +211,14 @@ impl World {
         }
 
         let shard = newcomer.place.shard;
-        // Released clients know no generations. They are told only while their place is ahead.
+        // Released clients don't send a generation. Their watches are rejected only while their position is ahead of
+        // the shard.
         let ahead = Changes { generation: None, revision: Revision(u64::MAX / 2), ..survivor.place.clone() };
         for node in 0..self.machines.len() {
             if !self.machines[node].shard_status(shard).is_some_and(|status| status.live) {
                 continue;
             }
-            // The shard may split meanwhile.
+            // The shard may split between attempts.
             let replica =
                 |world: &Self| Some((node, world.shards().into_iter().find(|shard| world.has_key(node, *shard))?));
             for place in [&survivor.place, &ahead] {
@@ -226,7 +230,7 @@ impl World {
         }
     }
 
-    /// Whether the client's key is in the arc of a replica.
+    /// Checks whether the hash range of the node's replica of `shard` contains the client's key.
     fn has_key(&self, node: usize, shard: ShardId) -> bool {
         let arc = self.machines[node].shard_status(shard).and_then(|status| status.arc);
         arc.is_some_and(|arc| arc.contains(ring::position(KEY.as_bytes())))
@@ -241,7 +245,8 @@ impl World {
         self.ask_with_retries(leader, operation)
     }
 
-    /// Asks until a replica answers, for the operation of each moment. The run fails if none does.
+    /// Retries a request until a replica responds successfully, and fails the run if none does. Each attempt builds its
+    /// operation from the current time.
     fn ask_with_retries(
         &mut self,
         whom: impl Fn(&Self) -> Option<(usize, ShardId)>,
@@ -261,7 +266,8 @@ impl World {
     }
 }
 
-/// Asks for the changes of the client's key behind a place, or for the present place.
+/// Builds a request for the changes to the client's key after the position `place`, or for the current position if
+/// `place` is `None`.
 fn changes_after(place: Option<&Changes>) -> Operation {
     let position = ring::position(KEY.as_bytes());
     Operation::Changes(Box::new(ChangesRequest {

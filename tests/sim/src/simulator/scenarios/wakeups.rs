@@ -1,12 +1,12 @@
-//! On a healthy cluster, a caller that waits for a write hears of it without a tick.
+//! Checks that on a healthy cluster, a caller waiting for a write is woken without needing a tick.
 //!
-//! In other runs a missed wake costs only time, since the next heartbeat makes up for it. Here the clocks stand still
-//! from a write to its verdict. The seed chooses the disks and links that are late, and what has happened before: a
-//! rest, a probe or a change of the leader.
+//! In other runs a missed wakeup only adds latency, because the next heartbeat makes up for it. Here the clocks are
+//! stopped from a write until its result. The seed chooses which disks and links are delayed, and what happened
+//! beforehand: an idle period, a ReadIndex probe or a leader change.
 //!
-//! A lock's next holder and the near cache wait by watches, so the scenario of events covers them.
+//! Lock waiters and the near cache wait by using watches, so the watch scenario covers them.
 //!
-//! *Left out*: waits for time itself, such as expiry.
+//! *Not covered*: waits that depend on time itself, such as key expiry.
 
 use fastrand::Rng;
 use kv_core::{
@@ -28,10 +28,10 @@ use crate::{
 
 const PROPERTY: &str = "nothing that a caller waits for needs a tick";
 
-/// `Err` says who was left waiting.
+/// The result of one round of a wakeup scenario. An error describes the caller that was left waiting.
 type RoundResult = Result<(), String>;
 
-/// A scenario: its name, and one of its rounds.
+/// A scenario's name, and a function that runs one round of the scenario.
 type Scenario = (&'static str, fn(&mut Run) -> RoundResult);
 
 const SCENARIOS: &[Scenario] = &[
@@ -41,18 +41,19 @@ const SCENARIOS: &[Scenario] = &[
     ("a bounded read waits for its replica to catch up", bounded_read),
 ];
 
-/// So many seeds in a row play each scenario once.
+/// Number of scenarios. Any range of this many consecutive seeds runs each scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 const NODES: u64 = 3;
 const ROUNDS: u64 = 40;
-/// After so many ticks a new cluster has its level, and replicas have forgotten their last callers.
+/// Number of idle ticks after which a new cluster has reached its feature level, and replicas no longer track their
+/// last callers.
 const IDLE_TICKS: u64 = 90;
 const DEADLINE_MILLIS: u64 = 10_000;
-/// The watched keys. Some are prefixes of others.
+/// The keys that the watch scenario writes and watches. Some are prefixes of others.
 const KEYS: [&str; 5] = ["a", "a/1", "a/2", "ab", "c"];
 
-/// Plays the scenario of a seed, and judges the run.
+/// Runs the scenario that `seed` selects and checks the result.
 #[must_use]
 pub fn run(seed: u64, mut trace: Trace) -> ScenarioOutcome {
     let (name, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
@@ -69,7 +70,7 @@ pub fn run(seed: u64, mut trace: Trace) -> ScenarioOutcome {
     ScenarioOutcome { name, failure, missed: None }
 }
 
-/// Each key is put and then deleted. A change must end exactly the waits whose range has its key.
+/// Puts and then deletes each key, checking that every change wakes exactly the watches whose range contains the key.
 fn events(run: &mut Run) -> RoundResult {
     let node = run.draw_past();
     let mut keys = KEYS.map(key);
@@ -111,7 +112,7 @@ fn durability(run: &mut Run) -> RoundResult {
 fn bounded_read(run: &mut Run) -> RoundResult {
     let node = run.draw_past();
     run.release_in_turn();
-    // Any proof is too old after this.
+    // After this tick, every earlier leadership confirmation is too old for the read.
     run.tick(1);
 
     run.hold_some();
@@ -142,7 +143,7 @@ fn messages(run: &mut Run) -> RoundResult {
     };
     let visibility = Ttl::from_millis(DEADLINE_MILLIS).expect("the time is short");
 
-    // The second consumer's turn comes only after the first has claimed.
+    // The second consumer is woken only after the first has claimed a message.
     let consumers = [(); 2].map(|()| run.ask(run.leader(), wait(Awaited::Claimable(group.clone()), None)));
     let mut cursor = Cursor::default();
     for (offset, consumer) in (0..).zip(consumers) {
@@ -167,7 +168,7 @@ fn messages(run: &mut Run) -> RoundResult {
     Ok(())
 }
 
-/// A cluster whose clocks move only on request.
+/// A simulated cluster whose clocks advance only when the scenario ticks them.
 struct Run {
     cluster: Cluster,
     rng: Rng,
@@ -186,24 +187,25 @@ impl Run {
         run
     }
 
-    /// Plays the time before a caller comes, and returns the node that it will call.
+    /// Simulates random activity before a caller arrives, and returns the node that the caller will contact.
     fn draw_past(&mut self) -> NodeId {
         let node = self.draw_node();
         let ticks = if self.rng.bool() { IDLE_TICKS } else { self.rng.u64(..IDLE_TICKS) };
         self.tick(ticks);
 
-        // After this read a follower has a recent proof, although the leader does not know it to be watched.
+        // After this read a follower has a recent leadership confirmation, although the leader doesn't know that the
+        // follower has watches.
         if self.rng.bool() {
             let consistency = Consistency::Bounded { age_micros_max: 1_000 };
             self.cluster.submit(node, SHARD, None, DEADLINE_MILLIS, Operation::Get { key: key("a"), consistency });
-            // With a held link, the probe is still under way when the caller comes.
+            // If a link is held, the ReadIndex probe is still in flight when the caller arrives.
             self.hold_some();
             self.cluster.settle();
         }
         node
     }
 
-    /// Plays the time in which watches wait.
+    /// Simulates random activity while the watches wait: possibly some ticks, and possibly a leadership transfer.
     fn draw_interlude(&mut self) {
         self.release_in_turn();
         if self.rng.u32(..3) == 0 {
@@ -216,7 +218,7 @@ impl Run {
         }
     }
 
-    /// Watches some range that has this key, from the leader's revision on.
+    /// Starts a watch on a random range that contains `key`, from the leader's current revision.
     fn watch_around(&mut self, node: NodeId, key: &Key) -> (RequestId, KeyRange) {
         let bytes = key.as_bytes();
         let range = match self.rng.u32(..4) {
@@ -237,7 +239,7 @@ impl Run {
         (self.ask(node, Operation::Changes(Box::new(request))), range)
     }
 
-    /// Has the leader commit a command while some disks and links are late.
+    /// Commits a command through the leader while some disks and links are delayed.
     fn call_with_delays(&mut self, operation: Operation) -> RoundResult {
         self.hold_some();
         let request = self.ask(self.leader(), operation);
@@ -257,7 +259,7 @@ impl Run {
         }
     }
 
-    /// Releases the held disks and links one by one. The cluster does all that it can in between.
+    /// Releases the held disks and links one at a time, letting the cluster settle after each.
     fn release_in_turn(&mut self) {
         while !(self.cluster.held.is_empty() && self.cluster.held_disks.is_empty()) {
             let from = self.draw_node();

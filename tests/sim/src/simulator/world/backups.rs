@@ -1,15 +1,16 @@
-//! Operators who take backups with the core's own [`Cut`], copy the files, and have the entries
-//! [judged](crate::invariants::data::backup). Each backup is also compared with the one before, as for an
+//! Simulated operators who take backups with the core's own [`Cut`], copy the files, and have the entries
+//! [checked](crate::invariants::data::backup). Each backup is also compared with the previous one, as for an
 //! [undo](crate::invariants::data::undo).
 //!
-//! Their steps are late or lost, and reach a node across any partition, so they also meet deposed leaders. Now and then
-//! an operator vanishes in the middle of a backup, and releases nothing.
+//! Backup steps can be delayed or lost. They reach a node across any network partition, so they also hit deposed
+//! leaders. Occasionally an operator vanishes in the middle of a backup without releasing anything.
 //!
-//! Equal delays seldom leave a transaction the time to pass between two marks. So some cuts are *lopsided*: one shard
-//! gets its `Mark` late, and the others get theirs at once, ahead of a `Finish` that is under way. If that shard's `Hold`
-//! was late too, the holds of the others end before its mark.
+//! With similar delays on all shards, a transaction rarely has time to commit between the marks of two shards. Some
+//! cuts are therefore *lopsided*: one shard receives its `Mark` late, while the others receive theirs immediately,
+//! ahead of an in-flight `Finish`. If that shard's `Hold` was also late, the other shards' holds expire before its
+//! mark.
 //!
-//! *Never produced*: a fault of the store, and a restore into running nodes. The client's tests have both.
+//! *Never produced*: a failure of the backup store, or a restore into running nodes. The client's tests cover both.
 
 use std::collections::BTreeMap;
 
@@ -39,33 +40,35 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
+/// Time until a backup operator notices a lost step, in microseconds. It is also the interval at which the operator
+/// checks whether the target node stopped.
 const POLL_MICROS: u64 = 200_000;
-/// An operator gives a cut up when no replica has done a step for so many microseconds.
+/// Time after which an operator abandons a backup cut if no replica completes a step, in microseconds.
 const CUT_TIMEOUT_MICROS: u64 = 1_000_000;
 
-/// An event of an operator.
+/// A scheduled event of a simulated backup operator.
 #[derive(Debug)]
 pub(crate) enum BackupEvent {
-    /// A backup begins.
+    /// An operator starts a new backup.
     Begin,
-    /// A step arrives at its node.
+    /// A backup step arrives at its target node.
     Arrive(RequestId, CutId, Call),
-    /// The step fails, unless this process of this node still has it.
+    /// Times out a pending backup step, unless the process that received it (given as node and start number) is still
+    /// running.
     Poll(RequestId, Option<(usize, u64)>),
 }
 
-/// The backups under way, and the store.
+/// The state of the simulated backup operators: the backups in progress and the backup store.
 #[derive(Debug)]
 pub(crate) struct Backups {
     rng: Rng,
     running: BTreeMap<CutId, RunningBackup>,
     in_flight: BTreeMap<RequestId, (CutId, Call)>,
     store: Store,
-    /// The time at which the last complete backup began.
+    /// Start time of the most recent successful backup, in simulated microseconds.
     last_began: u64,
     last_error: Option<Error>,
-    /// The shards of the last backup that was judged, and the model's state at its cut.
+    /// The shards of the last checked backup, and the model's state at that backup's cut.
     last_checked: Option<(Vec<BackupShard>, ExpectedContents)>,
 }
 
@@ -73,14 +76,15 @@ pub(crate) struct Backups {
 struct RunningBackup {
     began: Moment,
     cut: Cut,
-    /// The shard whose steps are late, if the cut is lopsided.
+    /// The shard whose backup steps are deliberately delayed, if the cut is lopsided.
     late_shard: Option<ShardId>,
-    /// False if the backup has met a cluster below the level that promises one moment.
+    /// Whether the backup must be a point-in-time view of all shards. False if the backup found the cluster below the
+    /// feature level that guarantees this.
     is_one_moment: bool,
     round_began: u64,
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
-    /// Empty until the cut is complete.
+    /// The progress of copying each shard's files. Empty until the backup cut is complete.
     copies: BTreeMap<ShardId, ShardCopy>,
 }
 
@@ -88,17 +92,17 @@ struct RunningBackup {
 struct ShardCopy {
     node: NodeId,
     offer: OfferedFiles,
-    /// The file that is being read, and its bytes so far.
+    /// Index of the offered file that is being copied. `read` holds the bytes received so far.
     file: usize,
     read: Vec<u8>,
 }
 
-/// Files by their paths.
+/// An in-memory backup store that maps paths to file contents.
 #[derive(Debug, Default)]
 struct Store(BTreeMap<String, Bytes>);
 
 impl Store {
-    /// The differences between two backups, found in the steps of `kv undo`.
+    /// Computes the differences between two backups, using the same steps as `kv undo`.
     fn compare(&self, pairs: &[(&BackupShard, &BackupShard)], prefix: &Bytes) -> Result<Vec<Difference>, String> {
         let compare = |diff: &BackupDiff, (earlier, later): (&BackupShard, &BackupShard)| {
             let mut found = Vec::new();
@@ -137,7 +141,7 @@ fn path_of(file: &FileDescription) -> String {
     format!("{BACKUP_DIRECTORY}/{}", file.hash)
 }
 
-/// The delay of a step in a lopsided cut, in microseconds.
+/// Returns the delay of a backup step in a lopsided cut, in microseconds. Only steps for `late_shard` are delayed.
 fn lopsided_delay(call: Call, late_shard: Option<ShardId>, rng: &mut Rng) -> u64 {
     match call.step {
         _ if late_shard != Some(call.shard) => 0,
@@ -161,14 +165,15 @@ impl Backups {
         }
     }
 
-    /// Whether an operator waits for this request.
+    /// Checks whether a backup operator is waiting for the response to `request`.
     pub(crate) fn awaits(&self, request: RequestId) -> bool {
         self.in_flight.contains_key(&request)
     }
 }
 
 impl RunningBackup {
-    /// Takes the results of a round, and returns the next one: none if all files are in the store.
+    /// Processes the results of one round of calls and returns the calls for the next round. Returns no calls once all
+    /// files are in the backup store.
     fn advance(&mut self, now: u64, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
         let mut results = std::mem::take(&mut self.results);
         let round_micros = now - std::mem::replace(&mut self.round_began, now);
@@ -210,7 +215,7 @@ impl RunningBackup {
 }
 
 impl World {
-    /// Schedules the next backup of an operator.
+    /// Schedules an operator's next backup after a random pause.
     pub(super) fn schedule_backup(&mut self) {
         let after = 50_000 + self.backups.rng.u64(..=self.plan.backups.pause_micros_max);
         self.queue.push(self.now + after, Event::Backup(BackupEvent::Begin));
@@ -239,7 +244,7 @@ impl World {
         }
     }
 
-    /// Begins with the map of any node, however old it is.
+    /// Starts a backup using the shard map of a random node, however stale that map is.
     fn begin_backup(&mut self) {
         let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
         let Some(process) = asked else { return self.schedule_backup() };
@@ -278,7 +283,7 @@ impl World {
             let arrive = BackupEvent::Arrive(id, cut, call);
             let (after, event) = match rng.u32(..500) {
                 _ if matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
-                // Distance is no fault, and so it stays.
+                // Network latency is not a fault, so it still applies in the quiet phase.
                 _ if self.quiet => (delay_max, arrive),
                 0 => (POLL_MICROS, BackupEvent::Poll(id, None)),
                 _ if late_shard.is_some() => (lopsided_delay(call, late_shard, rng), arrive),
@@ -289,7 +294,7 @@ impl World {
         }
     }
 
-    /// A step has its result.
+    /// Handles the result of a backup step. Once its round is complete, starts the next round or finishes the backup.
     pub(crate) fn backup_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let Backups { rng, running, in_flight, store, .. } = &mut self.backups;
         let Some((id, call)) = in_flight.remove(&request) else { return };
@@ -353,11 +358,12 @@ impl World {
         Ok(())
     }
 
-    /// Judges the differences between the last backup and this one: of all keys, and of those with one first byte.
+    /// Checks the computed differences between the previous backup and this one, both for all keys and for a one-byte
+    /// key prefix.
     fn check_undo(&self, shards: &[BackupShard], later: &ExpectedContents) -> Result<(), String> {
         let Some((parents, earlier)) = &self.backups.last_checked else { return Ok(()) };
         let pairs = shards.iter().map(|shard| Some((parents.iter().find(|parent| parent.contains(shard))?, shard)));
-        // With two operators, a backup from before a split can end after one from behind it.
+        // With two operators, a backup taken before a split can finish after a backup taken after the split.
         let Some(pairs) = pairs.collect::<Option<Vec<_>>>() else { return Ok(()) };
 
         let first_byte = later.keys().last().map(|key| key.as_bytes().slice(..1));
@@ -367,7 +373,8 @@ impl World {
         Ok(())
     }
 
-    /// Judges a backup by the indexes of its marks, and returns the model's state there.
+    /// Checks a backup against the model at the log indexes of its marks, and returns the model's state at those
+    /// indexes.
     fn check_marks(
         &mut self,
         backup: &RunningBackup,
@@ -386,7 +393,7 @@ impl World {
         Ok(contents)
     }
 
-    /// In the quiet phase: a backup succeeds.
+    /// Checks that a backup started in the fault-free quiet phase eventually succeeds.
     pub(super) fn end_backups(&mut self) {
         let since = self.now;
         while self.plan.backups.operators > 0 && self.backups.last_began < since && self.failure.is_none() {

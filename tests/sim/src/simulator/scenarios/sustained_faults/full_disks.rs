@@ -1,4 +1,5 @@
-//! Delayed messages come due, and one, two or all nodes have no room to store them a second time.
+//! A scenario in which delayed messages come due while one, two or all nodes have too little disk space to store them a
+//! second time.
 
 use super::progress::ProgressChecker;
 use crate::{
@@ -14,12 +15,14 @@ use crate::{
 };
 
 const LEAVE_FREE_SPACE: &str = "due messages leave room for deletes";
-/// They take three times the reserve.
+/// Number of delayed messages to publish. Together they are three times the size of the disk reserve.
 const MESSAGES: u64 = 96;
 
-/// A full node shrinks its log, which must not make room for all messages. Nor must other writes fill a disk.
+/// Configures a small WAL and small values. A node with a full disk shrinks its WAL, which must not free enough space
+/// for all the delayed messages. Other writes must not fill a disk either.
 pub(super) fn small_log(plan: &mut Plan) {
-    // A segment must hold any entry, and a node that paces its writes may put five of the messages into one.
+    // A segment must be able to hold any entry, and a node that throttles its writes may batch five of the messages
+    // into one entry.
     plan.segment_bytes = 384 << 10;
     plan.log_bytes_max = 1 << 20;
     plan.settings.block_bytes_max = 64 << 10;
@@ -48,7 +51,7 @@ pub(super) fn due_messages(stage: &mut ScenarioDriver) -> StepResult {
     progress.is_disk_full = true;
     progress.watch(stage.world, 12 * SECOND);
 
-    // A merge may fill the disk for a moment, until it gives up.
+    // A compaction may briefly fill the disk before it aborts.
     for node in nodes {
         let has_free_space = |world: &World| {
             let machine = &world.machines[node];

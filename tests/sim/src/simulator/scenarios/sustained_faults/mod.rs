@@ -1,9 +1,9 @@
-//! Bounds on stalls and on late expiry while all features are in use.
+//! Scenarios that bound stalls and late key expiry while all features are in use.
 //!
-//! An ordinary run may leave a shard without a majority, so it can demand progress only after its faults. In these runs
-//! a healthy majority always remains, and [`progress`] judges them all the time. Clients use transactions, watches,
-//! topics, backups and snapshots, a user forges records, shards split, and nodes join and drain. All checks of an
-//! ordinary run judge them too.
+//! An ordinary run may leave a shard without a quorum, so it can require progress only after its faults end. In these
+//! runs a healthy quorum always remains, and [`progress`] checks them continuously. Clients use transactions, watches,
+//! topics, backups and snapshots, a user forges topic records, shards split, and nodes join and drain. All the checks
+//! of an ordinary run apply as well.
 
 mod full_disks;
 mod one_node;
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// A scenario: its name, its changes of the plan, and its course.
+/// A scenario's name, a function that adjusts the plan, and a function that runs the scenario.
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
@@ -33,10 +33,10 @@ const SCENARIOS: &[Scenario] = &[
     ("delayed messages come due while some disks are nearly full", full_disks::small_log, full_disks::due_messages),
 ];
 
-/// So many seeds in a row play each scenario once.
+/// Number of scenarios. Any range of this many consecutive seeds runs each scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
-/// Plays the scenario of a seed, and judges the run.
+/// Runs the scenario that `seed` selects and checks the result.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
@@ -49,7 +49,7 @@ pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     ScenarioOutcome { name, failure: world.end().0.failure, missed }
 }
 
-/// A plan without faults, and with the timeouts of production.
+/// Generates a plan that uses all features, with production timeouts and no faults.
 fn all_features(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options { light: true, sim_secs: Some(60) });
     let mut rng = plan.stream("all features");
@@ -78,7 +78,8 @@ fn all_features(seed: u64) -> Plan {
     plan
 }
 
-/// Only the planner moves replicas. An operator might leave a shard so few that it needs every one.
+/// Adds membership changes to the plan. Only the cluster's planner moves replicas, because an operator might leave a
+/// shard with so few replicas that its quorum needs all of them.
 fn changing_members(plan: &mut Plan) {
     let mut rng = plan.stream("changing members");
     plan.nodes = [3, 3, 4, 5][rng.usize(..4)];
@@ -93,7 +94,8 @@ fn changing_members(plan: &mut Plan) {
     };
 }
 
-/// All delayed messages are small then, and must be on time even beside a full node.
+/// Adds membership changes to the plan and disables forged topic records. All delayed messages are then small, and must
+/// be on time even while a node's disk is full.
 fn honest_users(plan: &mut Plan) {
     changing_members(plan);
     plan.data.forge_millis = 0;

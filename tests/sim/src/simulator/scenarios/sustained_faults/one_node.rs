@@ -1,4 +1,5 @@
-//! One node has troubles that last longer than a shard may stall. The others are healthy, but may be far apart.
+//! A scenario in which one node has faults that last longer than a shard is allowed to stall. The other nodes are
+//! healthy, but the links between them may have high latency.
 
 use fastrand::Rng;
 
@@ -13,11 +14,11 @@ use crate::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SustainedFault {
-    /// Its links lose long messages.
+    /// The node's links drop large messages.
     LongLoss,
-    /// Its links lose all messages.
+    /// The node's links drop all messages.
     Cut,
-    /// Its connections are reset again and again.
+    /// The node's connections are reset repeatedly.
     Resets,
     CrashLoop,
     PowerCut,
@@ -41,13 +42,14 @@ impl SustainedFault {
     ];
 }
 
-/// The node with the troubles.
+/// The node into which the sustained faults are injected.
 struct Victim {
     node: usize,
     rng: Rng,
 }
 
-/// Gives one node so many troubles at a time.
+/// Repeatedly injects sustained faults into one node, `concurrent_faults` at a time, while checking that the shards
+/// make progress.
 pub(super) fn inject_faults(stage: &mut ScenarioDriver, concurrent_faults: usize) -> StepResult {
     let world = &mut *stage.world;
     let mut rng = world.plan.stream("troubles");
@@ -68,7 +70,8 @@ pub(super) fn inject_faults(stage: &mut ScenarioDriver, concurrent_faults: usize
             victim.begin(world, *fault, end);
         }
 
-        // A forged timer may claim a megabyte, which takes up the trickle of a full node for over half a minute.
+        // A forged timer may declare a size of a megabyte, which uses up the small write allowance of a node with a
+        // full disk for over half a minute.
         progress.is_disk_full = active_faults.contains(&SustainedFault::FullDisk) && world.plan.data.forge_millis > 0;
         while world.now < end && world.failure.is_none() {
             for fault in &active_faults {
@@ -84,7 +87,8 @@ pub(super) fn inject_faults(stage: &mut ScenarioDriver, concurrent_faults: usize
 }
 
 impl Victim {
-    /// An operator makes it the leader of most shards. After its first trouble it would seldom lead otherwise.
+    /// Transfers the leadership of most shards to the victim node, as an operator would. Otherwise the node would
+    /// rarely lead after its first fault.
     fn take_leaderships(&mut self, world: &mut World) {
         for shard in world.shards() {
             if let Some(leader) = world.leader_of(shard)
@@ -95,7 +99,7 @@ impl Victim {
         }
     }
 
-    /// All its links, those of one direction, or any of them.
+    /// Chooses links of the victim node at random: all of them, those in one direction, or an arbitrary subset.
     fn draw_links(&mut self, world: &mut World) -> Vec<(usize, usize)> {
         let mut links = world.peer_links_of(self.node);
         match self.rng.u32(..4) {
@@ -138,7 +142,8 @@ impl Victim {
         }
     }
 
-    /// Between two looks of the judge: the troubles that strike again and again.
+    /// Injects `fault` again if it is a recurring kind (connection resets or a crash loop). Called between progress
+    /// checks.
     fn repeat(&mut self, world: &mut World, fault: SustainedFault) {
         match fault {
             SustainedFault::Resets => {

@@ -1,7 +1,7 @@
-//! Judges that shards commit, and that keys expire, while a trouble lasts.
+//! Checks that shards keep committing and keys keep expiring while a fault lasts.
 //!
-//! A shard may get no write of a client for long. So the judge opens a session in each shard now and then, which takes
-//! a commit, and which a node accepts as long as it has room for deletes.
+//! A shard may go a long time without a client write, so the checker periodically opens a session in each shard as a
+//! probe. Opening a session requires a commit, and a node accepts it as long as it has enough disk space for deletes.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,9 @@ pub(super) const POLL_MICROS: u64 = SECOND / 2;
 
 pub(super) struct ProgressChecker {
     late_micros_max: u64,
-    /// Whether delayed messages may wait for room on a disk.
+    /// Whether a disk is full, in which case delayed messages may be late because they wait for free space.
     pub(super) is_disk_full: bool,
-    /// When each shard last answered a probe, or was first seen.
+    /// The time at which each shard last responded to a probe, or was first seen.
     committed_at: BTreeMap<ShardId, u64>,
     probes: Vec<(ShardId, RequestId)>,
 }
@@ -32,7 +32,7 @@ impl ProgressChecker {
         Self { late_micros_max, is_disk_full: false, committed_at: BTreeMap::new(), probes: Vec::new() }
     }
 
-    /// Lets time pass, and fails the run if a shard stalls or a key is late.
+    /// Runs the simulation for `micros` microseconds, and fails the run if a shard stalls or a key expires late.
     pub(super) fn watch(&mut self, world: &mut World, micros: u64) {
         let end = world.now + micros;
         while world.now < end && world.failure.is_none() {
@@ -50,7 +50,7 @@ impl ProgressChecker {
         for shard in world.shards().into_iter().filter(|shard| *shard != META_SHARD) {
             self.committed_at.entry(shard).or_insert(world.now);
 
-            // A deposed leader may not know of its successor.
+            // Probe every leader, since a deposed leader may not know about its successor.
             for node in 0..world.machines.len() {
                 if world.machines[node].shard_status(shard).is_some_and(|status| status.role == Role::Leader) {
                     let request = world.ask_for_answer(node, shard, Operation::OpenSession(UserId::NOBODY, None));

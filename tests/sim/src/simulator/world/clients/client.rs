@@ -1,16 +1,17 @@
-//! The clients of a run: the real router, sessions, retries, and a record of every answer.
+//! The simulated clients. They use the real router, sessions and retries, and record every response.
 //!
-//! A client keeps several operations open, and each proceeds on its own. It asks the router for the next step, sends or
-//! waits, and passes the answer or the broken connection back to the router, until the router has an answer or gives
-//! up. A write keeps its session number over all sendings. If its session has expired and the write certainly had no
-//! effect, it starts again in another session. The history records the router's final answer. The code of the
-//! production client decides how an uncertain write is sent, when a session is renewed, and which sequences are open.
-//! [`super::maps`] fetches maps, and [`crate::simulator::world::clients::sessions`] keeps the sessions.
+//! A client keeps several operations open, and each proceeds independently. It gets the next step from the router,
+//! sends a request or waits, and passes the response or connection failure back to the router, until the router has a
+//! result or gives up. A write keeps its session sequence number across all retries. If its session expired and the
+//! write definitely had no effect, it restarts in a new session. The history records the router's final result. The
+//! production client's code decides how to resend a write with an uncertain outcome, when to renew a session, and which
+//! sequence numbers are open. [`super::maps`] fetches shard maps, and [`crate::simulator::world::clients::sessions`]
+//! manages the sessions.
 //!
-//! Two properties are judged here: no client that follows the rules is told that its request is invalid, and in the
-//! quiet phase every key accepts a write and answers a read.
+//! Two properties are checked here: a well-behaved client never has a request rejected as invalid, and in the quiet
+//! phase every key accepts a write and serves a read.
 //!
-//! *Never produced here*: a write that changes between its sendings, an operation whose caller goes away, more than
+//! *Never produced here*: a write that changes between retries, an operation that its caller abandons, or more than
 //! eight open operations.
 
 use std::collections::BTreeMap;
@@ -46,70 +47,73 @@ use crate::simulator::{
     },
 };
 
-/// Percentage of writes without a session. They are never sent twice, unless the first sending certainly had no effect.
+/// Percentage of writes that are sent without a session. Such a write is retried only if the earlier attempt definitely
+/// had no effect.
 const SESSIONLESS_PERCENT: u32 = 8;
-/// Percentage of asynchronous writes whose durability the client asks for later.
+/// Percentage of asynchronous writes whose durability the client later checks.
 const DURABILITY_CHECK_PERCENT: u32 = 70;
-/// In the quiet phase, so many writes of a key outside of a session may end with an unknown outcome; the next must
-/// succeed.
+/// Maximum number of sessionless writes to a key that may end with an unknown outcome in the quiet phase. The next
+/// write must succeed.
 const UNCERTAIN_MAX: u32 = 3;
-/// How long such a write waits for its answer, in microseconds. A node that is cut off gives none, and there must be
-/// time for another write.
+/// Timeout of a sessionless write in the quiet phase, in microseconds. A partitioned node never responds, and there
+/// must be time left for another write.
 const SESSIONLESS_TIMEOUT_MICROS: u64 = 10_000_000;
-/// The number of request ids that each client has.
+/// Size of the range of request ids that is reserved for each client.
 const REQUESTS_PER_CLIENT: u64 = 1 << 32;
 
-/// One client.
+/// A simulated client, with its router, sessions and open operations.
 #[derive(Debug)]
 pub struct Client {
     pub(crate) router: Router,
-    /// The node whose address the client was configured with, from 0.
+    /// Zero-based index of the node whose address the client was configured with.
     pub(crate) endpoint: usize,
-    /// Whether a request for a map is under way.
+    /// Whether the client has a request for the shard map in flight.
     pub(crate) is_fetching_map: bool,
     workload: Workload,
     pub(crate) rng: Rng,
     pub(crate) sessions: BTreeMap<ShardId, Session>,
-    /// The open sequences of each session, including sessions that were replaced. An operation stays in the session in
-    /// which it began, and the open operations of that session hold its floor, even when there is a newer session.
+    /// The open sequence numbers of each session, including replaced sessions. An operation stays in the session in
+    /// which it started, and holds back that session's floor (its lowest unanswered sequence number) even when a newer
+    /// session exists.
     pub(crate) windows: BTreeMap<(ShardId, SessionId), Window>,
     pub(crate) open: BTreeMap<u64, PendingOperation>,
-    /// For each request under way: the operation that it belongs to, and the node that it went to.
+    /// The operation number and the target node of each in-flight request.
     pub(super) requests: BTreeMap<RequestId, (u64, usize)>,
-    /// The time of each node's last answer.
+    /// The time of the last response from each node.
     pub(super) last_contact: BTreeMap<usize, u64>,
     operations: u64,
     last_request: u64,
-    /// Tokens of asynchronous writes whose durability the client will ask for.
+    /// Tokens of the asynchronous writes whose durability the client has yet to check.
     tokens: Vec<Token>,
 }
 
-/// An operation without a final answer.
+/// A client operation that has no final result yet.
 #[derive(Debug)]
 pub(crate) struct PendingOperation {
     pub(crate) operation: Operation,
-    /// The operation's number in the history; `None` for the opening of a session.
+    /// The operation's number in the history, or `None` if it is not recorded there, as when it opens a session.
     pub(crate) recorded: Option<u64>,
     pub(crate) deadline: u64,
     pub(crate) attempt: Attempt,
     pub(crate) request: Option<RequestId>,
     pub(crate) wakes: u64,
     pub(crate) shard: Option<ShardId>,
-    /// Whether the operation belongs in a session, which is chosen when its shard is known.
+    /// Whether the operation must run in a session. The session is chosen once the operation's shard is known.
     pub(crate) in_session: bool,
-    /// `Some` in the quiet phase, where the operation must succeed; the number is how many more writes may end with an
-    /// unknown outcome.
+    /// Set in the quiet phase, where the operation must succeed. The value is the number of further writes that may end
+    /// with an unknown outcome.
     pub(crate) must_succeed: Option<u32>,
-    /// The number of the scan or call of [`crate::simulator::world::data`] that it belongs to. Such an operation is not in the history.
+    /// The number of the scan or call in [`crate::simulator::world::data`] that this operation belongs to, if any. Such
+    /// operations are not recorded in the history.
     pub(crate) data: Option<u64>,
 }
 
 impl Client {
-    /// A client that knows the cluster's first map, unless the plan gives it an older one or none.
+    /// Creates a client that starts with the cluster's initial shard map, unless the plan gives it a stale map or none.
     #[must_use]
     pub fn new(index: usize, plan: &Plan, bootstrap_record: &BootstrapRecord) -> Self {
         let mut router = Router::new();
-        // The zone after the founders' has no node.
+        // The last choice, one past the initial members, is a zone without a node.
         if plan.members.has_zones {
             let node = plan.stream(&format!("zone of client {index}")).u64(1..=plan.nodes + 1);
             router.set_zone(zone_of(NodeId(node)));
@@ -136,13 +140,13 @@ impl Client {
         }
     }
 
-    /// The requests that are under way to a node.
+    /// Returns the ids of the client's in-flight requests to `node`.
     #[must_use]
     pub fn requests_at(&self, node: usize) -> Vec<RequestId> {
         self.requests.iter().filter(|(_, (_, at))| *at == node).map(|(request, _)| *request).collect()
     }
 
-    /// Whether the client has no open operation.
+    /// Checks whether the client has no open operations.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.open.is_empty()
@@ -150,12 +154,13 @@ impl Client {
 }
 
 impl World {
-    /// The quiet phase writes all keys at once. With short values, that entry fits into a small segment.
+    /// Makes all clients write minimal values from now on. The quiet phase writes all keys concurrently, and small
+    /// values let the resulting Raft entry fit in a small WAL segment.
     pub(crate) fn shorten_values(&mut self) {
         self.clients.iter_mut().for_each(|client| client.workload.shorten_values());
     }
 
-    /// Schedules a client's next operation.
+    /// Schedules a client's next operation after a random delay.
     pub(crate) fn schedule_work(&mut self, client: usize) {
         let work = self.plan.workload;
         let mean = 1e6 * work.clients as f64 / work.operations_per_second as f64;
@@ -170,7 +175,7 @@ impl World {
         self.schedule_work(client);
         let work = self.plan.workload;
         let here = &mut self.clients[client];
-        // The users of a topic wait most of the time, and would leave no room.
+        // Topic users spend most of their time waiting and would use up the limit, so their calls don't count.
         if here.open.len() >= work.open_max + self.data.topics.open_at(client) {
             return;
         }
@@ -182,7 +187,7 @@ impl World {
         self.begin(client, operation, self.now + work.deadline_micros, None);
     }
 
-    /// Writes a key in the quiet phase; the write must succeed.
+    /// Starts a write to `key` in the quiet phase. The write must succeed.
     pub(crate) fn final_put(&mut self, client: usize, key: Key, deadline: u64) {
         self.retry_final_put(client, key, deadline, UNCERTAIN_MAX);
     }
@@ -193,7 +198,7 @@ impl World {
         self.begin(client, operation, deadline, Some(uncertain_max));
     }
 
-    /// Reads a key linearizably in the quiet phase; the read must succeed.
+    /// Starts a linearizable read of `key` in the quiet phase. The read must succeed.
     pub(crate) fn final_get(&mut self, client: usize, key: Key, deadline: u64) {
         self.begin(client, Operation::Get { key, consistency: Consistency::Linearizable }, deadline, Some(0));
     }
@@ -207,7 +212,8 @@ impl World {
         self.open(client, operation, deadline, Some(recorded), None, must_succeed);
     }
 
-    /// Opens an operation of the history, or of the data clients, and takes its first step.
+    /// Starts a client operation and takes its first step. The operation is either recorded in the history (`recorded`)
+    /// or belongs to a scan or call of the data clients (`data`).
     pub(crate) fn open(
         &mut self,
         client: usize,
@@ -246,7 +252,7 @@ impl World {
         }
     }
 
-    /// Asks the router for the next step of an operation, and takes it.
+    /// Gets an operation's next step from the router and performs it.
     pub(crate) fn advance_operation(&mut self, client: usize, number: u64, last: LastResult<'_>) {
         let now = Time(self.now);
         let here = &mut self.clients[client];
@@ -261,7 +267,8 @@ impl World {
             Decision::Send { shard, .. }
                 if open.in_session && open.shard != Some(shard) && !open.attempt.is_uncertain() =>
             {
-                // The key is in another shard by now. A write that may have been applied keeps its stamp.
+                // The key moved to another shard, so restart in that shard's session. A write that may have been
+                // applied keeps its session stamp instead.
                 let open = here.close(number);
                 let number = here.add(open);
                 return self.in_session(client, number, shard);
@@ -290,7 +297,7 @@ impl World {
                 here.requests.insert(id, (number, node));
                 self.counts.attempts += 1;
 
-                // A write outside of a session is never sent again, so impatience would gain nothing.
+                // A sessionless write is never retried, so a short timeout would gain nothing.
                 let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
                 let timeout = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
                 let waits = answer_micros_max.min(timeout) + wait_micros(&request.operation);
@@ -344,8 +351,8 @@ impl World {
         }
     }
 
-    /// Handles a connection that broke, or an answer that did not come in time. Does nothing if the operation has moved
-    /// on.
+    /// Handles a broken connection or a response timeout. Does nothing if the operation is no longer waiting for
+    /// `request`.
     pub(crate) fn client_unanswered(&mut self, client: usize, request: RequestId, last: LastResult<'_>) {
         if request.0 & WATCHES != 0 {
             return self.watch_answered(request, Err(Error::unknown(ErrorKind::Timeout, "no answer came")));
@@ -356,7 +363,7 @@ impl World {
             let is_gone = matches!(last, LastResult::NodeDown | LastResult::ConnectionLost);
             self.advance_operation(client, number, last);
             if is_gone && self.plan.members.change() {
-                // As in production: the node may be another by now, or have left.
+                // As in production, refresh the map: the node may have been replaced or removed.
                 self.ask_for_map(client);
             }
         }
@@ -432,15 +439,14 @@ impl World {
         }
 
         if let (Some(uncertain_max), Some(key)) = (open.must_succeed, written_key(&open.operation)) {
-            // Where a shard remembers few sessions, the honest answer may be that the outcome is unknown. The next
-            // write gets a known one.
+            // If a shard retains few sessions, the outcome may legitimately be unknown. The next write gets a known
+            // outcome.
             let expired = error.kind() == ErrorKind::SessionExpired;
-            // A leader that notices only now what the faults have done to its files gives up its leadership. A write
-            // outside of a session is never sent twice, so its honest outcome is then unknown, and its caller may write
-            // again.
+            // A leader steps down if it only now detects that the faults corrupted its files. A sessionless write is
+            // never retried, so its outcome is then legitimately unknown, and the caller may write again.
             let uncertain = uncertain_max > 0 && !open.in_session && error.outcome() == Outcome::Unknown;
-            // Such a write has a short deadline of its own. If it was not applied in that time, the shard is not at
-            // fault.
+            // A sessionless write has its own short timeout. It is not the shard's fault if the write was not applied
+            // in that time.
             let short =
                 !open.in_session && error.outcome() == Outcome::NotApplied && error.kind() != ErrorKind::Invalid;
             let short = short && self.now < open.deadline.saturating_sub(SESSIONLESS_TIMEOUT_MICROS);
@@ -477,7 +483,7 @@ impl World {
 }
 
 impl Client {
-    /// A description of the oldest open operation, for messages.
+    /// Describes the client's oldest open operation, for use in failure messages.
     pub(crate) fn first_open(&self) -> String {
         self.open.values().next().map_or_else(String::new, |open| format!("{:?}", open.operation))
     }
@@ -488,7 +494,7 @@ impl Client {
         self.operations
     }
 
-    /// Removes an operation that has ended, and closes its sequence in its session.
+    /// Removes a finished operation and releases its sequence number in its session.
     pub(crate) fn close(&mut self, number: u64) -> PendingOperation {
         let open = self.open.remove(&number).expect("an operation ends once");
         if let (Some(shard), Some(stamp)) = (open.shard, stamp_of(&open.operation))

@@ -1,12 +1,11 @@
-//! Callers that are connected directly to one node: their requests arrive at once, and so do the answers.
+//! Callers that are connected directly to one node, so that requests and responses arrive instantly.
 //!
-//! Ordinary clients reach a shard through networks, maps and routers, and seldom ask a node immediately after another
-//! node has acknowledged a write. Direct callers do. No time passes and nothing is lost between them and the node, so
-//! that a read begins at the earliest moment at which a promise binds it.
+//! Ordinary clients reach a shard through the network, a shard map and a router, so they rarely contact a node
+//! immediately after another node acknowledged a write. Direct callers do. Nothing is delayed or lost between them and
+//! the node, so a read starts at the earliest time at which a consistency guarantee applies to it.
 //!
-//! *Never produced*: a request that is sent again or arrives twice; writes in sessions, with conditions, or
-//! asynchronous ones (ordinary clients make all of these). If the node's process ends, its direct callers get no
-//! answer.
+//! *Never produced*: retried or duplicated requests; session writes, conditional writes or asynchronous writes
+//! (ordinary clients produce all of these). If the node's process exits, its direct callers get no response.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +20,10 @@ use kv_core::{
 use super::record;
 use crate::simulator::world::{World, cluster::requests::DIRECT_CALLERS};
 
-/// How long such a request may wait in the node, in microseconds.
+/// Maximum time that a direct caller's request may wait in the node, in microseconds.
 const DEADLINE_MICROS: u64 = 1_000_000;
 
-/// The open requests of all direct callers.
+/// The pending requests of all direct callers, which reach a node without going through the simulated network.
 #[derive(Debug, Default)]
 pub(crate) struct DirectCallers {
     request_count: u64,
@@ -39,12 +38,13 @@ struct PendingCall {
 }
 
 impl World {
-    /// Reads a key linearizably at a node that [`crate::simulator::world::faults::deposed_leaders`] watches.
+    /// Sends a linearizable read of `key` directly to a node that [`crate::simulator::world::faults::deposed_leaders`]
+    /// is testing.
     pub(crate) fn read_directly(&mut self, node: usize, shard: ShardId, key: Key, episode: u64) {
         self.ask_directly(node, shard, Operation::Get { key, consistency: Consistency::Linearizable }, episode);
     }
 
-    /// Writes a value to a key at the node; no other write has this value.
+    /// Sends a write of a unique value to `key` directly to the node, bypassing the network.
     pub(crate) fn write_directly(&mut self, node: usize, shard: ShardId, key: Key, episode: u64) {
         let value = Bytes::from(format!("b{}.", self.direct_callers.request_count));
         let action = Action::Put(Value::new(value).expect("a short value is a value"));
@@ -70,7 +70,7 @@ impl World {
         self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
-    /// Records the answer to a direct caller.
+    /// Records the response to a direct caller's request in the history.
     pub(crate) fn answered_directly(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let pending = self.direct_callers.pending.remove(&request);
         let PendingCall { episode, recorded, operation } = pending.expect("a direct caller's request is answered once");

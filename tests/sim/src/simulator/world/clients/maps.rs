@@ -1,28 +1,28 @@
-//! Maps of clients. A client asks for a map when its router wants one, nodes may push maps with their answers, and some
-//! clients begin with an old map.
+//! Shard maps of the simulated clients. A client fetches a map when its router needs one, nodes may push maps along
+//! with their responses, and some clients start with a stale map.
 //!
-//! *Never produced here*: invalid maps (the decoder and its checks have tests of their own); arcs that move between two
-//! maps, and epochs that have ended, since no arc moves yet. An old map differs in the owners of shards only.
+//! *Never produced here*: invalid maps (the decoder and its validation have their own tests); arcs that move between
+//! two maps, or obsolete epochs, since no arc moves yet. A stale map differs only in the owners of its shards.
 
 use kv_core::{shard_map::ShardMap, types::MapVersion};
 
 use crate::simulator::world::{Event, World, cluster::network::Delivery};
 
-/// A client that got no map asks again after so many microseconds.
+/// Time after which a client retries a request for the shard map, in microseconds.
 const RETRY_DELAY_MICROS: u64 = 250_000;
 
-/// An event in the transfer of a map.
+/// An event in a client's fetch of the shard map.
 #[derive(Debug)]
 pub(crate) enum MapEvent {
-    /// A client's request for a map arrives at a node.
+    /// A client's request for the shard map arrives at a node.
     Request { client: usize, node: usize },
-    /// A map arrives at a client.
+    /// A shard map arrives at a client.
     Response { client: usize, map: Box<ShardMap> },
-    /// The client stops waiting for a map.
+    /// A client's request for the shard map times out.
     Timeout { client: usize },
 }
 
-/// A map that is older than the cluster's first, in which every shard has another owner.
+/// Returns a shard map that is older than the cluster's initial map and gives every shard a different owner.
 pub(crate) fn stale_map(map: &ShardMap) -> ShardMap {
     let mut old = map.clone();
     old.version = MapVersion(0);
@@ -33,14 +33,14 @@ pub(crate) fn stale_map(map: &ShardMap) -> ShardMap {
 }
 
 impl World {
-    /// Asks a node for a map, if the client's router wants one and no such request is under way.
+    /// Requests the shard map from a node if the client's router needs it and no such request is in flight.
     pub(crate) fn ask_for_map_if_wanted(&mut self, client: usize) {
         if self.clients[client].router.map_wanted() {
             self.ask_for_map(client);
         }
     }
 
-    /// Asks a node for a map, unless such a request is under way.
+    /// Requests the shard map from a node, unless such a request is already in flight.
     pub(crate) fn ask_for_map(&mut self, client: usize) {
         let nodes = self.machines.len();
         let here = &mut self.clients[client];
@@ -48,8 +48,8 @@ impl World {
             return;
         }
         here.is_fetching_map = true;
-        // A client with a map may ask any node; a client without one asks only the node that it was configured with.
-        // That node may be lost for good, so that in the quiet phase the user names the others too.
+        // A client with a map may contact any node, but a client without one contacts only its configured node. That
+        // node may be permanently lost, so in the quiet phase the user configures the other nodes too.
         let knows_more = here.router.map().is_some() || !self.plan.clients.one_endpoint || self.quiet;
         let node = if knows_more { here.rng.usize(..nodes) } else { here.endpoint };
         if let Delivery::Arrives(at, _) = self.network.send(self.now, nodes + client, node, 0) {
@@ -76,7 +76,8 @@ impl World {
         }
     }
 
-    /// Sends a map ahead of an answer, if nodes push maps and this connection has not carried one as new.
+    /// Sends the node's shard map to the client ahead of a response, if the plan enables pushes and this connection has
+    /// not yet carried that version or a newer one.
     pub(crate) fn push_map(&mut self, client: usize, node: usize) {
         let Some(process) = self.machines[node].process.as_ref().filter(|_| self.plan.clients.pushes) else { return };
         let version = process.node.map().version;

@@ -1,4 +1,5 @@
-//! The clients of a run: what they ask for, their sessions and maps, and how their calls and answers enter the history.
+//! The simulated clients: their workload, sessions and shard maps, and how their requests and responses are recorded in
+//! the history.
 
 pub mod client;
 pub(crate) mod direct_callers;

@@ -1,4 +1,5 @@
-//! The parts of an operation that a client needs to send it: its kind, its destination, and its place in a session.
+//! Accessors for the parts of an operation that a client needs to send it: its kind, its destination and its session
+//! stamp.
 
 use kv_core::{
     command::SessionStamp,
@@ -7,7 +8,8 @@ use kv_core::{
     types::{Key, ShardId},
 };
 
-/// The kind and the destination that the router needs; a write counts as one in a session.
+/// Returns the kind and destination that the router needs for an operation. Every key write is classified as a session
+/// write.
 pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
     let reading = |consistency: &Consistency| match consistency {
         Consistency::Linearizable => OperationKind::Read,
@@ -34,12 +36,12 @@ pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
     }
 }
 
-/// The time for which a healthy node may keep its answer back, in microseconds.
+/// Returns how long a healthy node may hold back its response to `operation` (as in a long poll), in microseconds.
 pub(super) fn wait_micros(operation: &Operation) -> u64 {
     if let Operation::AwaitMessages(wait) = operation { 1_000 * wait.millis } else { 0 }
 }
 
-/// The key of a write, or one of a transaction.
+/// Returns the key of a write or the first key of a transaction, and `None` for other operations.
 pub(super) fn written_key(operation: &Operation) -> Option<&Key> {
     match operation {
         Operation::Write { write, .. } => Some(&write.key),

@@ -1,4 +1,4 @@
-//! Converts the requests and answers of the core into calls and answers of the history.
+//! Converts the core's requests and responses into the calls and answers that the history records.
 
 use kv_core::{
     command::{Action, Previous},
@@ -8,8 +8,8 @@ use kv_core::{
 };
 use kv_judge::history::{self, Name, ObservedEntry};
 
-/// Converts a request. The node measures ages by a clock that may be too slow, so the bound that the caller can rely on
-/// is a little higher.
+/// Converts an operation into a history call. The node measures staleness with a clock that may run slow, so the bound
+/// of a bounded read is widened slightly to what the caller can rely on.
 #[must_use]
 pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) -> history::Call {
     match operation {
@@ -40,7 +40,8 @@ pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) ->
     }
 }
 
-/// Converts an answer. Its age is in simulated time already.
+/// Converts a successful response into a history answer. The age in a read's response must already be in simulated
+/// time.
 #[must_use]
 pub fn answer(answer: &Answer) -> history::Answer {
     match answer {
@@ -66,13 +67,13 @@ pub fn answer(answer: &Answer) -> history::Answer {
     }
 }
 
-/// Converts an error.
+/// Converts an error into a failed history answer.
 #[must_use]
 pub fn failure(error: &Error) -> history::Answer {
     history::Answer::Failed { kind: error.kind(), outcome: error.outcome(), current: error.current() }
 }
 
-/// The kind of an operation, in one word.
+/// Returns a short label for the kind of operation, such as `get` or `write-async`.
 #[must_use]
 pub fn operation_label(operation: &Operation) -> &'static str {
     match operation {
@@ -98,7 +99,7 @@ pub fn operation_label(operation: &Operation) -> &'static str {
     }
 }
 
-/// The result of an operation, in one word.
+/// Returns a one-word label for an operation's result, such as `ok` or `conflict`.
 #[must_use]
 pub fn result_label(answer: &history::Answer) -> &'static str {
     use kv_core::error::{ErrorKind, Outcome};
@@ -112,13 +113,13 @@ pub fn result_label(answer: &history::Answer) -> &'static str {
     }
 }
 
-/// The value that a write puts; `None` for a delete.
+/// Returns the history's name for the value that a write stores, or `None` for a delete.
 #[must_use]
 pub fn value(action: &Action) -> Option<Name> {
     action.value().map(|value| Name::of(value.as_bytes()))
 }
 
-/// An entry that a client or a checker was shown.
+/// Converts an entry that a client or checker observed into the form that the history records.
 #[must_use]
 pub fn seen(entry: &Entry) -> ObservedEntry {
     ObservedEntry { revision: entry.revision, value: Name::of(entry.value.as_bytes()) }

@@ -1,11 +1,12 @@
-//! The sessions of a simulated client. A session is opened at the first write to a shard. It is replaced when it has
-//! expired, and now and then for no reason.
+//! The sessions of a simulated client. A session is opened on the first write to a shard. It is replaced when it
+//! expires, and occasionally at random.
 //!
-//! An operation stays in the session in which it began, through all its sendings. Even if the client has replaced that
-//! session, the open operations in it hold its floor. The production client does the same: there every write holds its
-//! place.
+//! An operation stays in its original session across all retries. Even after the client replaces that session, its open
+//! operations hold back its floor (the lowest unanswered sequence number). The production client does the same: each
+//! write holds on to its slot in the session.
 //!
-//! *Never produced here*: two clients in one session, a sequence that is used twice, a floor above an open sequence.
+//! *Never produced here*: two clients that share a session, a reused sequence number, or a floor above an open sequence
+//! number.
 
 use kv_core::{
     command::SessionStamp,
@@ -22,24 +23,25 @@ use super::{
 };
 use crate::simulator::world::{Event, World};
 
-/// How long a client waits for a session to be opened, in microseconds.
+/// Timeout for opening a session, in microseconds.
 const OPENING_MICROS_MAX: u64 = 5_000_000;
-/// How often a client without a map looks for one, in microseconds.
+/// Interval at which a client without a shard map checks whether one has arrived, in microseconds.
 const MAP_POLL_MICROS: u64 = 20_000;
-/// How often a client looks for room in a full session, in microseconds.
+/// Interval at which a client checks a full session for a free sequence number, in microseconds.
 const CAPACITY_POLL_MICROS: u64 = 5_000;
 
-/// A client's session with one shard.
+/// A client's write session with one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     id: Option<SessionId>,
     opening: bool,
-    /// Writes that wait until the session is open.
+    /// Operation numbers of the writes that are waiting for the session to open.
     waiting: Vec<u64>,
 }
 
 impl World {
-    /// Gives a write its session number and sends it, or opens a session first.
+    /// Assigns a write a sequence number in the client's session with `shard` and sends it. Opens a session first if
+    /// there is none.
     pub(crate) fn in_session(&mut self, client: usize, number: u64, shard: ShardId) {
         let now = self.now;
         let user = self.user_of(client);
@@ -51,7 +53,7 @@ impl World {
 
         let session = here.sessions.entry(shard).or_default();
         if churn_percent > 0 && session.id.is_some() && here.rng.u32(..100) < churn_percent {
-            // The old session stays open for the operations that began in it.
+            // The old session stays open for the operations that started in it.
             *session = Session::default();
         }
 
@@ -79,7 +81,7 @@ impl World {
             return;
         };
 
-        // The client keeps at most as many sequences open as the shard remembers, as in production.
+        // As in production, the client keeps no more sequence numbers open than the shard can track.
         let open_max = self.plan.settings.session_bounds.open_max;
         let window = here.windows.entry((shard, id)).or_insert_with(|| Window::of(open_max));
         let Some(sequence) = window.take() else { return self.await_session_capacity(client, number) };
@@ -92,14 +94,14 @@ impl World {
         self.advance_operation(client, number, LastResult::Nothing);
     }
 
-    /// Waits for room in a session: its oldest open write holds the floor, and the shard remembers no more writes above
-    /// that.
+    /// Makes a write wait for capacity in a full session, or fails it if its deadline is near. A session is full when
+    /// its oldest open write holds back the floor and the shard cannot track any more writes above it.
     fn await_session_capacity(&mut self, client: usize, number: u64) {
         let now = self.now;
         self.trace.log(now, || format!("c{client} waits for room in a session"));
         let open = self.clients[client].open.get_mut(&number).expect("the caller has just seen it open");
         if now + CAPACITY_POLL_MICROS < open.deadline {
-            // The write looks for its shard and for a session again from the beginning.
+            // On wakeup, the write looks up its shard and session from scratch.
             open.shard = None;
             set_stamp(&mut open.operation, None);
             open.wakes += 1;
@@ -130,7 +132,8 @@ impl World {
         }
     }
 
-    /// Finds the session for a write by the shard of its key, which a client without a map does not know.
+    /// Looks up the shard of a write's key and continues in that shard's session. A client without a shard map requests
+    /// one and retries until the write's deadline.
     pub(crate) fn find_shard(&mut self, client: usize, number: u64) {
         let here = &mut self.clients[client];
         let open = here.open.get_mut(&number).expect("the caller has just seen it open");
@@ -142,7 +145,8 @@ impl World {
             open.wakes += 1;
             let wake = open.wakes;
             self.queue.push(self.now + MAP_POLL_MICROS, Event::Wake { client, operation: number, wake });
-            // As an attempt without a row does. The answer of a node that lags may have ended the wish for a map.
+            // Request a map unconditionally, like an attempt whose shard is not in the map. A lagging node's response
+            // may have cleared the router's request for a map.
             return self.ask_for_map(client);
         }
         let open = here.close(number);
@@ -150,7 +154,7 @@ impl World {
         self.failed(client, &open, &error);
     }
 
-    /// Starts a write again in another session: its own has expired, and the write certainly had no effect.
+    /// Restarts a write in a new session, after its session expired and the write definitely had no effect.
     pub(crate) fn renew(&mut self, client: usize, number: u64) {
         let open = self.clients[client].close(number);
         let shard = open.shard.expect("only a write in a session finds it expired");
@@ -160,7 +164,7 @@ impl World {
         self.retry_session(client, number, shard);
     }
 
-    /// Drops a session that the shard no longer knows, unless the client has replaced it already.
+    /// Discards a session that expired on the shard, unless the client already replaced it.
     pub(crate) fn expired(&mut self, client: usize, shard: ShardId, stamp: Option<SessionStamp>) {
         self.counts.expired += 1;
         let session = self.clients[client].sessions.entry(shard).or_default();
@@ -169,7 +173,7 @@ impl World {
         }
     }
 
-    /// Tries again to get a session for a write, if its deadline allows it.
+    /// Retries getting a session for a write, or fails the write if its deadline has passed.
     fn retry_session(&mut self, client: usize, number: u64, shard: ShardId) {
         if self.clients[client].open.get(&number).is_some_and(|open| open.deadline > self.now) {
             return self.in_session(client, number, shard);
@@ -182,7 +186,7 @@ impl World {
     }
 }
 
-/// The shard of a write's key; `None` without a map.
+/// Returns the shard that owns a write's key, or `None` if the router has no shard map.
 pub(crate) fn shard_of(router: &Router, operation: &Operation) -> Option<ShardId> {
     router.route(written_key(operation)?).map(|target| target.shard)
 }

@@ -1,4 +1,4 @@
-//! Ends the attempts whose node has sent their client nothing at all for a while, as kv-client's links do.
+//! Times out requests to a node that has sent the client nothing at all for a while, as kv-client's connections do.
 
 use kv_core::{
     router::{LastResult, SILENCE_TIMEOUT_MICROS},
@@ -8,7 +8,8 @@ use kv_core::{
 use crate::simulator::world::{Event, World};
 
 impl World {
-    /// Ends a request if its node has been silent for long enough. Otherwise looks again when it could have been.
+    /// Times out a request if its node has sent the client nothing for the silence timeout. Otherwise schedules another
+    /// check for when that timeout would expire.
     pub(crate) fn check_silence(&mut self, client: usize, request: RequestId) {
         let here = &self.clients[client];
         let Some((_, node)) = here.requests.get(&request) else { return };

@@ -1,12 +1,12 @@
-//! The operations of clients, drawn one by one from the plan's shares.
+//! Generates client operations at random, according to the percentages in the plan.
 //!
-//! There are few keys, so that clients compete for them, and every shard has at least one, so that each is tested.
-//! Every value is unique in the run, so that a read identifies the write that it saw. Most conditions name the revision
-//! that the client saw last, so that they hold often enough to matter. Some values are filled with random bytes and
-//! the others with dots, so that files have both raw and compressed blocks.
+//! There are few keys, so that clients contend for them, and every shard has at least one, so that every shard is
+//! tested. Each value is unique within the run, so a read identifies the write that it observed. Most conditions use
+//! the revision that the client saw last, so that they succeed often enough to matter. Some values are padded with
+//! random bytes and the rest with dots, so that files contain both raw and compressed blocks.
 //!
 //! *Never produced here*: keys and values near the size limits, keys with a hash tag, a condition on a revision that
-//! the client never saw, an invalid operation.
+//! the client never saw, or an invalid operation.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use kv_judge::history::{Answer, Name};
 
 use crate::simulator::plan::{Plan, Workload as Shares};
 
-/// Draws one client's operations.
+/// Generates random operations for one client.
 #[derive(Debug)]
 pub struct Workload {
     shares: Shares,
@@ -32,30 +32,32 @@ pub struct Workload {
     client: usize,
     drawn: u64,
     random_values_percent: u32,
-    /// Fills the values, so that their contents change no other choice.
+    /// Random number generator for padding values. It is separate so that the contents of values don't affect any other
+    /// random choice.
     values_rng: Rng,
-    /// The newest revision of each key that the client has seen.
+    /// The newest revision that the client has seen for each key.
     seen: BTreeMap<Key, Revision>,
 }
 
-/// After so many writes with an unknown outcome a key is no longer used: the search for an order that explains the
-/// key's answers must try each of them at every place.
+/// Number of writes with an unknown outcome after which a key is retired. This bounds the linearizability search, which
+/// must try each such write at every position.
 const UNKNOWN_MAX: u32 = 8;
 
-/// The keys of a run.
+/// The set of keys that the clients use in a run, including retired keys.
 #[derive(Debug)]
 pub struct Keys {
     map: ShardMap,
-    /// The keys that clients use; `unknown` counts each key's writes with an unknown outcome.
+    /// The keys that clients currently use. The parallel vector `unknown` counts each key's writes with an unknown
+    /// outcome.
     in_use: Vec<Key>,
     unknown: Vec<u32>,
     retired: Vec<Key>,
-    /// The number of names used so far.
+    /// Number of key names generated so far.
     names: u64,
 }
 
 impl Keys {
-    /// The planned number of keys, and one more for each shard that none of them reaches.
+    /// Creates the number of keys given by the plan, plus one for each shard that would otherwise have none.
     #[must_use]
     pub fn new(plan: &Plan, map: ShardMap) -> Self {
         let mut keys = Self { map, in_use: Vec::new(), unknown: Vec::new(), retired: Vec::new(), names: 0 };
@@ -73,25 +75,26 @@ impl Keys {
         keys
     }
 
-    /// The keys that clients read and write.
+    /// Returns the keys that clients currently read and write.
     #[must_use]
     pub fn in_use(&self) -> &[Key] {
         &self.in_use
     }
 
-    /// All keys that were ever in use.
+    /// Returns every key that was ever in use, including retired keys.
     #[must_use]
     pub fn all(&self) -> Vec<Key> {
         self.retired.iter().chain(&self.in_use).cloned().collect()
     }
 
-    /// The shard of each key.
+    /// Returns the shard of each key according to the initial shard map.
     #[must_use]
     pub fn shards(&self) -> BTreeMap<Name, ShardId> {
         self.all().iter().map(|key| (Name::of(key.as_bytes()), self.shard_of(key))).collect()
     }
 
-    /// The shard of each key in the end, when shards may have been split.
+    /// Returns the shard of each key according to `map`, or to the initial shard map if `map` is `None`. Used at the
+    /// end of a run, when shards may have split.
     #[must_use]
     pub fn shards_on(&self, map: Option<&ShardMap>) -> BTreeMap<Name, ShardId> {
         let map = map.unwrap_or(&self.map);
@@ -103,7 +106,8 @@ impl Keys {
         self.all().iter().map(|key| (Name::of(key.as_bytes()), shard_of(key))).collect()
     }
 
-    /// Counts the unknown outcomes of a key's writes. A key with too many is replaced by another of its shard.
+    /// Records the result of a write. A key with too many unknown outcomes is retired and replaced by a new key in the
+    /// same shard.
     pub fn record_write(&mut self, key: &Key, told: &Answer) {
         let Some(place) = self.in_use.iter().position(|other| other == key) else { return };
         self.unknown[place] += match told {
@@ -117,7 +121,7 @@ impl Keys {
         }
     }
 
-    /// The keys of one shard; there is at least one.
+    /// Returns the keys in use that belong to `shard`. There is at least one.
     #[must_use]
     pub fn in_shard(&self, shard: ShardId) -> Vec<Key> {
         self.in_use.iter().filter(|key| self.shard_of(key) == shard).cloned().collect()
@@ -146,7 +150,7 @@ impl Keys {
 }
 
 impl Workload {
-    /// The workload of a client.
+    /// Creates the workload generator for the client with index `client`.
     #[must_use]
     pub fn new(client: usize, plan: &Plan) -> Self {
         Self {
@@ -160,7 +164,7 @@ impl Workload {
         }
     }
 
-    /// The next operation.
+    /// Generates a random read or write on one of `keys`.
     pub fn draw(&mut self, rng: &mut Rng, keys: &[Key]) -> Operation {
         let key = keys[rng.usize(..keys.len())].clone();
         let percent = |rng: &mut Rng, share: u32| rng.u32(..100) < share;
@@ -187,25 +191,26 @@ impl Workload {
         let may_be_async = condition == Condition::Always && !return_previous;
         let durability = match may_be_async && percent(rng, self.shares.async_percent) {
             true => Some(Durability::Async),
-            // A write that can't be asynchronous must say so where asynchronous writes are the default.
+            // If writes are asynchronous by default, a write that can't be asynchronous must explicitly request sync
+            // durability.
             false => (rng.bool() || self.async_by_default && !may_be_async).then_some(Durability::Sync),
         };
         Operation::Write { write: Write { key, action, condition, return_previous, session: None }, durability }
     }
 
-    /// From now on values are as short as they can be.
+    /// Makes all values generated from now on as small as possible.
     pub fn shorten_values(&mut self) {
         self.shares.value_bytes_max = 0;
     }
 
-    /// A synchronous put of a new value.
+    /// Returns an unconditional, synchronous put of a new value to `key`.
     pub fn final_put(&mut self, rng: &mut Rng, key: Key) -> Operation {
         let write =
             Write { key, action: self.put(rng), condition: Condition::Always, return_previous: false, session: None };
         Operation::Write { write, durability: Some(Durability::Sync) }
     }
 
-    /// Remembers the newest revision of a key that the client has seen.
+    /// Records that the client saw `key` at `revision`, keeping the newest revision seen.
     pub fn record_revision(&mut self, key: &Key, revision: Revision) {
         let seen = self.seen.entry(key.clone()).or_default();
         *seen = (*seen).max(revision);

@@ -1,16 +1,16 @@
-//! The clock of one node. It runs too fast or too slow, changes its rate, jumps, and started at another time than the
-//! clocks of the other nodes.
+//! A node's simulated clock. It runs fast or slow, changes rate, jumps, and starts at a different time from the other
+//! nodes' clocks.
 //!
-//! The core sees a clock in two ways: as ticks, and as the time that each turn gets. That time is meant to be monotonic
-//! and to count suspension. The times of two nodes can't be compared, and each clock has its own rate (half to twice
-//! true time, where a plan says so), so that code which compares them fails. A *jump forward* looks like a suspended
-//! machine and may be years long. A *jump back* is illegal for such a clock. The core claims to survive one all the
-//! same if a turn sees it, that is if the clock shows less than at the last turn. Ticks depend on the rate alone: a
-//! jump produces no ticks.
+//! The core sees a clock in two ways: as ticks, and as the time passed to each event loop turn. That time is meant to
+//! be monotonic and to include time spent suspended. Times from two nodes can't be compared, and each clock has its own
+//! rate (from half to twice true time, if the plan enables it), so code that compares them fails. A *forward jump*
+//! looks like a suspended machine and may be years long. A *backward jump* is illegal for a monotonic clock. The core
+//! nevertheless claims to survive one if a turn observes it, that is, if the clock reads less than at the previous
+//! turn. Ticks depend only on the rate, so a jump produces no ticks.
 //!
-//! *Never produced*: a step back that is smaller than the time since the node's last turn (ages are then too small by
-//! that much, and no node could notice); a rate above twice or below half of true time; ticks that run at another rate
-//! than the clock.
+//! *Never produced*: a backward jump smaller than the time since the node's last turn (measured ages would be too small
+//! by that amount, and no node could detect it); a rate above twice or below half of true time; ticks that run at a
+//! different rate from the clock.
 
 use fastrand::Rng;
 use kv_core::types::Time;
@@ -20,26 +20,27 @@ use crate::simulator::{
     world::World,
 };
 
-/// A year, in microseconds.
+/// Number of microseconds in a 365-day year.
 const YEAR_MICROS: u64 = 365 * 24 * 3_600 * 1_000_000;
-/// The shortest jump back. It is longer than any pause, so that the next turn sees it.
+/// Minimum size of a backward clock jump, in microseconds. It is longer than any process pause, so that the node's next
+/// turn observes the jump.
 const BACK_MICROS_MIN: u64 = 600_000_000;
 
-/// A clock, as a function of simulated time.
+/// A node's local clock, modelled as a piecewise linear function of simulated time.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// The pieces in order of time; there is at least one.
+    /// The clock's constant-rate segments, in chronological order. Never empty.
     segments: Vec<ClockSegment>,
 }
 
-/// A period in which a clock runs at one rate.
+/// A period during which a simulated clock runs at a constant rate.
 #[derive(Clone, Copy, Debug)]
 struct ClockSegment {
-    /// Simulated time at which it begins, in microseconds.
+    /// Simulated time at which the clock segment starts, in microseconds.
     from_micros: u64,
-    /// The clock's time at that moment.
+    /// The clock's reading at the start of the segment, in microseconds.
     start_reading: u64,
-    /// How much too fast the clock runs, in parts per million; negative if it is too slow.
+    /// The clock's drift in parts per million: positive if it runs fast, negative if it runs slow.
     drift_ppm: i64,
 }
 
@@ -56,27 +57,29 @@ impl ClockSegment {
 }
 
 impl Clock {
-    /// A clock that shows `offset_micros` at simulated time 0 and runs `drift_ppm` parts per million too fast.
+    /// Creates a clock that reads `offset_micros` at simulated time 0 and runs fast by `drift_ppm` parts per million.
     #[must_use]
     pub fn new(offset_micros: u64, drift_ppm: i64) -> Self {
         Self { segments: vec![ClockSegment { from_micros: 0, start_reading: offset_micros, drift_ppm }] }
     }
 
-    /// The clock's time at a simulated time, which must not lie before the clock's last change.
+    /// Returns the clock's reading at the simulated time `micros`, which must not be earlier than the clock's last jump
+    /// or rate change.
     #[must_use]
     pub fn at(&self, micros: u64) -> Time {
         Time(self.last().at(micros))
     }
 
-    /// The simulated microseconds in which the clock advances by `own_micros` at its present rate, rounded up.
+    /// Returns how many simulated microseconds the clock takes to advance by `own_micros` at its current rate, rounded
+    /// up.
     #[must_use]
     pub fn to_simulated(&self, own_micros: u64) -> u64 {
         let rate = self.last().rate_ppm();
         ((i128::from(own_micros) * 1_000_000 + rate - 1) / rate) as u64
     }
 
-    /// The last simulated time, not after `by`, at which the clock showed `own`, in microseconds and rounded down. If a
-    /// jump skipped that time: the moment of the jump.
+    /// Returns the latest simulated time, no later than `by`, at which the clock read `own`. The result is in
+    /// microseconds, rounded down. If a jump skipped that reading, returns the time of the jump.
     #[must_use]
     pub fn shown_at(&self, own: Time, by: u64) -> u64 {
         let has = |piece: &ClockSegment| piece.from_micros <= by && piece.start_reading <= own.0;
@@ -84,11 +87,11 @@ impl Clock {
         let piece = self.segments[place];
         let elapsed = i128::from(own.0 - piece.start_reading) * 1_000_000 / piece.rate_ppm();
         let end = self.segments.get(place + 1).map_or(u64::MAX, |next| next.from_micros);
-        // Twice the error that rounding may have added.
+        // Subtract twice the error that rounding may have added.
         (piece.from_micros + elapsed as u64).saturating_sub(2).min(end).min(by)
     }
 
-    /// Runs at this rate from now on, in millionths of true time.
+    /// Sets the clock's rate from `now` on, in millionths of true time.
     pub fn run_at(&mut self, now: u64, rate_ppm: u64) {
         let start_reading = self.at(now).0;
         self.segments.push(ClockSegment {
@@ -98,13 +101,13 @@ impl Clock {
         });
     }
 
-    /// Jumps by so many microseconds; a jump back ends at zero.
+    /// Makes the clock jump by `micros` microseconds. A backward jump saturates at zero.
     pub fn jump(&mut self, now: u64, micros: i64) {
         let start_reading = self.at(now).0.saturating_add_signed(micros);
         self.segments.push(ClockSegment { from_micros: now, start_reading, drift_ppm: self.last().drift_ppm });
     }
 
-    /// Returns to the rate that the clock began with.
+    /// Restores the clock's initial rate.
     pub fn reset_rate(&mut self, now: u64) {
         let (first, last) = (self.segments[0].drift_ppm, self.last().drift_ppm);
         if first != last {
@@ -118,7 +121,7 @@ impl Clock {
 }
 
 impl World {
-    /// Changes the rate of a node's clock, or makes it jump.
+    /// Injects a clock fault on a node: a rate change, a forward jump or a backward jump, depending on `burst`.
     pub(crate) fn disturb_clock(&mut self, burst: Burst, node: usize) {
         let rng = &mut self.bursts.rng;
         let clock = &mut self.machines[node].clock;
@@ -130,7 +133,7 @@ impl World {
             }
             _ => {
                 let back = draw_jump_micros(rng).max(BACK_MICROS_MIN);
-                // A clock close to zero would go back by less, and the next turn might not see it.
+                // A clock close to zero would jump back by less, and the next turn might not observe the jump.
                 if clock.at(self.now).0 >= BACK_MICROS_MIN {
                     clock.jump(self.now, -(back as i64));
                 }
@@ -139,7 +142,8 @@ impl World {
     }
 }
 
-/// Draws a rate from half to twice true time, often one of the two limits.
+/// Returns a random clock rate between half and twice true time, in parts per million. It is often one of the two
+/// extremes.
 fn draw_rate_ppm(rng: &mut Rng) -> u64 {
     match rng.u32(..3) {
         0 => RATE_PPM_MIN,
@@ -148,7 +152,7 @@ fn draw_rate_ppm(rng: &mut Rng) -> u64 {
     }
 }
 
-/// Draws a jump of milliseconds, minutes, or years.
+/// Returns the size of a random clock jump in microseconds, on the order of milliseconds, minutes or years.
 fn draw_jump_micros(rng: &mut Rng) -> u64 {
     match rng.u32(..3) {
         0 => rng.u64(1_000..10_000_000),
@@ -178,11 +182,11 @@ mod tests {
         clock.jump(2_000_000, 10 * YEAR_MICROS as i64);
         clock.run_at(3_000_000, RATE_PPM_MIN);
         let now = clock.at(5_000_000);
-        // A second on the slow clock is two.
+        // One second on the slow clock is two simulated seconds.
         assert!((2_999_990..=3_000_000).contains(&clock.shown_at(Time(now.0 - 1_000_000), 5_000_000)));
-        // Two seconds on it reach into the piece that is twice as fast.
+        // Two seconds on the clock reach back into the segment that runs at double speed.
         assert!((2_499_990..=2_500_000).contains(&clock.shown_at(Time(now.0 - 2_000_000), 5_000_000)));
-        // For a time that it never showed, the moment of the jump is returned.
+        // A reading that the jump skipped maps to the time of the jump.
         assert_eq!(clock.shown_at(Time(now.0 - YEAR_MICROS), 5_000_000), 2_000_000);
         clock.jump(5_000_000, -i64::MAX);
         assert_eq!(clock.at(5_000_000), Time(0));

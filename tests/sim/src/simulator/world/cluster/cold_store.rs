@@ -1,6 +1,8 @@
-//! The key index as turns see it: lookups miss at random, and fetches end late and in any order.
+//! Simulates the key index as the event loop sees it: lookups miss the cache at random, and fetches complete late and
+//! in any order.
 //!
-//! It also judges that turns don't wait for the disk: a lookup may wait only after misses, and only a few in a turn.
+//! Also checks that event loop turns don't block on the disk. A lookup may block only after cache misses, and only a
+//! few lookups may block in one turn.
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 
@@ -20,13 +22,13 @@ use crate::{
     },
 };
 
-/// The keys of the topic whose records a user forges.
+/// Key prefix of the topic whose records the simulated forger writes directly.
 pub(crate) const FORGED_PREFIX: &[u8] = b"topics/forged/";
 
-/// Fetched lookups that are kept. The oldest gives way.
+/// Maximum number of fetched lookups in the simulated cache. The oldest is evicted first.
 const FETCHED_MAX: usize = 64;
 
-/// The key index of one process. Clones share it.
+/// One process's key index, wrapped to simulate cache misses. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct ColdStore {
     store: MemoryStore,
@@ -38,13 +40,15 @@ pub struct ColdStore {
 struct Cache {
     plan: ColdReads,
     rng: Rng,
-    /// Each by its key, or the key at which its span begins.
+    /// The lookups that were fetched into the cache, each identified by its replica and its key (or the start key of
+    /// its span).
     fetched: VecDeque<(ReplicaId, Bytes)>,
-    /// Misses that no wait has followed.
+    /// Number of cache misses that were not yet followed by a blocking lookup.
     misses: usize,
-    /// Lookups of this turn that have waited.
+    /// Number of lookups that blocked on the disk in the current event loop turn.
     waits: usize,
-    /// The far end of the last span that waited in this turn. The further spans of a page have the same.
+    /// The end key of the last span scan that blocked in this turn. The later spans of a page have the same end key, so
+    /// they count as one blocking lookup.
     waiting_span: Option<(ReplicaId, Bytes)>,
 }
 
@@ -61,7 +65,8 @@ impl ColdStore {
         Self { store, cache: Rc::new(RefCell::new(cache)), replaced_files_max: plan.snapshots.replaced_files_max }
     }
 
-    /// Judges the waits since the last call.
+    /// Checks that the number of blocking lookups since the last call is within the limit for one turn, and resets the
+    /// count.
     pub(super) fn end_turn(&self) -> Result<(), String> {
         let mut cache = self.cache.borrow_mut();
         let waits = std::mem::take(&mut cache.waits);
@@ -76,7 +81,7 @@ impl ColdStore {
     fn simulate_lookup(&self, tree: ReplicaId, key: &[u8]) -> Result<(), NotRead> {
         let cache = &mut *self.cache.borrow_mut();
         if let Some(at) = cache.fetched.iter().position(|fetched| fetched.0 == tree && fetched.1 == key) {
-            // Runs have few keys, which would otherwise stay warm.
+            // Evict at random. Runs have few keys, which would otherwise stay cached.
             if cache.rng.bool() {
                 cache.fetched.remove(at);
             }
@@ -121,7 +126,7 @@ impl StateStore for ColdStore {
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        // A put can name keys that a command of the same entry reads, and no replica can prefetch these.
+        // A put can refer to keys that another command in the same entry reads, and no replica can prefetch those keys.
         let is_forged = key.get(1..).is_some_and(|name| name.starts_with(FORGED_PREFIX));
         self.cache.borrow_mut().waits += usize::from(!is_forged);
         self.store.get(tree, key)
@@ -135,7 +140,7 @@ impl StateStore for ColdStore {
         self.store.scan_in_turn(tree, span)
     }
 
-    /// For the digests that the observer asks for.
+    /// Reads a range without simulating cache misses. Used for the state digests that the observer requests.
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.store.range(tree, from, count_max)
     }

@@ -1,5 +1,5 @@
-//! The two threads that use a node's disk: one writes and syncs the log, the other does the checkpoints. Each takes
-//! simulated time of its own.
+//! Simulates the two threads that use a node's disk: one writes and syncs the WAL, and the other writes checkpoints.
+//! Each takes its own simulated time.
 
 use kv_core::{checkpoint::job::CheckpointEvent, io::Input, log::record::Record};
 
@@ -88,14 +88,14 @@ impl World {
         self.refetch(node);
     }
 
-    /// Adds a note to the tape, if this machine's disk is recorded.
+    /// Adds an event to the disk recording (the tape), if this node's disk is being recorded.
     pub(crate) fn record_on_tape(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if let Some(tape) = &mut self.tape {
             tape.record(node, note);
         }
     }
 
-    /// Notes the batch that the log is about to write.
+    /// Adds the batch that the WAL is about to write to the disk recording, if this node's disk is being recorded.
     pub(crate) fn record_pending_batch(&mut self, node: usize) {
         if let Some(tape) = &mut self.tape
             && let Some(batch) = self.machines[node].process.as_ref().and_then(|process| process.writing.as_ref())

@@ -1,45 +1,47 @@
-//! Disturbances of the network that come and go: those of bursts, and the messages that a scenario drops.
+//! Temporary network disturbances: those caused by fault bursts, and messages that a scenario drops.
 
 use fastrand::Rng;
 use kv_core::{message::PeerMessage, types::ShardId};
 
 use crate::simulator::plan::bursts::Burst;
 
-/// The shortest time for which a message is held when it is held for minutes, in microseconds.
+/// Minimum delay of a message that a `Burst::Minutes` fault holds back, in microseconds.
 const MINUTES_MICROS_MIN: u64 = 20_000_000;
-/// The longest such time.
+/// Maximum delay of a message that a `Burst::Minutes` fault holds back, in microseconds.
 const MINUTES_MICROS_MAX: u64 = 300_000_000;
 
-/// The disturbances of messages beyond those of the plan's links.
+/// Temporary message faults that apply on top of the plan's baseline link faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Disturbances {
-    /// Messages lost, in millionths.
+    /// Probability that a message is lost, in parts per million.
     pub loss_ppm: u32,
-    /// Messages delivered twice, in millionths.
+    /// Probability that a message is delivered twice, in parts per million.
     pub duplicate_ppm: u32,
-    /// Messages damaged, in millionths: they are lost, and the sender hears of it.
+    /// Probability that a message is corrupted, in parts per million. A corrupted message is lost, and its sender is
+    /// notified.
     pub corrupt_ppm: u32,
-    /// Messages held for minutes, in millionths.
+    /// Probability that a message is held back for up to several minutes, in parts per million.
     pub minutes_ppm: u32,
-    /// The longest additional delay, outside the connection's order; 0 keeps the order.
+    /// Maximum extra delay of a message in microseconds, applied regardless of connection order. A value of 0 disables
+    /// reordering.
     pub reorder_micros_max: u64,
 }
 
-/// The effect of the weather on an envelope that the plan's links would deliver.
+/// The effect of the current network disturbances on an envelope that would otherwise be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DisturbanceEffect {
-    /// No effect.
+    /// The envelope is unaffected.
     Unchanged,
-    /// The envelope is lost; the plan decides whether its sender hears of it.
+    /// The envelope is lost. The plan determines whether its sender is notified.
     Lost,
-    /// The envelope is lost, and its sender hears of it.
+    /// The envelope is corrupted and therefore lost. Its sender is always notified.
     Corrupted,
-    /// The envelope arrives later by so much, outside its connection's order.
+    /// The envelope is delayed by this many microseconds, and later envelopes on its connection may overtake it.
     Delayed(u64),
 }
 
 impl Disturbances {
-    /// Draws the effect on an envelope. Uses no randomness in calm weather.
+    /// Randomly chooses the effect on an envelope. Consumes no random numbers if no disturbance is active.
     pub fn draw_effect(&self, rng: &mut Rng) -> DisturbanceEffect {
         let mut happens = |ppm: u32| ppm > 0 && rng.u32(..1_000_000) < ppm;
         if happens(self.loss_ppm) {
@@ -57,13 +59,13 @@ impl Disturbances {
         }
     }
 
-    /// Draws whether a message is delivered twice, and how much later the second time.
+    /// Randomly decides whether to duplicate a message. If so, returns the duplicate's extra delay in microseconds.
     pub fn draw_duplicate_delay(&self, rng: &mut Rng) -> Option<u64> {
         let again = self.duplicate_ppm > 0 && rng.u32(..1_000_000) < self.duplicate_ppm;
         again.then(|| rng.u64(..200_000))
     }
 
-    /// Begins a disturbance of this kind.
+    /// Starts the network disturbance for `burst`, with a random intensity.
     pub(crate) fn disturb(&mut self, burst: Burst, rng: &mut Rng) {
         match burst {
             Burst::Loss => self.loss_ppm = rng.u32(..=500_000),
@@ -74,7 +76,7 @@ impl Disturbances {
         }
     }
 
-    /// Ends a disturbance of this kind.
+    /// Stops the network disturbance for `burst`.
     pub(crate) fn clear(&mut self, burst: Burst) {
         match burst {
             Burst::Loss => self.loss_ppm = 0,
@@ -86,18 +88,20 @@ impl Disturbances {
     }
 }
 
-/// The subject of messages.
+/// Selects peer messages by the shard that they concern.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MessageFilter {
-    /// Any.
+    /// Matches every message.
     All,
-    /// One shard.
+    /// Matches the messages for the given shard.
     Shard(ShardId),
-    /// Any but one shard. A node that hears none of these keeps its map.
+    /// Matches every message except those for the given shard. A node that receives none of the matching messages keeps
+    /// its current shard map.
     AllBut(ShardId),
 }
 
-/// Messages between two sets of nodes that are lost, in both directions. Unlike a cut, this loses those under way too.
+/// A rule that drops matching messages between two sets of nodes, in both directions. Unlike a link cut, it also drops
+/// messages that are already in flight.
 #[derive(Debug)]
 pub(crate) struct Mute {
     pub(crate) sides: [Vec<usize>; 2],

@@ -1,4 +1,5 @@
-//! Starts and ends of processes. A process ends by loss of power, by a kill, or by itself when it can't trust its disk.
+//! Starting and stopping simulated processes. A process stops when it loses power, is killed, or exits because it can
+//! no longer trust its disk.
 
 use kv_core::{
     io::{Input, Output},
@@ -18,20 +19,20 @@ use crate::{
 };
 
 impl World {
-    /// Stops a process that can't trust its disk any more. It is started again like any process that ended.
+    /// Stops a process that can no longer trust its disk, and schedules a restart as for any other exit.
     pub(crate) fn fail_stop(&mut self, node: usize, reason: &str) {
         self.counts.fail_stops += 1;
         self.check_stop_reason(node, reason);
         self.trace.log(self.now, || format!("n{} stops: {reason}", node + 1));
         self.trace.mark(self.now, Some(node), || format!("stops: {reason}"));
-        // If the call failed because the power was lost, the disk loses all that was not synced.
+        // If the disk call failed because of a power loss, all unsynced data is lost.
         let power = self.machines[node].disk.is_off();
         self.stop(node, power, "failed");
         self.schedule_start(node, 200_000);
     }
 
-    /// Fails the run if a node stops without a reason. Each stop needs a fault that the disk reported since the process
-    /// began; a damaged file explains one stop only.
+    /// Fails the run if a node stopped without a valid reason. Each stop must be explained by a fault that the disk
+    /// reported since the process started. A corrupt file explains only one stop.
     fn check_stop_reason(&mut self, node: usize, reason: &str) {
         let names = |(at, path): &(usize, String)| *at == node && reason.contains(path.as_str());
         let damaged = self.damaged_paths.iter().find(|damaged| names(damaged)).cloned();
@@ -41,7 +42,7 @@ impl World {
         }
     }
 
-    /// Ends a node's process. If the power is lost too, the disk loses all that was not synced.
+    /// Stops a node's process. If `power` is true, the machine also loses power and its disk loses unsynced data.
     pub(crate) fn stop(&mut self, node: usize, power: bool, why: &str) {
         self.trace.log(self.now, || format!("n{} {why}", node + 1));
         self.trace.mark(self.now, Some(node), || why.to_owned());
@@ -61,8 +62,8 @@ impl World {
         }
     }
 
-    /// Tells the clients that wait for an answer of this node that their connections broke, if the network lets them
-    /// notice.
+    /// Notifies the clients with requests in flight to `node` that their connections broke, unless the network link to
+    /// the client is cut.
     pub(crate) fn break_connections(&mut self, node: usize) {
         let after = self.plan.links.delay_micros_min;
         for client in 0..self.clients.len() {
@@ -74,7 +75,8 @@ impl World {
         }
     }
 
-    /// Starts a node's process after a while, unless it is stopped again before.
+    /// Schedules a node's process to start after `after` microseconds. The start is cancelled if the node is stopped
+    /// again before then.
     pub(crate) fn schedule_start(&mut self, node: usize, after: u64) {
         self.machines[node].start += 1;
         let start = self.machines[node].start;
@@ -107,7 +109,8 @@ impl World {
             }
             Err(StartError::SettingsMismatch(reason)) => {
                 self.trace.log(self.now, || format!("n{} may not start so: {reason}", node + 1));
-                // The settings must still be wrong now: a node that was corrected has no reason to refuse.
+                // The settings must still be wrong: a node whose settings were corrected has no reason to refuse to
+                // start.
                 if self.machines[node].member.as_ref().is_none_or(|member| member.wrong_settings.is_none()) {
                     self.fail("a node ends only for a reason", format!("node {} did not start: {reason}", node + 1));
                 }
@@ -129,7 +132,7 @@ impl World {
         self.outputs = outputs;
     }
 
-    /// Reports a node that has started, and schedules its first events.
+    /// Reports a newly started node to the observer and schedules its first events.
     pub(crate) fn on_started(&mut self, node: usize, start: u64, recovered: &Recovered, outputs: &mut Vec<Output>) {
         self.counts.starts += 1;
         self.observe_start(node, recovered);
@@ -154,7 +157,7 @@ impl World {
     }
 }
 
-/// Whether a process may end with this message.
+/// Checks whether an exit message names a legitimate reason to stop: an injected fault or a power loss.
 fn is_valid_stop_reason(words: &str) -> bool {
     is_injected_fault(words) || words.contains("the power was lost")
 }

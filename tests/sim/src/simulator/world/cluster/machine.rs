@@ -1,11 +1,12 @@
-//! A machine: the parts that outlive a process (disk, key index, clock), and the process while it runs.
+//! A simulated machine: the parts that outlive a process (disk, key index and clock), and the process while it runs.
 //!
-//! A process has the parts that the shell runs: log, checkpoint worker and node. Here the world's events drive them. It
-//! starts as the shell starts it: a new directory gets its log and then its identity, both synced; a directory with an
-//! identity must have a whole log. In runs that begin from empty directories the process first takes part in a founding
-//! ([`crate::simulator::world::bootstrap`]); in the others its founding record is ready. Loss of power drops all that was not synced.
-//! A call that is under way at that moment is cut after a random number of disk operations, so that crashes land inside
-//! writes, syncs, renames and recoveries.
+//! A process has the same parts that the server runs: the WAL, the checkpoint worker and the node. Here the
+//! simulation's events drive them. A process starts as it does in the server: a new data directory gets its WAL and
+//! then its identity file, both synced, and a directory with an identity file must have an intact WAL. In runs that
+//! start from empty directories, the process first takes part in cluster bootstrap
+//! ([`crate::simulator::world::bootstrap`]). In other runs its bootstrap record already exists. A power loss drops
+//! unsynced data. A call that is in progress at that time is interrupted after a random number of disk operations, so
+//! that crashes land inside writes, syncs, renames and recoveries.
 
 use std::{
     collections::BTreeMap,
@@ -46,132 +47,135 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// A starved node runs for one part in so many of each period.
+/// A CPU-starved node runs for `1 / STARVED_PART` of each throttling period.
 pub(crate) const STARVED_PART: u64 = 20;
 
-/// Connections between two nodes.
+/// Number of parallel connections (lanes) between two nodes.
 pub const LANES: usize = Lane::Snapshot as usize + 1;
 
-/// The log's thread finds time to prepare a segment once in so many batches.
+/// Number of WAL batches between idle moments, in which the simulated WAL thread prepares the next segment.
 const SYNCS_BETWEEN_IDLE: u64 = 16;
 
-/// The file that marks the directory as a node's.
+/// Name of the identity file, which marks a data directory as belonging to a node.
 pub(crate) const IDENTITY: &str = "identity";
 
-/// One machine.
+/// A simulated machine that hosts one node: its clock, its disk and its process, if one is running.
 pub struct Machine {
     id: NodeId,
-    /// Its clock.
+    /// The machine's local clock, which may drift or jump.
     pub clock: Clock,
-    /// Its disk.
+    /// The machine's simulated disk, which outlives its processes.
     pub disk: SimDisk,
-    /// Its key index.
+    /// The machine's key index, which outlives its processes.
     pub store: MemoryStore,
-    /// Draws this machine's random choices.
+    /// Random number generator for this machine's random choices.
     pub rng: Rng,
-    /// The number of the newest process that was started or is scheduled; events for earlier ones are ignored.
+    /// Sequence number of the newest process that was started or scheduled on this machine. Events for earlier
+    /// processes are ignored.
     pub start: u64,
-    /// The process, while one runs.
+    /// The running process, or `None` if the node is not running.
     pub process: Option<Process>,
-    /// Why the node refuses to start, if it does.
+    /// The reason the node refuses to start, or `None` if it may start.
     pub refused: Option<String>,
-    /// The disk as it was before its log was damaged, until a start has found the log good.
+    /// A copy of the disk from before its WAL was corrupted. It is kept until a start finds the WAL to be valid.
     pub(crate) before_corruption: Option<SimDisk>,
-    /// The machine's threads stand still until this time.
+    /// Simulated time until which the machine's threads are paused.
     pub paused_until: u64,
-    /// The disk answers no call until this time.
+    /// Simulated time until which the disk is stalled and completes no calls.
     pub stalled_until: u64,
-    /// How many times slower than usual the disk is.
+    /// Factor by which the disk is slower than normal.
     pub slow_factor: u64,
-    /// The machine's share of the processor, if it does not get all of it.
+    /// The CPU throttling in effect, or `None` if the machine gets the whole processor.
     pub starved: Option<CpuThrottle>,
-    /// For how long the machine stands still between its next turn and the outputs of that turn.
+    /// Length of a pause to inject between the node's next event loop turn and the execution of its outputs, in
+    /// microseconds.
     pub pause_in_turn: Option<u64>,
-    /// For how long the machine stands still after the next sync of its log.
+    /// Length of a pause to inject after the node's next WAL sync, in microseconds.
     pub pause_after_sync: Option<u64>,
-    /// The time of the last turn, in simulated time and on the machine's clock.
+    /// The time of the node's last event loop turn, both in simulated microseconds and on the machine's own clock.
     pub last_turn: (u64, Time),
-    /// A crash cuts the next start short after this many disk operations.
+    /// If set, a power loss interrupts the next start after this many disk operations.
     pub crash_after_operations: Option<u64>,
-    /// The machine's part in the founding, in runs that begin with one.
+    /// The machine's bootstrap state, if it is an initial member in a run that simulates cluster bootstrap.
     pub(crate) member: Option<Member>,
-    /// The level of the build that the machine starts next, or runs.
+    /// Feature level of the build that the machine is running or will start next.
     pub(crate) build: Level,
-    /// The process has no connections with builds below this level.
+    /// Minimum feature level that the process requires of its peers. It has no connections to older builds.
     pub(crate) required: Level,
-    /// The answer that the machine got when it joined; `None` for a founding member, and before it joins.
+    /// The response that the machine received when it joined the cluster. `None` for an initial member, or if the
+    /// machine has not joined yet.
     pub(crate) join_response: Option<JoinResponse>,
     bootstrap_record: BootstrapRecord,
 }
 
-/// A share of the processor: the node runs only at the beginning of each period.
+/// Simulated CPU throttling, under which a node runs only at the start of each period.
 #[derive(Clone, Copy, Debug)]
 pub struct CpuThrottle {
-    /// Length of a period, in microseconds.
+    /// Length of a throttling period, in microseconds.
     pub period: u64,
-    /// The time at which a period begins, modulo its length.
+    /// Start time of each throttling period modulo the period's length, in microseconds.
     pub phase: u64,
 }
 
-/// The result of a start that did not fail.
+/// The result of successfully starting a process.
 pub(crate) enum StartOutcome {
-    /// The node runs.
+    /// The node is running. Holds the contents recovered from its WAL.
     Node(Recovered),
-    /// The cluster is not founded yet: these outputs of the founder are to be carried out first.
+    /// The cluster is not bootstrapped yet. Holds the bootstrapper's initial outputs, which must be performed first.
     Bootstrapping(Vec<BootstrapOutput>),
 }
 
-/// A running process.
+/// A node's running process: the core node, its WAL and its checkpoint worker.
 pub struct Process {
-    /// The node.
+    /// The core node that this process runs.
     pub node: Node,
     pub(super) store: ColdStore,
     log: Log<SimLogDisk>,
     pub(crate) worker: Worker,
-    /// The shards whose state is loaded, but whose files may not have been read yet.
+    /// Shards whose state is loaded, but whose checkpoint files may not have been read and verified yet.
     pub(crate) unverified: Vec<ShardId>,
-    /// The inputs that wait for the next turn.
+    /// Inputs queued for the node's next event loop turn.
     pub inbox: Inbox<Input>,
-    /// The batch that the log is writing.
+    /// The batch that the WAL is currently writing, if any.
     pub writing: Option<LogBatch>,
-    /// The time at which the log got that batch.
+    /// Simulated time at which the WAL received the batch that it is writing.
     pub writing_since: u64,
-    /// The outputs of the last turn, if the node stands still before any of them takes effect.
+    /// Outputs of the last event loop turn that are held back because the node was paused before performing them.
     pub held: Vec<Output>,
-    /// Whether the node stands still with such outputs.
+    /// Whether the node is paused between an event loop turn and its outputs, which wait in `held`.
     pub holds: bool,
-    /// Whether a turn is scheduled.
+    /// Whether the node's next event loop turn is already scheduled.
     pub turn_scheduled: bool,
-    /// Whether a step of the checkpoint worker is scheduled.
+    /// Whether the checkpoint worker's next step is already scheduled.
     pub step_scheduled: bool,
-    /// The time until which the node's thread is busy.
+    /// Simulated time until which the node's event loop thread is busy.
     pub busy_until: u64,
-    /// The time that its turns have taken since the node was last told.
+    /// Time spent in event loop turns since the last CPU usage report to the node, in microseconds.
     pub busy_micros: u64,
-    /// Requests without an answer: the client, the shard, the operation, and the time of its arrival.
+    /// The requests that the node has not responded to yet, each with its client, shard, operation and arrival time.
     pub serving: BTreeMap<RequestId, (usize, ShardId, Operation, u64)>,
 }
 
-/// The contents of a directory at the moment when its node begins.
+/// An opened data directory, with the contents that its node starts from.
 pub(crate) struct Directory {
     pub(crate) log: Log<SimLogDisk>,
     pub(crate) recovered: Recovered,
     pub(crate) footers: BTreeMap<ReplicaId, Footer>,
 }
 
-/// The reason why a process did not start.
+/// The reason that a simulated process failed to start.
 pub enum StartError {
-    /// The log or a state is damaged, and the node refuses to start.
+    /// The WAL or a replica's state is corrupt, so the node refuses to start.
     Corrupt(String),
-    /// The disk failed.
+    /// A disk operation failed during the start.
     Disk(String),
-    /// The settings of this start differ from those of the directory.
+    /// The node was started with settings that differ from those stored in its data directory.
     SettingsMismatch(String),
-    /// The directory was written by a newer build than the one that starts.
+    /// The data directory was written by a newer build than the one being started.
     BuildTooOld,
 }
 
-/// The record that founds the cluster of a plan.
+/// Returns the bootstrap record for the cluster that `plan` describes.
 #[must_use]
 pub fn bootstrap_record(plan: &Plan) -> BootstrapRecord {
     let members = (1..=plan.nodes)
@@ -198,7 +202,7 @@ pub fn bootstrap_record(plan: &Plan) -> BootstrapRecord {
 }
 
 impl Machine {
-    /// A machine with an empty disk.
+    /// Creates a machine with an empty disk and no running process.
     #[must_use]
     pub fn new(id: NodeId, clock: Clock, plan: &Plan) -> Self {
         Self {
@@ -228,10 +232,10 @@ impl Machine {
         }
     }
 
-    /// Starts the process. The outputs that precede those of its first turn are appended to `outputs`.
+    /// Starts the machine's process. Outputs that the node produces before its first turn are appended to `outputs`.
     ///
     /// # Errors
-    /// If the node refuses to start, or its disk fails during the start.
+    /// Fails if the node refuses to start, or if its disk fails during the start.
     pub(crate) fn open(
         &mut self,
         plan: &Plan,
@@ -259,7 +263,7 @@ impl Machine {
         }
 
         self.end_counting(began_with);
-        // Removes a countdown to a loss of power that the start did not reach.
+        // Cancel any power-loss countdown that the start did not reach.
         self.disk.kill();
         match &opened {
             Ok(_) => self.before_corruption = None,
@@ -274,21 +278,22 @@ impl Machine {
         let mut files = self.disk.files();
         let bootstrapped = files.size(IDENTITY).map_err(disk)?.is_some();
         if !bootstrapped {
-            // Before the identity: a directory that has one knows its cluster.
+            // Store the map before the identity file, so that a directory with an identity always knows its cluster.
             self.store_first_map().map_err(disk)?;
         }
         let (log, recovered) = self.open_log(plan.log_settings(), bootstrapped)?;
         if !bootstrapped {
             files.write(IDENTITY, 0, &self.id.0.to_le_bytes()).map_err(disk)?;
         }
-        // The file is synced even if it existed: after a kill a name may be visible that the disk does not hold yet.
+        // Sync the file even if it already existed: after a kill, a directory entry may be visible without being
+        // durable.
         files.sync(IDENTITY).map_err(disk)?;
         files.sync_directory("").map_err(disk)?;
         let footers = newest_footers(&mut files).map_err(|error| StartError::Disk(format!("{error:?}")))?;
         self.begin(plan, now, Directory { log, recovered, footers }, outputs).map(StartOutcome::Node)
     }
 
-    /// Opens the log, or creates it at the first start.
+    /// Opens the WAL, or creates it on the first start.
     pub(crate) fn open_log(
         &self,
         settings: LogSettings,
@@ -305,7 +310,7 @@ impl Machine {
         })
     }
 
-    /// Starts the node with the contents of the directory and the founding record.
+    /// Starts the node from an opened data directory and the machine's bootstrap record.
     pub(crate) fn begin(
         &mut self,
         plan: &Plan,
@@ -330,7 +335,7 @@ impl Machine {
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
         let store = ColdStore::new(self.store.clone(), plan, opening.run);
         let block_bytes = plan.storage.compressed_block_bytes(opening.seed);
-        // Replicas with and without a cache of hashes must come to the same digests.
+        // Replicas must compute the same digests with and without a hash cache.
         let memory_bytes = if opening.run.is_multiple_of(3) { u64::MAX } else { 0 };
         let mut node = Node::open(opening, Box::new(store.clone()), outputs)
             .map_err(|error| StartError::Corrupt(error.to_string()))?;
@@ -363,40 +368,41 @@ impl Machine {
         Ok(recovered)
     }
 
-    /// The node's id.
+    /// Returns the id of the machine's node.
     pub(crate) fn id(&self) -> NodeId {
         self.id
     }
 
-    /// The founding record that the node has adopted or will adopt.
+    /// Returns the bootstrap record that the node has adopted or will adopt.
     pub(crate) fn record(&self) -> &BootstrapRecord {
         &self.bootstrap_record
     }
 
-    /// Adopts another founding record.
+    /// Replaces the machine's bootstrap record.
     pub(crate) fn adopt_bootstrap_record(&mut self, record: BootstrapRecord) {
         self.bootstrap_record = record;
     }
 
-    /// Limits the free space of the disk, or removes the limit.
+    /// Limits the disk's free space to `free` bytes, or removes the limit if `free` is `None`.
     pub fn bound_free_bytes(&mut self, free: Option<u64>) {
         let used = self.disk.bytes_used();
         self.disk.set_bytes_max(free.map(|free| used + free));
     }
 
-    /// Removes all faults of the disk.
+    /// Clears all faults injected into the machine's disk, including any limit on free space.
     pub fn heal_disk(&mut self) {
         self.disk.set_bytes_max(None);
         self.disk.kill();
     }
 
-    /// Ends the process, wherever it is. If the power is lost, so is all that was not synced.
+    /// Stops the process abruptly, possibly in the middle of a disk call. If `power` is true, the machine also loses
+    /// power and with it unsynced data.
     pub fn stop(&mut self, power: bool) {
         if let Some(member) = &mut self.member {
             member.end();
         }
         if let Some(mut process) = self.process.take() {
-            // The threads for log and checkpoints may be in the middle of a call.
+            // The WAL and checkpoint threads may be in the middle of a disk call.
             if !self.disk.is_off() && self.rng.u32(..4) > 0 {
                 self.disk.power_off_after(self.rng.u64(..6));
                 if process.writing.is_some() {
@@ -416,7 +422,8 @@ impl Machine {
         }
     }
 
-    /// The time until which the machine's threads stand still; not later than `now` if they run.
+    /// Returns the time until which the machine's threads are paused or throttled. The result is at most `now` if they
+    /// are running.
     #[must_use]
     pub fn frozen_until(&self, now: u64) -> u64 {
         let throttled = self.starved.map_or(0, |starved| {
@@ -426,27 +433,29 @@ impl Machine {
         self.paused_until.max(throttled)
     }
 
-    /// The simulated time that lies `own_micros` before the last turn, as measured by the node's own clock.
+    /// Returns the simulated time at which the node's own clock read `own_micros` less than at its last turn.
     #[must_use]
     pub fn micros_before_turn(&self, own_micros: u64) -> u64 {
         let (at, own) = self.last_turn;
         self.clock.shown_at(own.minus_micros(own_micros), at)
     }
 
-    /// How many log segments were given up. Segment numbers are never used twice, so the oldest number tells.
+    /// Returns the number of WAL segments that were recycled. Segment numbers are never reused, so this follows from
+    /// the oldest segment's number.
     #[must_use]
     pub fn segments_recycled(&self) -> u64 {
         let segments = self.disk.log().segments().unwrap_or_default();
         segments.first().map_or(0, |(oldest, _)| oldest.0 - 1)
     }
 
-    /// The status of a replica, as its node reports it.
+    /// Returns the status that the node reports for its replica of `shard`, or `None` if the node is down or has no
+    /// such replica.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
         self.process.as_ref()?.node.shard_status(shard)
     }
 
-    /// The digest of a replica's whole state, with the applied index of that state.
+    /// Returns the applied index of the node's replica of `shard`, and the digest of its entire state at that index.
     #[must_use]
     pub fn state_digest(&self, shard: ShardId) -> Option<(LogIndex, Digest)> {
         let node = &self.process.as_ref()?.node;
@@ -455,22 +464,22 @@ impl Machine {
 }
 
 impl Process {
-    /// Lets the node take a turn.
+    /// Runs one turn of the node's event loop.
     ///
     /// # Errors
-    /// The message of the panic, if the node panics.
+    /// Returns the panic message if the node panics.
     pub fn turn(&mut self, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) -> Result<(), String> {
         catch_unwind(AssertUnwindSafe(|| self.node.turn(now, inputs, outputs))).map_err(|panic| panic_message(&*panic))
     }
 
-    /// Writes and syncs the batch that waits for the log, and returns it with the log's report.
+    /// Writes and syncs the pending WAL batch, and returns it with the WAL's report.
     ///
     /// # Errors
-    /// If the log failed: the process must stop.
+    /// Fails if the WAL failed, in which case the process must stop.
     pub fn write_log(&mut self) -> Result<(LogBatch, LogReport), String> {
         let batch = self.writing.take().ok_or("no batch is being written")?;
         let report = self.log.append(&batch).map_err(|error| error.to_string())?;
-        // The log's thread does this when it has no batch to write.
+        // The real WAL thread does this when it has no batch to write.
         if batch.number.0.is_multiple_of(SYNCS_BETWEEN_IDLE) {
             match self.log.prepare_next() {
                 Err(LogError::Disk(error)) if error.kind == DiskErrorKind::Full => {}
@@ -480,18 +489,18 @@ impl Process {
         Ok((batch, report))
     }
 
-    /// Gives the checkpoint worker a job.
+    /// Submits a job to the checkpoint worker.
     pub fn submit(&mut self, job: CheckpointJob) {
         self.worker.submit(job);
     }
 
-    /// Whether the checkpoint worker merges files or has a merge to begin.
+    /// Checks whether the checkpoint worker has a compaction in progress or pending.
     #[must_use]
     pub fn has_compactions(&self) -> bool {
         self.worker.has_compactions()
     }
 
-    /// Lets the checkpoint worker do one step; the flag is true if it has nothing left to do.
+    /// Runs one step of the checkpoint worker. Returns the resulting events, and whether the worker is now idle.
     pub fn step(&mut self) -> (Vec<CheckpointEvent>, bool) {
         let step = self.worker.step();
         (step.events, step.idle)
@@ -506,7 +515,7 @@ pub(crate) fn start_error(error: LogError) -> StartError {
     }
 }
 
-/// The message of a panic.
+/// Extracts the message from a panic payload.
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "without words".to_owned())

@@ -1,4 +1,4 @@
-//! How a machine comes to be a member: it takes part in the founding, or joins later.
+//! State for the two ways in which a machine becomes a cluster member: taking part in bootstrap, or joining later.
 
 use fastrand::Rng;
 use kv_core::{
@@ -11,52 +11,53 @@ use kv_core::{
 use super::machine::{Directory, bootstrap_record};
 use crate::{disk::SimDisk, simulator::plan::Plan};
 
-/// One machine's part in the founding.
+/// The bootstrap state of a machine that is one of the cluster's initial members.
 pub struct Member {
     pub(crate) settings: BootstrapSettings,
-    /// The wrong settings that the node is started with, while it has any.
+    /// Incorrect bootstrap settings to start the node with, while a misconfiguration is injected.
     pub(crate) wrong_settings: Option<BootstrapSettings>,
-    /// The running process's side of the protocol.
+    /// The running process's state machine for the bootstrap protocol.
     pub(crate) bootstrapper: Option<Bootstrapper>,
-    /// The opened directory, which waits until the cluster is founded.
+    /// The opened data directory, held until the cluster is bootstrapped.
     pub(crate) directory: Option<Directory>,
     pub(crate) refusals: RefusalTracker,
-    /// The condition that the process says it waits for.
+    /// What the bootstrapping process last reported that it is waiting for.
     pub(crate) waits_for: Option<String>,
-    /// The reason for which the process ended by itself.
+    /// The reason that the process gave when it exited on its own.
     pub(crate) exit_reason: Option<String>,
-    /// The starts that the node's directory remembers, while the process runs.
+    /// The start history from the node's data directory. Valid only while the process is running.
     pub(crate) starts: Starts,
-    /// Draws the random choices about starts.
+    /// Random number generator for choices related to the node's start history.
     pub(crate) starts_rng: Rng,
-    /// The previous process, for as long as the other nodes can't tell that it has ended.
+    /// The node's previous process, for as long as its peers cannot detect that it exited.
     pub(crate) undetected_exit: Option<UndetectedExit>,
-    /// A copy of the disk from an earlier moment.
+    /// An earlier copy of the node's disk, which a fault may later restore.
     pub(crate) copy: Option<SimDisk>,
-    /// Whether the disk was replaced by an older copy, so that the node may take no part.
+    /// Whether the disk was replaced by an older copy, in which case the node must not take part in the cluster.
     pub(crate) is_rolled_back: bool,
-    /// The incarnations of lost disks.
+    /// The incarnation ids of this machine's wiped disks.
     pub(crate) wiped: Vec<Incarnation>,
     pub(crate) rng: Rng,
     pub(crate) cut_percent: u32,
-    /// After this many disk steps, counted over all starts until the node begins, the cut happens.
+    /// Number of disk operations left before the interruption in `cut` occurs. It counts across all restarts until the
+    /// node is running.
     pub(crate) countdown: Option<u64>,
-    /// The kind of that cut.
+    /// The kind of interruption that occurs when `countdown` reaches zero.
     pub(crate) cut: Interruption,
-    /// The number of disk steps counted so far, in all starts and all writes of the identity.
+    /// Number of disk operations counted so far, across all starts and all writes of the identity file.
     pub(crate) steps: u64,
 }
 
-/// The end of a countdown of disk steps.
+/// The fault that interrupts a process when its countdown of disk operations reaches zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
-    /// The power is lost, and any part of the unsynced data with it.
+    /// The machine loses power, and an arbitrary part of its unsynced data.
     Power,
-    /// The power is lost, and all unsynced data with it.
+    /// The machine loses power, and all its unsynced data.
     PowerAndAll,
-    /// The process is killed.
+    /// The process is killed, but the disk loses no data.
     Kill,
-    /// The disk is lost.
+    /// The machine's disk is replaced by an empty one.
     Disk,
 }
 
@@ -93,12 +94,12 @@ impl Member {
         }
     }
 
-    /// The right settings of the cluster's members.
+    /// Returns the cluster's correct bootstrap settings, ignoring any injected misconfiguration.
     pub(crate) fn settings(&self) -> &BootstrapSettings {
         &self.settings
     }
 
-    /// Notes that the process has ended.
+    /// Clears the per-process bootstrap state after the process exits.
     pub(crate) fn end(&mut self) {
         self.bootstrapper = None;
         self.directory = None;
@@ -107,24 +108,24 @@ impl Member {
         self.starts = Starts::default();
     }
 
-    /// The incarnation of the running process; 0 if none runs.
+    /// Returns the incarnation id of the running process, or 0 if no process is running.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.bootstrapper.as_ref().map_or(Incarnation(0), |founder| founder.identity().incarnation)
     }
 }
 
-/// A process that has ended and still seems alive.
+/// A process that exited but still appears alive to its peers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UndetectedExit {
     pub(crate) run: u64,
     pub(crate) until: u64,
 }
 
-/// The answer to a machine that joins.
+/// The response that a machine receives when it joins the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct JoinResponse {
-    /// The node, with its new id.
+    /// The description of the joining node, including its newly assigned id.
     pub(crate) description: NodeDescription,
-    /// The map at that time. It is gone with the process that has asked for it.
+    /// The shard map at the time of the join. It is lost when the process that requested the join exits.
     pub(crate) map: Option<ShardMap>,
 }

@@ -1,4 +1,4 @@
-//! The machines of a run and what connects them: processes, turns of nodes, disk threads, clocks, and the network.
+//! The simulated machines and what connects them: processes, event loop turns, disk threads, clocks and the network.
 
 pub mod clock;
 pub mod cold_store;

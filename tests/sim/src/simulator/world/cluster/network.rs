@@ -1,15 +1,16 @@
-//! The network between nodes, and between clients and nodes. It decides the fate of each envelope.
+//! The simulated network between nodes, and between clients and nodes. It decides whether and when each envelope (a
+//! batch of messages sent together) is delivered.
 //!
-//! Fault model: an envelope is delayed, lost, delivered twice, or very late. If `ordered` is off, envelopes of one
-//! connection overtake each other. Links are cut in one direction at a time (a two-way cut is two cuts), and cuts
-//! overlap. Envelopes that are under way when a link is cut still arrive. A link may hold its envelopes back for a
-//! while, as a congested one does. A real transport never sends a Raft message twice, so the duplicates here test more
-//! than it needs. The sender hears of a loss with the plan's probability, since a dead connection may stay unnoticed.
-//! [`crate::simulator::world::faults::bursts::links`] adds harder conditions.
+//! Fault model: an envelope can be delayed, lost, duplicated or delivered very late. If `ordered` is off, envelopes on
+//! the same connection can be reordered. Links are cut one direction at a time (a two-way cut is two cuts), and cuts
+//! can overlap. Envelopes that are in flight when a link is cut still arrive. A link may hold back its envelopes for a
+//! while, as a congested link does. A real transport never sends a Raft message twice, so the duplicates test more than
+//! it requires. The sender is notified of a loss only with a probability set by the plan, since a dead connection can
+//! go unnoticed. [`crate::simulator::world::faults::bursts::links`] adds harsher conditions.
 //!
-//! *Never produced here*: an envelope of which only a part arrives (all its messages share its fate;
-//! [`crate::simulator::world::faults::deposed_leaders`] and a limit of length remove single messages); a link that is slower
-//! for larger envelopes, or that refuses more than it can hold; a message that is altered on its way.
+//! *Never produced here*: a partially delivered envelope (its messages are delivered or lost together, although
+//! [`crate::simulator::world::faults::deposed_leaders`] and size limits drop individual messages); a link that is
+//! slower for larger envelopes, or that rejects envelopes when it is full; a message that is altered in transit.
 
 use std::rc::Rc;
 
@@ -25,61 +26,62 @@ use crate::simulator::{
     world::random,
 };
 
-/// An end of a link: first the nodes (node 1 is end 0), then the clients.
+/// The index of a network endpoint. Nodes come first (node 1 is endpoint 0), followed by the clients.
 pub type Endpoint = usize;
 
-/// The fate of an envelope.
+/// The simulated network's decision on whether and when an envelope of messages is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// It arrives at the first time, and once more at the second if there is one.
+    /// The envelope arrives at the first time. If there is a second time, a duplicate arrives then.
     Arrives(u64, Option<u64>),
-    /// It is lost. The time is that at which the sender hears of it, if it does.
+    /// The envelope is lost. Holds the time at which the sender is notified of the loss, if it is.
     Lost(Option<u64>),
 }
 
-/// All links between nodes and clients.
+/// The simulated network, with the state of every link between nodes and clients.
 #[derive(Debug)]
 pub struct Network {
     links: Links,
     rng: Rng,
     ends: usize,
-    /// The number of cuts on the link from one end to another.
+    /// Number of active cuts on each directed link. A link is open only if it has none.
     cuts: Vec<u16>,
-    /// Envelopes that are sent now on a link arrive after this time only.
+    /// For each link, the earliest time at which newly sent envelopes can arrive.
     held_until: Vec<u64>,
-    /// The additional delay of all envelopes from and to each end.
+    /// For each endpoint, the extra delay of all envelopes to and from it, in microseconds.
     delays: Vec<u64>,
-    /// The positions of the nodes on a line, in microseconds of travel; empty if they are all in one site.
+    /// The position of each node on a line, where distance is one-way latency in microseconds. Empty if all nodes are
+    /// at the same site.
     positions: Vec<u64>,
-    /// The longest message that each link carries.
+    /// Maximum message size that each link carries, in bytes.
     message_bytes_max: Vec<usize>,
-    /// The time at which the last envelope of each link and lane arrives.
+    /// Arrival time of the last envelope on each link and lane, used to preserve ordering.
     last_arrival: Vec<[u64; LANES]>,
-    /// The effects of bursts on messages.
+    /// The message disturbances that fault bursts are currently causing.
     pub(crate) disturbances: Disturbances,
     disturbances_rng: Rng,
-    /// Counts of envelopes and of their fates.
+    /// Counts of the envelopes that the network sent, lost, duplicated and delivered late.
     pub counts: NetworkCounts,
 }
 
-/// Counts of envelopes and of their fates.
+/// Counts of the envelopes (message batches) sent over the simulated network, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetworkCounts {
-    /// Envelopes sent.
+    /// Total number of envelopes sent.
     pub sent: u64,
-    /// Envelopes lost.
+    /// Number of envelopes that were lost.
     pub lost: u64,
-    /// Envelopes delivered twice.
+    /// Number of envelopes that were delivered twice.
     pub duplicated: u64,
-    /// Envelopes delivered very late.
+    /// Number of envelopes that were delivered very late.
     pub late: u64,
 }
 
-/// Connections between two ends.
+/// Number of parallel connections (lanes) between two endpoints.
 const LANES: usize = 3;
 
 impl Network {
-    /// A network of the plan, all links whole.
+    /// Creates the network for `plan`, with all links open.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let ends = (plan.machines() + plan.workload.clients) as usize;
@@ -99,7 +101,7 @@ impl Network {
         }
     }
 
-    /// Decides the fate of an envelope that is sent now.
+    /// Decides whether and when an envelope sent at `now` is delivered.
     pub fn send(&mut self, now: u64, from: Endpoint, to: Endpoint, lane: usize) -> Delivery {
         self.counts.sent += 1;
         let link = from * self.ends + to;
@@ -146,45 +148,47 @@ impl Network {
         Delivery::Arrives(at, again)
     }
 
-    /// Whether a client's request or answer is delivered once more, and how much later.
+    /// Randomly decides whether to duplicate a client's request or response. If so, returns the duplicate's extra delay
+    /// in microseconds.
     pub fn draw_duplicate_delay(&mut self) -> Option<u64> {
         self.disturbances.draw_duplicate_delay(&mut self.disturbances_rng)
     }
 
-    /// Cuts a link in one direction.
+    /// Cuts the link from `from` to `to`, in that direction only.
     pub fn cut(&mut self, from: Endpoint, to: Endpoint) {
         self.cuts[from * self.ends + to] += 1;
     }
 
-    /// Cuts each of these links once.
+    /// Adds one cut to each of the given directed links.
     pub fn cut_all(&mut self, links: &[(Endpoint, Endpoint)]) {
         links.iter().for_each(|(from, to)| self.cut(*from, *to));
     }
 
-    /// Cuts these links, and lets no sender hear of a loss from now on.
+    /// Cuts the given links, and stops notifying senders of lost envelopes on any link.
     pub fn cut_silently(&mut self, links: &[(Endpoint, Endpoint)]) {
         self.links.reported_percent = 0;
         self.cut_all(links);
     }
 
-    /// Delays all later envelopes from and to an end by so much.
+    /// Delays all later envelopes to and from `end` by an extra `micros` microseconds.
     pub fn delay(&mut self, end: Endpoint, micros: u64) {
         self.delays[end] = micros;
     }
 
-    /// Gives each node a position on a line. An envelope between two nodes takes their distance longer, in microseconds.
+    /// Places each node at a position on a line. The distance between two nodes is added to the latency of their
+    /// envelopes, in microseconds.
     pub fn place_nodes(&mut self, positions: Vec<u64>) {
         self.positions = positions;
     }
 
-    /// Lets these links lose all messages above a length.
+    /// Makes the given links drop all messages larger than `bytes_max`.
     pub fn limit_length(&mut self, links: &[(Endpoint, Endpoint)], bytes_max: usize) {
         for (from, to) in links {
             self.message_bytes_max[from * self.ends + to] = bytes_max;
         }
     }
 
-    /// Removes the messages that are too long for a link.
+    /// Removes the messages that exceed the size limit of the link from `from` to `to`.
     pub fn drop_long(&self, from: Endpoint, to: Endpoint, messages: &mut Vec<PeerMessage>) {
         let bytes_max = self.message_bytes_max[from * self.ends + to];
         if bytes_max < usize::MAX {
@@ -192,29 +196,29 @@ impl Network {
         }
     }
 
-    /// Holds back all that is sent on a link until `until`; 0 ends that for later envelopes.
+    /// Holds back everything sent on a link until the time `until`. Passing 0 lifts the hold for later envelopes.
     pub fn hold(&mut self, from: Endpoint, to: Endpoint, until: u64) {
         self.held_until[from * self.ends + to] = until;
     }
 
-    /// Removes one cut from a link; does nothing if all links were healed meanwhile.
+    /// Removes one cut from a link. Does nothing if the network was healed in the meantime.
     pub fn fix(&mut self, from: Endpoint, to: Endpoint) {
         let cuts = &mut self.cuts[from * self.ends + to];
         *cuts = cuts.saturating_sub(1);
     }
 
-    /// Removes one cut from each of these links.
+    /// Removes one cut from each of the given directed links.
     pub fn fix_all(&mut self, links: &[(Endpoint, Endpoint)]) {
         links.iter().for_each(|(from, to)| self.fix(*from, *to));
     }
 
-    /// Whether messages pass from one end to the other.
+    /// Checks whether the link from `from` to `to` is open, meaning that it has no cuts.
     #[must_use]
     pub fn is_open(&self, from: Endpoint, to: Endpoint) -> bool {
         self.cuts[from * self.ends + to] == 0
     }
 
-    /// Fixes all links and ends losses, duplicates and delays.
+    /// Restores all links and stops all injected losses, duplicates and delays.
     pub fn heal(&mut self) {
         self.cuts.fill(0);
         self.held_until.fill(0);
@@ -231,20 +235,20 @@ impl Network {
         ppm > 0 && self.rng.u32(..1_000_000) < ppm
     }
 
-    /// Draws a delay from an exponential distribution, limited to ten times its mean.
+    /// Returns a random delay from an exponential distribution, capped at ten times its mean.
     fn jitter(&mut self) -> u64 {
         let mean = self.links.jitter_micros as f64;
         random::exponential(&mut self.rng, mean).min(10.0 * mean) as u64
     }
 }
 
-/// A connection as its receiver knows it: the two processes and the greeting.
+/// A peer connection as its receiver sees it: the start numbers of the processes at both ends, and the handshake.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) to_start: u64,
     pub(crate) from_start: u64,
     pub(crate) hello: Hello,
-    /// The sender's introduction, with the start of its directory.
+    /// The sender's introduction, which identifies the current start of its data directory.
     pub(crate) introduction: Rc<Introduction>,
 }
 

@@ -1,4 +1,4 @@
-//! Requests that arrive at nodes, and the answers on their way back.
+//! Delivers client requests to nodes and sends the responses back.
 
 use kv_core::{
     error::Error,
@@ -9,21 +9,21 @@ use kv_core::{
 use super::network::Delivery;
 use crate::simulator::world::{Event, World};
 
-/// The first number of the requests that the simulator makes itself.
+/// Start of the id range for requests that the simulator itself issues.
 const OWN_REQUESTS: u64 = 1 << 60;
 
-/// Marks the request ids of watches.
+/// Bit that is set in the request ids of watches.
 pub(crate) const WATCHES: u64 = 1 << 57;
-/// Marks the request ids of direct callers.
+/// Bit that is set in the request ids of direct callers, which bypass the simulated network.
 pub(crate) const DIRECT_CALLERS: u64 = 1 << 58;
-/// Marks the number of a duplicated request, whose answer is dropped.
+/// Bit that is set in the id of a duplicated request, whose response is dropped.
 pub(crate) const DUPLICATE_BIT: u64 = 1 << 59;
 
 impl World {
     pub(crate) fn request(&mut self, client: usize, node: usize, mut request: Request, remaining_micros: u64) {
         let machine = &mut self.machines[node];
         let Some(process) = &mut machine.process else {
-            // Connecting fails, and the client hears of it after a while.
+            // The connection attempt fails, and the client is notified after a delay.
             let after = self.plan.links.delay_micros_min;
             self.queue.push(self.now + after, Event::Broken { client, request: request.id, sent: false });
             return;
@@ -56,7 +56,7 @@ impl World {
             return;
         };
         if self.divergence.is_altered(node, shard) {
-            // This replica may be wrong, and no node can know it yet: its answer is lost on the way.
+            // This replica's state may be wrong, and no node can detect that yet, so drop its response.
             return;
         }
 
@@ -70,7 +70,7 @@ impl World {
         }
 
         if let Ok(Answer::Got { age_micros: Some(age), .. }) = &mut result {
-            // Converts the age from the node's clock to simulated time.
+            // Convert the age from the node's clock to simulated time.
             let machine = &self.machines[node];
             *age = if *age == 0 { 0 } else { machine.last_turn.0 - machine.micros_before_turn(*age) };
         }
@@ -87,18 +87,18 @@ impl World {
         }
     }
 
-    /// Asks a leader to transfer a shard, as an operator would.
+    /// Sends `node` a request to transfer the leadership of `shard` to `to`, as an operator would.
     pub(crate) fn ask_for_transfer(&mut self, node: usize, shard: ShardId, to: NodeId) {
         self.ask_for(node, shard, Operation::TransferLeader { to });
     }
 
-    /// Sends a request of the simulator itself, which appears in no history.
+    /// Sends a request on behalf of the simulator itself. It is not recorded in the history.
     pub(crate) fn ask_for(&mut self, node: usize, shard: ShardId, operation: Operation) {
         let id = self.next_own_request();
         self.ask_as(id, node, shard, operation);
     }
 
-    /// Sends such a request, and keeps its answer for [`Self::take_answer`].
+    /// Sends a request on behalf of the simulator itself, and keeps the response for [`Self::take_answer`].
     pub(crate) fn ask_for_answer(&mut self, node: usize, shard: ShardId, operation: Operation) -> RequestId {
         let id = self.next_own_request();
         self.awaited.insert(id, None);
@@ -106,20 +106,20 @@ impl World {
         id
     }
 
-    /// The answer to a request, if it has come.
+    /// Removes and returns the response to one of the simulator's own requests, or `None` if it has not arrived yet.
     pub(crate) fn take_answer(&mut self, id: RequestId) -> Option<Result<Answer, Error>> {
         let answer = self.awaited.get_mut(&id)?.take()?;
         self.awaited.remove(&id);
         Some(answer)
     }
 
-    /// The number of the simulator's next own request.
+    /// Allocates an id for a request that the simulator itself issues.
     pub(crate) fn next_own_request(&mut self) -> RequestId {
         self.own_requests += 1;
         RequestId(OWN_REQUESTS + self.own_requests)
     }
 
-    /// Sends a request of the simulator itself under this number.
+    /// Sends a request with the given id on behalf of the simulator itself.
     pub(crate) fn ask_as(&mut self, id: RequestId, node: usize, shard: ShardId, operation: Operation) {
         let deadline = Time(self.machines[node].clock.at(self.now).0 + 1_000_000);
         self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));

@@ -1,8 +1,10 @@
-//! The recording of one machine's disk in a run, with the promises that the machine had made at each moment.
+//! Records one machine's disk during a run, along with the durability guarantees that the machine had given at each
+//! point.
 //!
-//! The tape has an image of the disk before each step that changes it, and notes between the images: batches that the
-//! log was given, batches that were reported as synced, the contents that a start found, states that were lost and
-//! proven. For each image these determine what a restart must find, the [`ExpectedState`].
+//! The recording, called the tape, holds a disk image from before each operation that modifies the disk, and the events
+//! between those images: batches submitted to the WAL, batches reported as synced, the contents recovered at a start,
+//! and replica states that were lost or verified. For each image, these events determine the [`ExpectedState`] that a
+//! restart must find.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,70 +18,70 @@ use kv_core::{
 
 use crate::disk::{MemoryStore, SimDisk, expected_log, image::Image};
 
-/// An event that changes the promises.
+/// An event in a disk recording that changes what a restart is expected to find.
 #[derive(Clone, Debug)]
 pub(crate) enum TapeEvent {
-    /// The log begins to write this batch. From now on the batch may be on the disk as a whole.
+    /// The WAL starts to write this batch. From now on, a restart may find the complete batch.
     Begun(LogBatch),
-    /// The batch is reported as synced. From now on it must be on the disk.
+    /// The in-flight WAL batch is reported as synced. From now on, a restart must find it.
     Synced,
-    /// A start found these contents, which decide the fate of the batch in flight.
+    /// A start recovered these WAL contents, which settle whether the in-flight batch survived.
     Opened(Recovered),
-    /// The replica's state can no longer be read from this disk, and has to come from a peer.
+    /// The shard's state can no longer be read from this disk and must be fetched from a peer.
     StateLost(ShardId),
-    /// The replica's state is proven.
+    /// The state of the shard's replica was verified.
     Verified(ShardId),
-    /// A checkpoint was reported as durable.
+    /// The replica's checkpoint at this log index was reported as durable.
     Durable(ReplicaId, LogIndex),
-    /// Files of the machine are about to be damaged, so that any state may be lost.
+    /// The machine's files are about to be corrupted, so any replica's state may be lost.
     Corrupted,
-    /// The present key index.
+    /// A copy of the machine's current key index.
     Tree(MemoryStore),
 }
 
-/// The tape of one machine, while it is being recorded.
+/// An in-progress recording of one machine's disk images and the durability events between them.
 #[derive(Debug)]
 pub(crate) struct Tape {
     pub(crate) node: usize,
     disk: SimDisk,
-    /// The notes, each with the number of images taken before it.
+    /// The recorded events, each with the number of disk images taken before it.
     events: Vec<(usize, TapeEvent)>,
 }
 
-/// The contents that a restart from an image must find.
+/// The contents that a node must find when it restarts from a recorded disk image.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ExpectedState {
-    /// The contents of the log without the batch in flight.
+    /// The expected WAL contents, excluding the in-flight batch.
     pub(crate) settled: Rc<Recovered>,
-    /// The contents of the log with the batch in flight.
+    /// The expected WAL contents including the in-flight batch, if there is one.
     pub(crate) in_flight: Option<Rc<Recovered>>,
-    /// Replicas whose state may be lost.
+    /// Shards whose replica state may have been lost.
     pub(crate) lost: Rc<BTreeSet<ShardId>>,
-    /// Checkpoints that must exist, unless the state may be lost.
+    /// The log index of the checkpoint that each replica must have, unless its state may have been lost.
     pub(crate) durable: Rc<BTreeMap<ReplicaId, LogIndex>>,
-    /// The key index.
+    /// The machine's key index at the time of the disk image.
     pub(crate) tree: MemoryStore,
 }
 
 impl Tape {
-    /// Begins to record the disk of a machine.
+    /// Starts recording a machine's disk.
     pub(crate) fn new(node: usize, disk: &SimDisk) -> Self {
         disk.record_images();
         Self { node, disk: disk.clone(), events: Vec::new() }
     }
 
-    /// Adds a note, if it is about the recorded machine.
+    /// Adds an event to the recording if `node` is the machine being recorded.
     pub(crate) fn record(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if node == self.node {
             self.events.push((self.disk.images_taken(), note()));
         }
     }
 
-    /// Ends the recording, and returns each image with the promises at that moment. `begin` has the promises at the
-    /// beginning.
+    /// Finishes the recording and returns each disk image with the state that a restart from it must find. `begin` is
+    /// the expected state at the start of the recording.
     ///
     /// # Errors
-    /// If the contents that a start found contradict the promises before it.
+    /// Fails if a start recovered contents that contradict what was expected at that point.
     pub(crate) fn end(self, begin: ExpectedState, shards: &[ShardId]) -> Result<Vec<(Image, ExpectedState)>, String> {
         let mut promise = begin;
         let mut notes = self.events.into_iter().peekable();
@@ -95,7 +97,7 @@ impl Tape {
 }
 
 impl ExpectedState {
-    /// Whether a restart may find these contents in the log.
+    /// Checks whether `told` is an acceptable result of recovering the WAL, either with or without the in-flight batch.
     pub(crate) fn allows(&self, told: &Recovered) -> bool {
         *told == *self.settled || self.in_flight.as_deref() == Some(told)
     }

@@ -1,4 +1,4 @@
-//! Turns of nodes, the outputs of a turn, and the messages between nodes.
+//! Runs the nodes' event loop turns, performs their outputs and delivers messages between nodes.
 
 use kv_core::{
     checkpoint::job::CheckpointJob,
@@ -18,8 +18,8 @@ use super::{
 use crate::simulator::world::{Event, World};
 
 impl World {
-    /// Queues an input for a node's next turn. If the inbox is full, a request is refused, and a message is lost as on
-    /// a connection that the node does not read.
+    /// Queues an input for a node's next event loop turn. If the inbox is full, a request is rejected, and a peer
+    /// message is lost as if the node had stopped reading the connection.
     pub(crate) fn enqueue_input(&mut self, node: usize, input: Input) {
         let machine = &mut self.machines[node];
         let start = machine.start;
@@ -79,7 +79,7 @@ impl World {
         inputs.clear();
         self.inputs = inputs;
 
-        // The inbox has set aside the requests that waited too long. They are refused without reaching the node.
+        // The inbox set aside the requests that waited too long. Reject them without passing them to the node.
         outputs.extend(late.into_iter().filter_map(|input| match input {
             Input::Request(request) => Some(Output::Reply { request: request.id, result: Err(overloaded()) }),
             _ => None,
@@ -153,7 +153,7 @@ impl World {
             }
         }
 
-        // All messages of a turn for one peer and lane travel in one envelope, and share its fate.
+        // A turn's messages for the same peer and lane travel in one envelope, and are delivered or lost together.
         for to in 0..self.machines.len() {
             for lane in 0..LANES {
                 if !self.envelopes[to * LANES + lane].is_empty() {
@@ -282,12 +282,12 @@ impl World {
     }
 }
 
-/// The error for a request that the inbox refuses, or that has waited in it for too long.
+/// Returns the error for a request that was rejected by a full inbox or waited in the inbox for too long.
 fn overloaded() -> Error {
     Error::overloaded("the node has too many requests waiting", 50)
 }
 
-/// The approximate size of a request in bytes, as the shell counts it.
+/// Estimates the size of a request in bytes, in the same way as the server.
 fn request_bytes(request: &Request) -> usize {
     match &request.operation {
         operation @ (Operation::Write { .. } | Operation::Transact(_)) => 64 + operation.bytes(),

@@ -1,4 +1,4 @@
-//! Transactions, increments and writes with a time to live. No two calls of a run are the same.
+//! Generates transactions, increments and writes with a TTL. Every call in a run is unique.
 
 use kv_core::{
     command::{Action, Command, Condition, Lifetime, Mutation, Transaction, Write},
@@ -60,7 +60,8 @@ impl DataClients {
         transaction
     }
 
-    /// One in so many puts of transactions has this time to live. A third of the others keep the deadline.
+    /// Randomly chooses the lifetime of a put in a transaction. One in `one_in` puts gets `ttl`. A third of the others
+    /// keep the key's existing deadline, if the run supports that.
     pub(super) fn lifetime(&mut self, ttl: Ttl, one_in: u32) -> Lifetime {
         match self.rng.u32(..3 * one_in) {
             0..3 => Lifetime::For(ttl),
@@ -73,7 +74,7 @@ impl DataClients {
         Value::new(format!("d{}-{number}.", self.last)).expect("a short value is a value")
     }
 
-    /// The revision of a key: mostly the present one, sometimes the one before.
+    /// Returns a revision of `key` to use in a condition: usually the current revision, and sometimes the previous one.
     pub(super) fn revision_of(&mut self, key: &Key) -> Revision {
         let version = self.versions.of(key).iter().rev().nth(usize::from(self.rng.u32(..6) == 0));
         version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
@@ -100,7 +101,8 @@ impl World {
         self.call(client, operation);
     }
 
-    /// Adds to one or two counters in a transaction, which may overflow. A renewal of the first may share its entry.
+    /// Sends a transaction that increments one or two counters and may overflow. Also sends a TTL renewal of the first
+    /// counter, which may end up in the same Raft entry.
     fn begin_increments(&mut self, client: usize) {
         let last = self.data.last;
         let rng = &mut self.data.rng;
@@ -119,7 +121,8 @@ impl World {
         self.call(client, Operation::Write { write, durability: Some(Durability::Sync) });
     }
 
-    /// Sends a transaction with any hash tags, and returns whether it did.
+    /// Sends a transaction, which may span several hash tags, unless it duplicates an earlier one. Returns whether it
+    /// was sent.
     pub(super) fn transact(&mut self, client: usize, transaction: Transaction) -> bool {
         if transaction.is_spread() {
             self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros)
@@ -128,7 +131,7 @@ impl World {
         }
     }
 
-    /// Sends a write or a transaction, unless the same was sent before. Returns whether it did.
+    /// Sends a write or a transaction, unless an identical one was sent before. Returns whether it was sent.
     pub(crate) fn call(&mut self, client: usize, operation: Operation) -> bool {
         let at = self.observer.own_moment();
         let number = self.data.last;
@@ -148,7 +151,7 @@ impl World {
         }
         let is_increment =
             matches!(operation, Operation::Write { write, .. } if matches!(write.action, Action::Increment(..)));
-        // The forger also sends commands of a level that the run never reaches.
+        // The forger also sends commands that need a feature level that the run never reaches.
         let is_known_to_all = self.plan.members.older == 0 && operation.level() <= self.plan.members.newest();
         if let Err(error) = result
             && error.kind() == ErrorKind::Invalid

@@ -1,4 +1,5 @@
-//! Transactions over several hash tags. They meet each other, and all other calls, on the same few keys.
+//! Transactions that span several hash tags. They contend with each other, and with all other calls, on the same few
+//! keys.
 
 use kv_core::{
     command::{Lifetime, Mutation, Transacted, Transaction},
@@ -15,7 +16,7 @@ use crate::{
 };
 
 impl DataClients {
-    /// Two to five keys. One in six of such transactions only reads.
+    /// Generates a cross-shard transaction over two to five keys. One in six is read-only.
     fn draw_cross_shard(&mut self, ttl_millis_max: u64) -> Transaction {
         let ttl = Ttl::from_millis(self.rng.u64(1..=ttl_millis_max)).expect("the plan's times are short");
         let mut transaction = Transaction::default();
@@ -49,7 +50,7 @@ impl World {
         self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros);
     }
 
-    /// Sends a transaction, unless a like one was sent before. Returns whether it did.
+    /// Sends a cross-shard transaction, unless an equivalent one was sent before. Returns whether it was sent.
     pub(super) fn call_cross_shard(&mut self, client: usize, transaction: Transaction, deadline: u64) -> bool {
         let at = self.observer.own_moment();
         let number = self.data.last;
@@ -70,7 +71,7 @@ impl World {
         match result {
             Ok(Answer::Transacted(told)) if matches!(**told, Transacted::Committed { .. }) => {
                 self.data.commits += 1;
-                // Its locks are not finished yet, and a read must see its writes all the same.
+                // The transaction's locks are not released yet, but a read must already see its writes.
                 if let Some(last) = transaction.mutations.last().filter(|_| !self.closing && self.data.rng.bool()) {
                     self.read_key(0, last.key.clone());
                 }
@@ -82,7 +83,8 @@ impl World {
         }
     }
 
-    /// In the quiet phase: a transaction over all hash tags commits, and then no lock is held or listed.
+    /// Checks in the quiet phase that a transaction over all hash tags commits, and that no lock is held or listed
+    /// afterwards.
     pub(super) fn end_transactions(&mut self, limit: u64) {
         if self.plan.data.spread_percent == 0 {
             return;
@@ -99,7 +101,7 @@ impl World {
             }
             self.data.last += 1;
             let put = |tag| Mutation { key: key(tag, 1), put: Some((self.data.value(tag), Lifetime::Forever)) };
-            // The read of a key that is never written makes each try differ.
+            // Reading a key that is never written makes each attempt unique.
             let reads = vec![key(0, KEYS.1 + self.data.last as usize)];
             let mutations = (0..KEYS.0).map(put).collect();
             self.call_cross_shard(0, Transaction { reads, mutations, ..Transaction::default() }, self.now + 5_000_000);

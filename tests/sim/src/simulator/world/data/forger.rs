@@ -1,10 +1,11 @@
-//! A user who writes arbitrary records below `topics/forged/`, locks them, and sends commands that read them.
+//! The forger: a simulated user who writes arbitrary records under `topics/forged/`, locks them, and sends commands
+//! that read them.
 //!
-//! Such a topic promises nothing, so the judges of topics don't see it. All other judges do: replicas agree, no node
-//! panics, keys expire, and the other topic keeps its promises. A turn may wait for the disk only for the keys of
-//! the forged topic.
+//! A forged topic offers no guarantees, so the topic checkers ignore it. All other checks still apply: replicas agree,
+//! no node panics, keys expire, and the other topic keeps its guarantees. An event loop turn may block on the disk only
+//! for keys of the forged topic.
 //!
-//! *Never produced*: records of more than a few hundred bytes.
+//! *Never produced*: records larger than a few hundred bytes.
 
 use fastrand::Rng;
 use kv_core::{
@@ -26,15 +27,16 @@ use crate::{
 };
 
 const TOPIC_ID: u64 = 7;
-/// Timers without a head start again for ever, so the forger deletes its keys in the end: so many in one call.
+/// Maximum number of keys that the forger deletes per call at the end of a run. It must delete its keys because timers
+/// without a partition head restart forever.
 const DELETES_PER_CALL: usize = 16;
 
-/// Whether a key belongs to the forger's topic.
+/// Checks whether a key belongs to the topic whose records are forged.
 pub(crate) fn is_forged(key: &Key) -> bool {
     key.as_bytes().starts_with(FORGED_PREFIX)
 }
 
-/// Whether a key is a timer of the forger's topic.
+/// Checks whether a key is a timer in the topic whose records are forged.
 pub(super) fn is_forged_timer(key: &Key) -> bool {
     is_forged(key) && matches!(Partition::of_key(key.as_bytes()), Some((_, KeyKind::Slot(Slot::Timer { .. }))))
 }
@@ -43,7 +45,7 @@ pub(crate) fn forged_partition() -> Partition {
     Partition::new(&Name::new("forged").expect("it is a name"), 0).expect("each topic has this partition")
 }
 
-/// The record of a timer with a delayed message.
+/// Encodes a timer record that holds a delayed message.
 pub(crate) fn timer_record(message: &[u8]) -> Vec<u8> {
     [b"\xffTT1", &TOPIC_ID.to_le_bytes()[..], &[1], message].concat()
 }
@@ -52,7 +54,7 @@ fn group() -> Name {
     Name::new("g").expect("it is a name")
 }
 
-/// Mostly a small number, so that records refer to each other.
+/// Returns a random number for a forged record. It is usually small, so that records refer to each other.
 fn number(rng: &mut Rng) -> u64 {
     if rng.u32(..8) == 0 { (1 << 62) - rng.u64(..3) } else { rng.u64(..4) }
 }
@@ -106,7 +108,7 @@ fn extra(rng: &mut Rng) -> Extra {
     }
 }
 
-/// A key of the partition, with a value that mostly decodes.
+/// Generates a forged record: a random key in the partition, and a value that usually decodes.
 fn record(rng: &mut Rng, partition: &Partition) -> (Key, Value) {
     let id = &TOPIC_ID.to_le_bytes()[..];
     let numbers = [(); 3].map(|()| rng.u8(..4));
@@ -144,7 +146,7 @@ fn action(rng: &mut Rng, message: Value) -> TopicAction {
 }
 
 impl World {
-    /// Makes the forger's next call, and schedules another.
+    /// Makes the forger's next call, such as a write of an arbitrary topic record, and schedules the following one.
     pub(super) fn forge(&mut self) {
         let after = self.data.rng.u64(1..=2_000 * self.plan.data.forge_millis);
         self.queue.push(self.now + after, Event::Data(DataEvent::Forge));
@@ -159,14 +161,15 @@ impl World {
         let client = rng.usize(..self.clients.len());
         let (forged, value) = record(rng, &partition);
 
-        // A transaction that only reads has its primary shard at this key, and so locks the partition's keys.
+        // A read-only transaction's primary shard is the shard of this key, so the transaction locks the partition's
+        // keys.
         if rng.u32(..100) < self.plan.data.spread_percent {
             transaction.reads.insert(0, key(rng.usize(..KEYS.0), 0));
         }
 
         match rng.u32(..10) {
             0 => {
-                // The judges know a plain put by its value, so no two may have the same.
+                // The checkers identify a plain put by its value, so each value must be unique.
                 let value = Value::new(timer_record(message.as_bytes())).expect("the record is short");
                 let action = Action::PutWithTtl(value, ttl(rng));
                 let condition = Condition::Always;
@@ -181,7 +184,7 @@ impl World {
             }
             6 => transaction.reads.push(forged),
             _ => {
-                // Only a publish may come with other keys.
+                // Only a publish may be combined with other keys.
                 let action = action(rng, message);
                 if action.messages().is_none() {
                     transaction.reads.clear();
@@ -192,14 +195,15 @@ impl World {
         self.transact(client, transaction);
     }
 
-    /// A transaction that differs from all others, because it reads a new key in this partition.
+    /// Returns a transaction that differs from all others because it reads a fresh key in `partition`.
     pub(crate) fn unique_transaction(&mut self, partition: &Partition) -> Transaction {
         self.data.last += 1;
         let key = [partition.prefix(), self.data.last.to_string().as_bytes()].concat();
         Transaction { reads: vec![Key::new(key).expect("the key is short")], ..Transaction::default() }
     }
 
-    /// No ledger tells the judge of expiry about the deadlines that the rules set in the forger's topic.
+    /// Passes the TTLs that a step in the forged topic set to the expiry checker. That topic has no ledger (reference
+    /// model) that would report them.
     pub(super) fn record_forged_step(&mut self, step: &TopicStep) {
         *self.counts.operations.entry(("topic", "forged")).or_default() += 1;
         for (key, ttl) in &step.ttls {
@@ -207,9 +211,9 @@ impl World {
         }
     }
 
-    /// In the quiet phase: the forger deletes its keys.
+    /// Deletes all keys of the forged topic during the quiet phase.
     pub(super) fn end_forgery(&mut self) {
-        // A recovery rebuilds the model from the first entry on, so the judges would see every effect a second time.
+        // A cluster recovery rebuilds the model from the first entry, so the checkers would see every effect twice.
         if self.data.is_after_loss {
             return;
         }

@@ -1,10 +1,12 @@
-//! The clients' scans, watches, transactions, counters, [`topics`] and keys with deadlines.
+//! The data clients, which exercise scans, watches, transactions, counters, [`topics`] and keys with TTLs.
 //!
-//! They go through the ordinary clients' routers and sessions, but are not in the history. The judges compare them with the
-//! changes that the model has made: [`atomic`], [`CrossShardChecker`], [`scan`](crate::invariants::data::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
-//! tags. Scans and watches also cover the keys of the history.
+//! Their operations go through the ordinary clients' routers and sessions, but are not recorded in the history.
+//! Instead, these checkers compare them with the changes that the model made: [`atomic`], [`CrossShardChecker`],
+//! [`scan`](crate::invariants::data::scan), [`watch`] and [`expiry`]. Writes use their own keys, in a few hash tags.
+//! Scans and watches also cover the keys in the history.
 //!
-//! *Never produced*: a transaction near its bounds, more changes than one answer holds, a watch that runs through a recovery.
+//! *Never produced*: a transaction near its size limits, more changes than fit in one response, or a watch that runs
+//! through a cluster recovery.
 
 mod calls;
 mod cross_shard;
@@ -56,53 +58,56 @@ use crate::{
     },
 };
 
-/// Most scans and calls that are under way.
+/// Maximum number of scans and calls that the data clients have in flight. Pending calls by topic users raise the
+/// limit.
 const OPEN_MAX: usize = 4;
-/// The keys of writes: so many hash tags, with so many keys each. The first key of each tag is mostly a counter.
+/// The size of the data clients' key space: the number of hash tags, and the number of keys per tag. The first key of
+/// each tag is usually a counter.
 pub(crate) const KEYS: (usize, usize) = (6, 4);
 
-/// An event of the data clients.
+/// A scheduled event for the clients that exercise scans, watches, transactions and topics.
 #[derive(Debug)]
 pub(crate) enum DataEvent {
-    /// The next operation begins.
+    /// The next scan, write or transaction starts.
     Work,
-    /// A watch goes on after a pause.
+    /// The watch with this index resumes after a pause.
     Watch(usize),
-    /// A watch sends a request.
+    /// A watch sends a request for changes.
     Ask(RequestId, Box<WatchCall>),
-    /// A user of the topic makes its next call.
+    /// The topic user with this index makes its next call.
     Topic(usize),
-    /// The forger makes its next call.
+    /// The forger, a user who writes arbitrary topic records, makes its next call.
     Forge,
 }
 
-/// The operations under way, and the judges.
+/// The in-flight scans, watches, transactions and topic calls of a run, and the checkers that verify them.
 #[derive(Debug)]
 pub(crate) struct DataClients {
     rng: Rng,
-    /// The number of the last scan or call.
+    /// Sequence number of the most recent scan or call.
     pub(crate) last: u64,
     pub(crate) calls_open: usize,
     pub(crate) scans: BTreeMap<u64, ActiveScan>,
     pub(crate) watches: Vec<ActiveWatch>,
-    /// For each request of a watch: the watch, and its number there.
+    /// For each in-flight watch request, the index of its watch and the call id within that watch.
     watch_requests: BTreeMap<RequestId, (usize, u64)>,
-    /// The changes as the shards have applied them, which watches tell.
+    /// The changes to each key as the shards applied them, which is what watches report.
     pub(crate) versions: Versions,
     pub(crate) topics: TopicUsers,
     pub(crate) topic_checker: TopicChecker,
     atomic: AtomicityChecker,
     pub(crate) spread: CrossShardChecker,
     pub(crate) backups: BackupChecker,
-    /// The number of transactions over shards that callers have heard to be committed.
+    /// Number of cross-shard transactions that were reported to their callers as committed.
     pub(crate) commits: u64,
     expiry: ExpiryChecker,
     lateness: LatenessChecker,
-    /// The tables that nodes have frozen, as long as something holds them.
+    /// Weak references to the memtables that nodes froze for checkpoints, used to detect leaks.
     tables: Vec<Weak<Memtable>>,
-    /// Committed entries were lost, so only the model judges.
+    /// Whether the cluster lost committed entries. If so, only the comparison with the model still applies.
     is_after_loss: bool,
-    /// Whether calls may keep or remove deadlines. In a cluster with older builds they would only be refused.
+    /// Whether calls may keep or remove a key's expiry deadline. A cluster with older builds would just reject such
+    /// calls.
     keeps_deadlines: bool,
 }
 
@@ -130,18 +135,18 @@ impl DataClients {
         }
     }
 
-    /// The cluster has lost committed entries.
+    /// Records that the cluster lost committed entries, which stops the data clients and their checks.
     pub(crate) fn record_data_loss(&mut self) {
         self.is_after_loss = true;
     }
 
-    /// A node has frozen a table for a checkpoint.
+    /// Tracks a memtable that a node froze for a checkpoint, to check later that it was freed.
     pub(crate) fn frozen(&mut self, table: &FrozenMemtable) {
         self.tables.retain(|table| table.strong_count() > 0);
         self.tables.push(Arc::downgrade(table));
     }
 
-    /// A node's clock jumps forward.
+    /// Notifies the expiry checker that a node's clock jumped forward at the simulated time `micros`.
     pub(crate) fn clock_jumped(&mut self, micros: u64) {
         self.expiry.record_clock_jump(micros);
     }
@@ -159,7 +164,7 @@ impl DataClients {
     }
 }
 
-/// A key, a hash tag, or a wider range.
+/// Generates a random key range: a single key, one hash tag, or a wider range.
 pub(crate) fn draw_range(rng: &mut Rng) -> KeyRange {
     let tag = rng.usize(..KEYS.0);
     let bound = |rng: &mut Rng| format!("k{}", rng.u32(..30)).into();
@@ -178,7 +183,7 @@ pub(crate) fn key(tag: usize, number: usize) -> Key {
 }
 
 impl World {
-    /// Schedules the first operation and the watches.
+    /// Schedules the data clients' first operation, and starts their watches, topic users and forger.
     pub(crate) fn schedule_data(&mut self) {
         if self.plan.data.operations_per_second > 0 {
             self.schedule_data_work();
@@ -215,7 +220,7 @@ impl World {
         }
     }
 
-    /// An operation of a scan or a call has its final result.
+    /// Handles the final result of an operation that belongs to the scan or call `number`.
     pub(crate) fn data_answered(&mut self, number: u64, operation: &Operation, result: Result<Answer, Error>) {
         if self.data.is_after_loss {
             return;
@@ -237,7 +242,7 @@ impl World {
         }
     }
 
-    /// Gives the judges all that was committed since the last call.
+    /// Passes everything that was committed since the last call to the data checkers.
     pub(crate) fn take_effects(&mut self) {
         let rate_ppm =
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
@@ -314,8 +319,8 @@ impl World {
         }
     }
 
-    /// Fails the run if one of these keys is still there so long after its deadline. It takes an earlier call to learn
-    /// when a key is due.
+    /// Fails the run if a key selected by `is_judged` still exists `late_micros_max` microseconds after its deadline.
+    /// An earlier call is needed to establish when a key came due.
     pub(crate) fn check_expiry_lateness(&mut self, late_micros_max: u64, is_judged: impl Fn(&Key) -> bool) {
         let mut deadlines = self.observer.deadlines();
         deadlines.retain(|deadline| is_judged(deadline.key));
@@ -324,7 +329,8 @@ impl World {
         }
     }
 
-    /// In the quiet phase: all keys with deadlines go, all watches hear of every change, and no scan has kept a table.
+    /// Runs the data clients' final checks in the quiet phase: every key with a deadline expires, every watch receives
+    /// every change, and no scan keeps a frozen memtable alive.
     pub(crate) fn end_data(&mut self) {
         if self.plan.data.operations_per_second == 0 {
             return;
@@ -337,7 +343,7 @@ impl World {
 
         let limit = self.now + self.plan.quiet_micros_max;
         let waits = |world: &Self| {
-            // After a loss the forger can't delete its timers, and those without a head start again for ever.
+            // After data loss the forger can't delete its timers, and timers without a partition head restart forever.
             let key = world.observer.key_with_deadline(|key| !(world.data.is_after_loss && is_forged_timer(key)))?;
             Some(format!("{key:?} still has a deadline"))
         };

@@ -1,5 +1,6 @@
-//! Scans, with the merge of production. Each request asks for fewer entries than the merge wants, so that few keys make many
-//! pages. A read of one key with its time to live is judged as a scan of that key.
+//! Simulated scans, which use the production code for merging pages from several shards. Each request asks for fewer
+//! entries than the merger requested, so that a few keys produce many pages. A read of a single key with its TTL is
+//! checked as a scan of that key.
 
 use kv_core::{
     error::Error,
@@ -15,12 +16,12 @@ use crate::{
     simulator::world::World,
 };
 
-/// A scan under way.
+/// The state of a scan that is in progress.
 #[derive(Debug)]
 pub(crate) struct ActiveScan {
     client: usize,
     consistency: Consistency,
-    /// `None` for the read of one key.
+    /// Merges the pages from the scanned shards. `None` for a single-key read.
     merge: Option<ScanMerger>,
     count_max: usize,
     unanswered: usize,
@@ -57,7 +58,7 @@ impl World {
         }
     }
 
-    /// Begins a linearizable scan of a whole range.
+    /// Starts a linearizable scan of all of `range`, without a limit.
     pub(crate) fn scan_all(&mut self, range: KeyRange) {
         let scan = Scan { range, ..Scan::default() };
         let began = Some(self.observer.own_moment());
@@ -70,7 +71,7 @@ impl World {
         self.continue_scan(self.data.last);
     }
 
-    /// Begins a linearizable read of one key.
+    /// Starts a linearizable read of one key, which is checked as a scan.
     pub(super) fn read_key(&mut self, client: usize, key: Key) {
         let scan = Scan { range: KeyRange::key(&key), ..Scan::default() };
         let consistency = Consistency::Linearizable;
@@ -88,7 +89,8 @@ impl World {
         self.open(client, operation, self.now + self.plan.workload.deadline_micros, None, Some(number), None);
     }
 
-    /// Takes pages, until the scan is done or has to ask shards.
+    /// Consumes a scan's merged pages until the scan completes or needs more data, in which case it sends page requests
+    /// to the shards.
     fn continue_scan(&mut self, number: u64) {
         let Some(scanning) = self.data.scans.get_mut(&number) else { return };
         let merge = scanning.merge.as_mut().expect("a single read has no pages");

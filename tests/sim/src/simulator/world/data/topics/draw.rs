@@ -1,4 +1,4 @@
-//! Draws the calls that the users of a topic make.
+//! Generates random calls for the simulated users of a topic.
 
 use fastrand::Rng;
 use kv_core::{
@@ -22,22 +22,25 @@ use crate::{
 };
 
 const TOPIC_ID: u64 = 7;
-/// The longest visibility time, delay or pause, but for the long pauses of [`UsagePattern::LongDelays`].
+/// Maximum visibility timeout, message delay or retry delay, in milliseconds. Only the long retry delays of
+/// [`UsagePattern::LongDelays`] exceed it.
 pub(super) const TIME_MILLIS_MAX: u64 = 4_000;
-/// Longer than the key `clock` lasts at least, so that the shard has to renew that.
+/// A long retry delay, in milliseconds. It exceeds the minimum TTL of the partition's `clock` key, so that the shard
+/// must renew that key.
 const LONG_PAUSE_MILLIS: u64 = 62_000;
 
-/// The way in which a partition is used.
+/// The workload pattern that simulated users apply to a topic partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UsagePattern {
     Plain,
-    /// It is created as ordered.
+    /// The partition is created with ordered delivery.
     Ordered,
-    /// A few messages are postponed for long.
+    /// A few messages are retried after a long delay.
     LongDelays,
-    /// It gets large batches, and most attempts fail or are abandoned. So retries wait in timers.
+    /// The partition receives large batches, and most deliveries fail or are abandoned, so retries wait in timers.
     RetryStorm,
-    /// A stormy queue in which every other message keeps failing. So its head needs pages.
+    /// A queue with a retry storm in which every other message keeps failing, so the partition's head record overflows
+    /// into pages.
     Scattered,
 }
 
@@ -53,7 +56,8 @@ impl UsagePattern {
         }
     }
 
-    /// Publishers pause at this offset. An ordered partition drains one message at a time.
+    /// Returns the offset at which publishers pause. It is low for an ordered partition, which drains one message at a
+    /// time.
     pub(super) fn published_max(self) -> u64 {
         match self {
             Self::Ordered => 60,
@@ -63,22 +67,22 @@ impl UsagePattern {
     }
 }
 
-/// All that a user's next call is drawn from.
+/// The inputs from which a topic user's next call is generated.
 pub(super) struct CallGenerator<'a> {
     pub(super) rng: &'a mut Rng,
     pub(super) partition: &'a Partition,
-    /// `None` until the partition exists.
+    /// The checker's reference model of the partition, or `None` until the partition exists.
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) groups: usize,
     pub(super) style: UsagePattern,
-    /// Whether the call may need level 4.
+    /// Whether the call may use topic timers, which need feature level 4.
     pub(super) uses_timers: bool,
-    /// Whether it may need level 5.
+    /// Whether the call may be a `Skip` command, which needs feature level 5.
     pub(super) may_skip: bool,
-    /// The number of the call. The judges need calls that differ, so most have it somewhere.
+    /// The call's sequence number. The checkers need calls to be unique, so most calls embed this number.
     pub(super) number: u64,
     pub(super) plan: Data,
-    /// Whether the checkpoints of the run are fast enough for hundreds of messages.
+    /// Whether this run's checkpoints are fast enough for the partition to hold hundreds of messages.
     pub(super) may_grow: bool,
     pub(super) is_draining: bool,
 }
@@ -94,7 +98,8 @@ impl CallGenerator<'_> {
         Transaction { topic: Some(Box::new(command)), ..Transaction::default() }
     }
 
-    /// Whether this call is one of the many in a stormy partition that are large, or fail.
+    /// Randomly decides whether this call is part of a retry storm, which makes it large or makes it fail. Most calls
+    /// are, if the partition's usage pattern has storms.
     fn is_storming(&mut self) -> bool {
         matches!(self.style, UsagePattern::RetryStorm | UsagePattern::Scattered)
             && !self.is_draining
@@ -105,7 +110,7 @@ impl CallGenerator<'_> {
         !self.is_draining && self.rng.u32(..100) < self.plan.spread_percent
     }
 
-    /// A put of one of the keys that the other data clients use.
+    /// Generates a put to one of the keys that the other data clients use.
     fn put(&mut self) -> Mutation {
         let value = Value::new(format!("o{}.", self.number)).expect("it is short");
         Mutation {
@@ -114,7 +119,8 @@ impl CallGenerator<'_> {
         }
     }
 
-    /// Half of the commands come with an increment in their own shard, and some of those with writes to other shards.
+    /// Wraps a topic action in a transaction. Half of the transactions also increment a counter in the same shard, and
+    /// some of those write to other shards too.
     fn with_writes(&mut self, action: TopicAction) -> Transaction {
         let mut transaction = self.command(action);
         let by = self.number as i64;
@@ -130,7 +136,7 @@ impl CallGenerator<'_> {
         transaction
     }
 
-    /// An offset that no message has, and no other call names.
+    /// Returns an offset that no message has and no other call uses.
     fn unused_offset(&self) -> u64 {
         (1 << 40) + self.number
     }
@@ -213,13 +219,15 @@ impl CallGenerator<'_> {
         transaction
     }
 
-    /// Reads a key of the partition. If the transaction's primary shard is another, it locks that key.
+    /// Builds a transaction that reads a key of the partition. If the transaction's primary shard is a different shard,
+    /// it also locks that key.
     fn inspect(&mut self, key: Key) -> Transaction {
         let reads = vec![key, self.partition.message(self.unused_offset())];
         Transaction { reads, mutations: Vec::from_iter(self.is_spread().then(|| self.put())), ..Transaction::default() }
     }
 
-    /// A rare large batch leaves more messages than one command may delete.
+    /// Generates a transaction that publishes messages. Occasionally the batch is large, which leaves more messages
+    /// than a single command may delete.
     pub(super) fn publish(&mut self) -> Transaction {
         let is_rare = self.rng.u32(..60) == 0 && self.ledger.is_some_and(|ledger| ledger.next() < 150);
         let is_large = (is_rare && self.style != UsagePattern::Ordered) || self.is_storming();
@@ -230,11 +238,11 @@ impl CallGenerator<'_> {
         };
         let messages = (0..count).map(message).collect();
 
-        // The last messages are often delayed, so that nothing but their timers wakes the consumers.
+        // The last messages are often delayed, so that only their timers wake the consumers.
         let is_delayed = self.uses_timers && self.rng.u32(..4) < if self.is_draining { 3 } else { 1 };
         let delay = is_delayed.then(|| self.time());
 
-        // An id with the default window would outlast the quiet phase.
+        // With the default deduplication window, a message id would outlive the quiet phase.
         let is_tuned = self.ledger.is_some_and(|ledger| ledger.dedup_window() != Tuning::default().dedup_window);
         if self.uses_timers && is_tuned && self.rng.u32(..3) == 0 {
             let id = Some(format!("id{}", self.rng.u32(..4)).into());
@@ -246,7 +254,8 @@ impl CallGenerator<'_> {
         }
     }
 
-    /// Settles some deliveries. It keeps those that it extends, now and then one that it has settled, and may forget the rest.
+    /// Generates a transaction that settles some of the deliveries in `held`. Extended deliveries stay in `held`, as
+    /// does an occasional settled one, and unsettled deliveries may be abandoned.
     pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
         if self.style == UsagePattern::Scattered && !self.is_draining {
             let verdicts = [Verdict::RetryAfter(Ttl::clamped(TIME_MILLIS_MAX)), Verdict::Done];
@@ -256,7 +265,7 @@ impl CallGenerator<'_> {
 
         let is_storming = self.is_storming();
         if is_storming && self.rng.bool() {
-            // The consumer crashes with all its deliveries but one.
+            // Simulate a consumer crash that abandons all deliveries but one.
             held.truncate(1);
         }
         if self.uses_timers && !self.is_draining && self.rng.u32(..6) < if is_storming { 3 } else { 1 } {
@@ -294,7 +303,7 @@ impl CallGenerator<'_> {
         self.command(TopicAction::Fail(group.clone(), deliveries, failure.because(&format!("r{}", self.number))))
     }
 
-    /// An operator's command of level 4 or 5.
+    /// Generates a random operator command that needs feature level 4 or 5.
     fn maintenance_action(&mut self, group: Name) -> TopicAction {
         let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
         match self.rng.u32(..6) {
