@@ -1,7 +1,7 @@
-//! The queue of events of a run, ordered by time.
+//! The simulation's event queue, ordered by time.
 //!
-//! Two events of the same microsecond happen in the order in which they were scheduled, so that a run has exactly one
-//! order.
+//! Events scheduled for the same microsecond occur in the order in which they were scheduled, so the order of a run is
+//! deterministic.
 
 use std::{cmp::Ordering, collections::BinaryHeap};
 
@@ -9,7 +9,7 @@ use fastrand::Rng;
 
 use super::random;
 
-/// Events by time, then by the order of scheduling.
+/// A priority queue of simulation events, ordered by time and then by insertion order.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Scheduled<E>>,
@@ -30,13 +30,14 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Schedules an event for a time in microseconds.
+    /// Schedules `event` for the simulated time `at`, in microseconds.
     pub fn push(&mut self, at: u64, event: E) {
         self.scheduled += 1;
         self.heap.push(Scheduled { at, sequence: self.scheduled, event });
     }
 
-    /// Schedules an event that happens at random, on average `often` times a simulated minute; never if that is 0.
+    /// Schedules `event` after an exponentially distributed delay, for an average rate of `per_minute` events per
+    /// simulated minute. Does nothing if the rate is 0.
     pub fn push_at_random_time(&mut self, now: u64, rng: &mut Rng, per_minute: f64, event: E) {
         if per_minute > 0.0 {
             let after = random::exponential(rng, 60_000_000.0 / per_minute);
@@ -44,12 +45,12 @@ impl<E> Queue<E> {
         }
     }
 
-    /// Takes the next event with its time.
+    /// Removes and returns the earliest event, along with its time.
     pub fn pop(&mut self) -> Option<(u64, E)> {
         self.heap.pop().map(|next| (next.at, next.event))
     }
 
-    /// The time of the next event.
+    /// Returns the time of the earliest event, or `None` if the queue is empty.
     #[must_use]
     pub fn next_at(&self) -> Option<u64> {
         self.heap.peek().map(|next| next.at)

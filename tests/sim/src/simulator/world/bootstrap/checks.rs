@@ -1,5 +1,5 @@
-//! The properties of every founding: one record is in force, it names the disks that adopt it, and a node that ends by
-//! itself gives a true reason.
+//! Checks the properties of every cluster bootstrap: only one bootstrap record is in force, it names the disks that
+//! adopt it, and a node that exits on its own gives a true reason.
 
 use kv_core::{bootstrap::BootstrapRecord, types::NodeId};
 
@@ -8,11 +8,12 @@ use crate::simulator::world::{
     cluster::{machine::Machine, member::Member},
 };
 
-/// For so many microseconds after a node's settings were corrected, other nodes may still end because of the old ones.
+/// Time after a node's settings are corrected during which other nodes may still exit because of the old settings, in
+/// microseconds.
 const GRACE_PERIOD_MICROS: u64 = 30_000_000;
 
 impl World {
-    /// Checks that no two disks hold different records.
+    /// Checks that no two disks hold different bootstrap records.
     pub(crate) fn check_one_record(&mut self) {
         let mut records: Vec<BootstrapRecord> = Vec::new();
         for machine in &self.machines {
@@ -28,8 +29,8 @@ impl World {
         }
     }
 
-    /// Checks that the record which a node adopts names that node's disk. Once a member other than the lowest has
-    /// adopted a record, no other record may ever be adopted.
+    /// Checks that the bootstrap record that a node adopts names the incarnation of that node's disk. Also checks that
+    /// once a member other than the one with the lowest id adopts a record, no different record is ever adopted.
     pub(crate) fn check_record(&mut self, node: usize, record: &BootstrapRecord) {
         let own = self.machines[node].member.as_ref().map(Member::incarnation);
         let named = record.member(NodeId(node as u64 + 1)).map(|member| member.incarnation);
@@ -46,14 +47,15 @@ impl World {
         }
     }
 
-    /// A node stands still until this time. Messages from before a correction of settings wait for it so long.
+    /// Extends the grace period after a settings correction because a node is paused until `until`. Messages sent
+    /// before the correction reach that node only when it resumes.
     pub(crate) fn extend_grace_period(&mut self, until: u64) {
         if let Some(at) = self.settings_corrected_at.as_mut().filter(|at| self.now < **at + GRACE_PERIOD_MICROS) {
             *at = until.max(*at);
         }
     }
 
-    /// Checks that the reason for which a node ended is true.
+    /// Checks that the reason that a node gave for exiting is true, and fails the run otherwise.
     pub(crate) fn check_exit_reason(&mut self, node: usize, exit_reason: &str) {
         let id = NodeId(node as u64 + 1);
         let current = self.machines[node].member.as_ref().map(Member::incarnation);
@@ -68,7 +70,7 @@ impl World {
             }
             return;
         }
-        // Messages from before the correction may still be under way.
+        // Messages sent before the correction may still be in flight.
         let lately = self.settings_corrected_at.is_some_and(|at| self.now < at + GRACE_PERIOD_MICROS);
         let is_misconfigured =
             |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.wrong_settings.is_some());
@@ -78,12 +80,13 @@ impl World {
     }
 }
 
-/// Whether this reason says that the node's disk was wiped.
+/// Checks whether an exit reason says that the node's disk was wiped or replaced.
 pub(crate) fn is_about_a_wiped_disk(exit_reason: &str) -> bool {
     exit_reason.contains("the disk was wiped or replaced")
 }
 
-/// Whether this reason says that the node's disk is an older copy, or is in use elsewhere.
+/// Checks whether an exit reason says that the node's disk is an older copy, or that another process is running as the
+/// same node.
 pub(crate) fn is_about_an_older_copy(exit_reason: &str) -> bool {
     exit_reason.contains("is an older copy") || exit_reason.contains("another process runs as node")
 }

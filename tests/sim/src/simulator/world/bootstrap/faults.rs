@@ -1,11 +1,11 @@
-//! The faults of a founding, beyond those of every run: lost disks and wrong settings.
+//! Faults that are specific to runs with a cluster bootstrap: lost disks and wrong settings.
 //!
-//! Early faults come in the first seconds, when they hit the founding. Later, disks are lost and nodes are started with
-//! wrong settings as often as the plan says. The atlas counts a lost disk as damaged for good, unless no record can
-//! name it: then its node simply begins anew.
+//! Early faults occur in the first few seconds, so that they hit the bootstrap. After that, disks are lost and nodes
+//! are started with wrong settings at the rates given by the plan. The fault atlas counts a lost disk as permanently
+//! corrupt, unless no bootstrap record can name that disk, in which case its node simply starts over.
 //!
-//! *Never produced here*: two nodes with the same wrong settings at the same time, since together they would be right;
-//! a node that is started as its own only member, since it would found a cluster of its own for good.
+//! *Never produced here*: two nodes with the same wrong settings at the same time, since they would agree with each
+//! other; a node started with itself as the only member, since it would permanently bootstrap its own cluster.
 
 use kv_core::types::NodeId;
 
@@ -13,7 +13,7 @@ use super::BootstrapEvent;
 use crate::simulator::world::{Event, World, cluster::machine::Machine, faults::injector::FaultKind, random};
 
 impl World {
-    /// Schedules the plan's next fault of the founding.
+    /// Schedules the next bootstrap fault, if the run starts from empty disks and the plan enables such faults.
     pub(crate) fn schedule_bootstrap_fault(&mut self) {
         let bootstrap = self.plan.founding;
         if !bootstrap.from_empty {
@@ -56,8 +56,8 @@ impl World {
         self.schedule_bootstrap_fault();
     }
 
-    /// Loses a whole disk, if a majority of each shard keeps theirs. A disk that no record can name may be lost at any
-    /// time.
+    /// Wipes a node's disk, provided that a quorum of each shard keeps its data. A disk that no bootstrap record can
+    /// name may be wiped at any time.
     fn lose_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let on_disk = self.machines[node].on_disk();
@@ -66,17 +66,17 @@ impl World {
             let named = machine.on_disk().and_then(|file| Some(file.record?.member(id)?.incarnation));
             named.is_some() && named == own
         });
-        // If the disk was bound to the lowest member, messages from that time may still be under way and get it named.
-        // The lowest member itself is named only by its own record.
+        // If the disk was bound to the lowest member, messages from that time may still be in flight and get the disk
+        // named in a record. The lowest member itself is named only by its own record.
         let may_be_named = node > 0 && on_disk.is_some_and(|file| file.lowest.is_some());
 
-        // A member that is bound to the lowest member's old disk and has no record yet gets another incarnation when it
-        // is asked to bind anew. The record of the others then no longer names it.
+        // A member that is bound to the lowest member's old disk and has no record yet gets a new incarnation when it
+        // is told to bind again. The other members' record then no longer names it.
         let is_left_out = |machine: &Machine| {
             machine.on_disk().is_some_and(|file| file.record.is_none() && file.lowest.is_some() && file.lowest == own)
         };
         let lowest_is_named = node == 0 && is_named;
-        // The only founder would start as its own only member.
+        // The only initial member would restart with itself as the only member.
         if lowest_is_named && self.plan.nodes == 1 {
             return;
         }
@@ -84,7 +84,8 @@ impl World {
             (1..self.plan.nodes as usize).filter(|other| lowest_is_named && is_left_out(&self.machines[*other]));
         let left_out: Vec<usize> = left_out.collect();
 
-        // The atlas records each loss that it admits. A copy is asked, so that a refusal leaves none of them recorded.
+        // The atlas records each loss that it allows. Use a copy, so that a rejection leaves none of the losses
+        // recorded.
         let mut atlas = self.atlas().clone();
         if left_out.into_iter().any(|other| !atlas.admits_log(other))
             || ((is_named || may_be_named) && !atlas.admits_log(node))
@@ -101,12 +102,12 @@ impl World {
         self.schedule_start(node, after);
     }
 
-    /// Starts a node with settings that differ from the others', and schedules their correction.
+    /// Restarts a node with bootstrap settings that differ from the other nodes', and schedules their correction.
     pub(crate) fn start_misconfigured(&mut self, node: usize) {
         let is_misconfigured =
             |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.wrong_settings.is_some());
         if self.machines.iter().any(is_misconfigured) {
-            // Two nodes with the same wrong settings would be right together.
+            // Two nodes with the same wrong settings would agree with each other.
             return;
         }
 
@@ -120,7 +121,7 @@ impl World {
             settings.members.remove(&NodeId(other as u64));
         }
 
-        // A node that is its own only member would found a cluster, and keep it.
+        // A node with itself as the only member would permanently bootstrap its own cluster.
         if settings.members.len() > 1 {
             member.wrong_settings = Some(settings);
             self.counts.misconfigured_starts += 1;
@@ -131,19 +132,21 @@ impl World {
         }
     }
 
-    /// Corrects the settings of a node and restarts it, if they are wrong.
+    /// Restarts a misconfigured node with the correct bootstrap settings. Does nothing if its settings are already
+    /// correct.
     pub(crate) fn correct_settings(&mut self, node: usize) {
         let was_misconfigured =
             self.machines[node].member.as_mut().and_then(|member| member.wrong_settings.take()).is_some();
         if was_misconfigured {
-            // A node that stands still gets the messages from before only afterwards.
+            // A paused node receives the messages sent before the correction only when it resumes.
             self.settings_corrected_at = self.machines.iter().map(|machine| machine.paused_until.max(self.now)).max();
             self.stop(node, false, "is put right");
             self.schedule_start(node, 1_000);
         }
     }
 
-    /// Whether the founding is over: every node whose log is whole has a record.
+    /// Checks whether bootstrap is complete, meaning that every initial member with an intact WAL has a bootstrap
+    /// record on disk.
     pub(crate) fn all_are_bootstrapped(&self) -> bool {
         let waits = |(node, machine): (usize, &Machine)| {
             machine.member.is_some()

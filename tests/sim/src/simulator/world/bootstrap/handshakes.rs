@@ -1,8 +1,9 @@
-//! Greetings between the nodes of a run that founds its cluster, and the connections that depend on them.
+//! Peer handshakes, and the connections that depend on them, in runs that simulate cluster bootstrap.
 //!
-//! A connection leads from one process to one other, and its greeting says what the sender was when it was made. The
-//! core judges the greeting, and decides what follows from a refusal. A message for an earlier process is lost with its
-//! connection. A message *from* an earlier process may still arrive, since its bytes may wait in the receiver's socket.
+//! A connection leads from one process to another, and its handshake describes the sender at the time it connected. The
+//! core validates the handshake and decides how to handle a rejection. A message to an earlier process is lost along
+//! with its connection. A message *from* an earlier process may still arrive, since its bytes may be buffered in the
+//! receiver's socket.
 
 use std::rc::Rc;
 
@@ -21,11 +22,12 @@ use crate::simulator::world::{
     },
 };
 
-/// The lane of founding messages.
+/// Index of the peer connection (lane) that carries bootstrap messages.
 const LANE: usize = 0;
 
 impl Machine {
-    /// The state in which the node receives a greeting; `None` if no process runs.
+    /// Returns the local state against which the node validates incoming handshakes, or `None` if no process is
+    /// running.
     fn handshake_state(&self) -> Option<LocalNodeState<'_>> {
         let member = self.member.as_ref()?;
         let record = self.record();
@@ -41,7 +43,8 @@ impl Machine {
         }
     }
 
-    /// The node's own greeting.
+    /// Returns the handshake message that this node sends, or `None` if the node doesn't take part in the simulated
+    /// bootstrap.
     fn hello(&self) -> Option<Hello> {
         let member = self.member.as_ref()?;
         let cluster = self.process.as_ref().map(|_| self.record().cluster_id());
@@ -80,8 +83,8 @@ impl World {
         self.with_bootstrapper(to, |founder| founder.message(NodeId(from as u64 + 1), message));
     }
 
-    /// A new connection from one node to another; `None` in runs without a founding, and for nodes that joined later:
-    /// their greetings are not simulated.
+    /// Returns a new connection from one node to another. Returns `None` in runs without a bootstrap and for nodes that
+    /// joined later, since their handshakes are not simulated.
     pub(crate) fn connection(&self, from: usize, to: usize) -> Option<Connection> {
         self.machines[to].member.as_ref()?;
         let hello = self.machines[from].hello()?;
@@ -90,8 +93,8 @@ impl World {
         Some(Connection { to_start, from_start, hello, introduction })
     }
 
-    /// Decides how far the receiver listens to a connection; `None` if the process that it led to is gone or refuses
-    /// it.
+    /// Validates a connection's handshake and returns the level of access that the receiver grants. Returns `None` if
+    /// the receiving process is gone or rejects the connection.
     pub(crate) fn admit(&mut self, from: usize, to: usize, connection: &Connection) -> Option<Admission> {
         let receiver = &self.machines[to];
         if receiver.start != connection.to_start {
@@ -101,7 +104,7 @@ impl World {
         let handshake_state =
             identity::check_handshake(receiver.handshake_state()?, NodeId(to as u64 + 1), &connection.hello);
         let met = handshake_state.and_then(|admission| match admission {
-            // A message may arrive long after the greeting of its connection, which was judged at the time.
+            // A message may arrive long after its connection's handshake, which was validated at the time.
             Admission::Member if self.has_counted_since(to, from, &connection.introduction) => Ok(admission),
             Admission::Member => self.receive_introduction(to, from, &connection.introduction).map(|()| admission),
             Admission::BootstrapOnly => Ok(admission),
@@ -140,7 +143,7 @@ impl World {
 
     pub(crate) fn send_bootstrap_message(&mut self, from: usize, to: NodeId, message: BootstrapMessage) {
         let to = to.0 as usize - 1;
-        // Wrong settings may name a node that does not exist.
+        // Wrong settings may list a node that does not exist.
         if to >= self.plan.nodes as usize || !self.machines[to].runs() {
             return;
         }

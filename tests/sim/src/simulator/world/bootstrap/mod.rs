@@ -1,17 +1,18 @@
-//! Nodes that found their cluster in the run. The core's protocol is driven as the shell drives it, on the simulated
-//! disks and network.
+//! Simulates cluster bootstrap. The core's bootstrap protocol is driven in the same way as in the server, but on the
+//! simulated disks and network.
 //!
-//! A machine of such a run begins with an empty disk. Its start reads the identity file, opens or creates the log, and
-//! asks the core's `Bootstrapper` for the next steps. The founder's messages travel over the simulated network, and its file
-//! is written and synced on the simulated disk. The node begins when the founder reports that the cluster is founded.
-//! `handshakes.rs` has the greetings between nodes, `faults.rs` the faults, and `restored_disks.rs` disks that are
-//! replaced by older copies of themselves.
+//! In such a run, each machine starts with an empty disk. At startup it reads the identity file, opens or creates the
+//! WAL, and gets its next steps from the core's `Bootstrapper`. The bootstrapper's messages travel over the simulated
+//! network, and its file is written and synced on the simulated disk. The node starts once the bootstrapper reports
+//! that the cluster is bootstrapped. `handshakes.rs` has the peer handshakes, `faults.rs` has the faults, and
+//! `restored_disks.rs` replaces disks with older copies of themselves.
 //!
-//! `checks.rs` checks three properties: there is one record in force, whatever happens; a node that hears that its disk
-//! was wiped, or that its settings differ, hears the truth; and in the end every node takes part or has refused.
+//! `checks.rs` checks three properties: only one bootstrap record is ever in force; a node is told that its disk was
+//! wiped or its settings differ only if that is true; and every node eventually either takes part or refuses to.
 //!
-//! *Never produced here*: two processes with the same id at once, members that join later, a forged record. Disks are
-//! always wiped whole: a log or checkpoints without the identity file have tests of their own.
+//! *Never produced here*: two concurrent processes with the same node id, members that join later, or a forged
+//! bootstrap record. Disks are always wiped completely: a WAL or checkpoints without an identity file have their own
+//! tests.
 
 mod checks;
 mod faults;
@@ -47,42 +48,43 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// A supervisor restarts a node that ended by itself after so many microseconds.
+/// Delay before the simulated supervisor restarts a node that exited on its own, in microseconds.
 const SUPERVISOR_RESTART_MICROS: u64 = 500_000;
 
-/// An event of the founding.
+/// A scheduled event in a run that simulates cluster bootstrap.
 #[derive(Debug)]
 pub(crate) enum BootstrapEvent {
-    /// A tick of a node that is not founded yet.
+    /// A timer tick for a node that is still bootstrapping.
     Tick { node: usize, start: u64 },
-    /// A message arrives.
+    /// A bootstrap message arrives at node `to`.
     Message { from: usize, to: usize, connection: Connection, message: BootstrapMessage },
-    /// A node hears that its greeting was refused.
+    /// A node is notified that node `by` rejected its handshake.
     Refused { node: usize, start: u64, by: usize, refusal: Refusal },
-    /// A fault of the founding begins.
+    /// A bootstrap fault, such as a lost disk or wrong settings, is injected.
     Fault,
-    /// A node with wrong settings is restarted with the right ones.
+    /// A misconfigured node is restarted with the correct settings.
     CorrectSettings { node: usize },
-    /// An event about the starts of directories.
+    /// An event that concerns the start counters with which nodes detect a rolled-back data directory.
     Starts(StartsEvent),
 }
 
 impl Machine {
-    /// Whether the process runs and the cluster is not founded yet.
+    /// Checks whether the machine's process is running but still waiting for the cluster to be bootstrapped.
     pub(crate) fn is_bootstrapping(&self) -> bool {
         self.process.is_none() && self.member.as_ref().is_some_and(|member| member.bootstrapper.is_some())
     }
 
-    /// The identity file on the node's disk, synced or not.
+    /// Reads the identity file from the node's disk, including unsynced contents. Returns `None` if the file is missing
+    /// or unreadable.
     pub(crate) fn on_disk(&self) -> Option<IdentityFile> {
-        // Reads a copy, since the faults of the real disk are meant for the node.
+        // Read from a copy, since faults injected into the real disk are meant for the node.
         let bytes = self.disk.content(&SimFileDisk::path(IDENTITY_PATH))?;
         let copy = SimDisk::new();
         copy.files().write(IDENTITY_PATH, 0, &bytes).ok()?;
         IdentityFile::load(&mut copy.files(), self.id()).ok().flatten()
     }
 
-    /// Starts to count the disk's steps, and returns how many are left.
+    /// Starts counting disk operations, and returns how many remain before the scheduled interruption.
     pub(crate) fn begin_counting(&self) -> u64 {
         let countdown = self.member.as_ref().map(|member| member.countdown.unwrap_or(u64::MAX));
         if let (Some(countdown), None) = (countdown, self.disk.steps_left()) {
@@ -91,7 +93,8 @@ impl Machine {
         self.disk.steps_left().unwrap_or(u64::MAX)
     }
 
-    /// Ends the count, and subtracts the steps since `began_with` from the countdown.
+    /// Stops counting disk operations, and subtracts those performed from the countdown to the interruption.
+    /// `began_with` is the value that `begin_counting` returned.
     pub(crate) fn end_counting(&mut self, began_with: u64) {
         if let (Some(member), Some(left)) = (&mut self.member, self.disk.steps_left()) {
             member.steps += began_with - left;
@@ -101,7 +104,8 @@ impl Machine {
         }
     }
 
-    /// Handles a loss of power within a call. The countdown, if there was one, decides what is lost.
+    /// Handles a power loss in the middle of a disk call. If a countdown triggered it, the countdown's kind of
+    /// interruption determines what data is lost.
     pub(crate) fn lose_power(&mut self) {
         let member = self.member.as_mut();
         match member.and_then(|member| member.countdown.take().map(|_| member.cut)) {
@@ -112,7 +116,7 @@ impl Machine {
         }
     }
 
-    /// Replaces the disk by an empty one.
+    /// Replaces the machine's disk with an empty one, and discards its key index.
     pub(crate) fn wipe(&mut self) {
         let lost = self.on_disk().map(|file| file.incarnation);
         if let Some(member) = &mut self.member {
@@ -124,7 +128,7 @@ impl Machine {
         self.refused = None;
     }
 
-    /// Whether a process runs, founded or not.
+    /// Checks whether the machine has a running process, including one that is still bootstrapping.
     pub(crate) fn runs(&self) -> bool {
         self.process.is_some() || self.is_bootstrapping()
     }
@@ -180,7 +184,7 @@ impl Machine {
         }
     }
 
-    /// Writes the identity file. The power may be lost during the write.
+    /// Writes and syncs the node's identity file. A simulated power loss may interrupt the write.
     fn store(&mut self, file: &IdentityFile) -> Result<(), String> {
         let member = self.member.as_mut().expect("only a member has an identity");
         if member.cut_percent > 0 && member.rng.u32(..100) < member.cut_percent {
@@ -199,7 +203,7 @@ impl Machine {
 }
 
 impl World {
-    /// Starts the founding on a node: carries out the founder's first outputs, and begins its ticks.
+    /// Starts bootstrap on a node: performs the bootstrapper's initial outputs and schedules its first tick.
     pub(crate) fn begin_bootstrap(&mut self, node: usize, start: u64, first: Vec<BootstrapOutput>) {
         self.perform_bootstrap_outputs(node, first);
         self.queue.push(self.now, Event::Bootstrap(BootstrapEvent::Tick { node, start }));
@@ -244,7 +248,7 @@ impl World {
         }
     }
 
-    /// Carries out the founder's outputs in their order, as the shell does.
+    /// Performs the bootstrapper's outputs in order, as the server does.
     fn perform_bootstrap_outputs(&mut self, node: usize, mut outputs: Vec<BootstrapOutput>) {
         while !outputs.is_empty() {
             for output in std::mem::take(&mut outputs) {
@@ -273,7 +277,7 @@ impl World {
         }
     }
 
-    /// Starts the node, now that the record is on its disk.
+    /// Starts the node once the bootstrap record is on its disk.
     fn finish_bootstrap(&mut self, node: usize, record: BootstrapRecord) {
         let start = self.machines[node].start;
         let Some(directory) = self.machines[node].member.as_mut().and_then(|member| member.directory.take()) else {
@@ -289,8 +293,8 @@ impl World {
         }
     }
 
-    /// Ends a node's process for a reason that it gives itself. A node whose disk was wiped or is an older copy stays
-    /// down; any other is restarted.
+    /// Stops a process that exits on its own, and checks the reason that it gives. A node whose disk was wiped or is an
+    /// older copy stays down. Any other node is restarted.
     pub(crate) fn exit_with_reason(&mut self, node: usize, exit_reason: String) {
         self.check_exit_reason(node, &exit_reason);
         self.counts.self_terminations += 1;

@@ -1,18 +1,19 @@
-//! Disks that are replaced by older copies of themselves, and the counts of starts by which nodes notice that. Nodes
-//! count the starts of their directories and exchange the counts as the shell does.
+//! Replaces disks with older copies of themselves, and simulates the start counters with which nodes detect that. As in
+//! the server, nodes count the starts of their data directories and exchange the counts.
 //!
-//! A disk is copied at any moment, caches included. Later the copy takes the disk's place, once all other nodes have
-//! met the node with a higher number than the copy's next start will have. From then on the node may take no part: no
-//! other node may listen to it, and it ends with a message that says why. No other node may ever end for that reason.
-//! The checkers hear nothing of what the copy does; only the clients' history shows it. Some copies have lost their
-//! count and start on a full disk, as if an older build had made them.
+//! A disk is copied at an arbitrary time, including its caches. The copy later replaces the disk, once all other nodes
+//! have seen the node with a higher count than the copy's next start will have. From then on the node must not take
+//! part in the cluster: no other node may accept its messages, and it exits with a message that explains why. No other
+//! node may ever exit for that reason. The copy's actions are not reported to the checkers, and show only in the
+//! clients' history. Some copies have lost their start count and start on a full disk, as if an older build had created
+//! them.
 //!
-//! A node that loses its power or its links may seem alive for up to three seconds. For that long its next start is
-//! refused, and only in passing.
+//! A node that loses power or connectivity may appear alive for up to three seconds. During that time its next start is
+//! rejected, but only temporarily.
 //!
-//! *Never produced here*: two processes at once; copies that no node, or not every node, can distinguish from the
-//! directory that went on. These are a known limit, which `faults/disks/corruption.rs` explains: a copy that was made after
-//! the last count of the node's starts, or whose later starts were met only by nodes that are down.
+//! *Never produced here*: two concurrent processes for one node; copies that some or all nodes cannot distinguish from
+//! the current directory. The latter are a known limitation, explained in `faults/disks/corruption.rs`: a copy made
+//! after the node last incremented its start count, or one whose later starts were seen only by nodes that are down.
 
 use kv_core::{
     disk::DiskErrorKind,
@@ -27,26 +28,28 @@ use crate::simulator::world::{
     faults::injector::Fix,
 };
 
-/// How often nodes raise their count, in microseconds. The real interval is longer than a run.
+/// Interval at which a running node increments its start count, in microseconds. The production interval is longer than
+/// a simulated run.
 const COUNT_MICROS: u64 = 7_000_000;
 
-/// The longest time for which the disk of a copy is full, in microseconds.
+/// Maximum time for which a rolled-back disk stays full, in microseconds.
 const FULL_MICROS_MAX: u64 = 20_000_000;
 
-/// The longest time for which an ended process may seem alive, in microseconds.
+/// Maximum time for which an exited process may still appear alive to its peers, in microseconds.
 const SEEMS_UP_MICROS: u64 = 3_000_000;
 
-/// An event about the starts of directories.
+/// A scheduled event for testing the start counters with which nodes detect a rolled-back data directory.
 #[derive(Debug)]
 pub(crate) enum StartsEvent {
-    /// A node raises its count.
+    /// A running node increments its start count.
     Count { node: usize, start: u64 },
-    /// A disk is copied, or replaced by its copy.
+    /// A random node's disk is copied, or is replaced by an earlier copy.
     Copy,
 }
 
 impl World {
-    /// Whether a node's disk was replaced by an older copy, so that it may take no part.
+    /// Checks whether a node's disk was replaced by an older copy, in which case the node must not take part in the
+    /// cluster.
     pub(crate) fn is_rolled_back(&self, node: usize) -> bool {
         self.machines[node].member.as_ref().is_some_and(|member| member.is_rolled_back)
     }
@@ -88,7 +91,7 @@ impl World {
         }
     }
 
-    /// Notes that a node's process has ended, which the other nodes may notice only later.
+    /// Records that a node's process exited, and randomly chooses how long it still appears alive to its peers.
     pub(crate) fn record_undetected_exit(&mut self, node: usize, power: bool) {
         let now = self.now;
         if let Some(member) = &mut self.machines[node].member
@@ -100,13 +103,15 @@ impl World {
         }
     }
 
-    /// Whether a node has met the same process of another with a higher count.
+    /// Checks whether `node` has already seen the same process of node `other` with a higher start count than the one
+    /// in `met`.
     pub(crate) fn has_counted_since(&mut self, node: usize, other: usize, met: &Introduction) -> bool {
         let known = self.member(node).starts.known(NodeId(other as u64 + 1));
         known.is_some_and(|known| known.run == met.start.run && known.number > met.start.number)
     }
 
-    /// Introduces the start of another node to this one.
+    /// Has `node` validate and record the start history that node `other` sent in its handshake. Fails the run if
+    /// `node` accepts a peer whose disk was rolled back.
     pub(crate) fn receive_introduction(
         &mut self,
         node: usize,
@@ -122,7 +127,7 @@ impl World {
         let mut starts = self.member(node).starts.clone();
         let is_new = starts.meet(id, met, answers)?;
 
-        // A node whose own disk is an older copy has forgotten whom it met; no node listens to it.
+        // A node whose own disk is an older copy has lost track of the starts it saw, but no node accepts its messages.
         let is_heard = !self.is_rolled_back(node);
         if is_heard && self.is_rolled_back(other) && met.start.run == self.member(other).starts.own().start.run {
             let what = format!("node {} listens to node {}, whose disk was put back", node + 1, other + 1);
@@ -130,15 +135,15 @@ impl World {
         }
 
         if is_new {
-            // If the disk is full, the node remembers the start only while its process runs.
+            // If the disk is full, the node keeps the peer's start only in memory.
             self.member(node).starts = starts.clone();
             self.store_starts(node, &starts);
         }
         Ok(())
     }
 
-    /// Whether the sender has accepted the introduction of the process that a message is for. This is judged when the
-    /// message arrives.
+    /// Checks whether a message's sender accepts the start history of the receiving process. The simulator evaluates
+    /// this when the message arrives.
     pub(crate) fn is_introduction_accepted(&mut self, from: usize, to: usize) -> bool {
         if self.machines[from].process.is_none() || self.machines[to].process.is_none() {
             return true;
@@ -147,7 +152,7 @@ impl World {
         self.receive_introduction(from, to, &met).is_ok()
     }
 
-    /// Stores the starts that a node remembers; returns false if there was no room, or if the failure stopped the node.
+    /// Persists a node's start history. Returns false if the disk is full, or if another disk error stopped the node.
     fn store_starts(&mut self, node: usize, starts: &Starts) -> bool {
         match starts.store(&mut self.machines[node].disk.files()) {
             Ok(()) => true,
@@ -159,7 +164,8 @@ impl World {
         }
     }
 
-    /// Replaces a disk by its older copy if all other nodes would notice. Otherwise copies the disk.
+    /// Replaces a node's disk with its older copy if all other nodes would detect that. Otherwise takes a copy of the
+    /// disk for later.
     fn copy_or_roll_back_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let is_bootstrapped = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());
@@ -176,7 +182,7 @@ impl World {
             copy.kill();
             Starts::load(&mut copy.files()).ok().flatten()
         };
-        // Only founding members count starts here. Others would not notice the copy.
+        // Only initial members count starts in the simulator. Nodes that joined later would not detect the copy.
         let members = self.membership.map.nodes.iter().map(|known| known.node.0);
         let are_initial_members = members.eq(1..=self.plan.nodes);
         let others: Vec<usize> = (0..self.plan.nodes as usize).filter(|other| *other != node).collect();
@@ -194,7 +200,7 @@ impl World {
         let Some(copy) = copy.filter(|_| is_noticed) else {
             let copy = self.machines[node].disk.fork();
             copy.kill();
-            // Keeps an older copy for a while, since the other nodes may yet meet a later start.
+            // Usually keep the existing copy, since the other nodes may still see a later start.
             if next.is_none() || self.copies_rng.u8(..3) == 0 {
                 self.member(node).copy = Some(copy);
             }

@@ -1,32 +1,32 @@
-//! A fault at an exact step of the founding, as a scenario places it.
+//! Types with which a scenario injects a fault at an exact step of cluster bootstrap.
 
 use crate::simulator::world::cluster::member::Interruption;
 
-/// A fault at a certain step.
+/// A fault to inject into a given node at a given step of cluster bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FaultPlacement {
-    /// The node that the fault hits.
+    /// Index of the node that the fault hits.
     pub node: usize,
-    /// The step.
+    /// The bootstrap step at which the fault is injected.
     pub step: Step,
-    /// The kind of fault.
+    /// The kind of fault to inject.
     pub what: BootstrapFault,
 }
 
-/// A step of a founding.
+/// A point during cluster bootstrap at which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Before the founding message with this number is handled, on any node.
+    /// Just before the bootstrap message with this sequence number is handled, counting messages on all nodes.
     Message(u64),
-    /// After this number of changes of the node's disk.
+    /// Just after this many operations that modify the target node's disk.
     Disk(u64),
 }
 
-/// A kind of fault.
+/// A kind of fault that can be injected during cluster bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapFault {
-    /// The process is killed, its power is lost, or its disk is lost.
+    /// The node's process is killed, its machine loses power, or its disk is lost.
     Cut(Interruption),
-    /// The process is restarted with wrong settings, which are corrected later.
+    /// The node is restarted with wrong bootstrap settings, which are corrected later.
     WrongSettings,
 }

@@ -1,4 +1,5 @@
-//! Watches, with the watcher of production. Their readers stop for a while, and begin again from the token of any event.
+//! Simulated watches, which use the production `Watcher`. Their readers pause at random, and restart from the token of
+//! an arbitrary event.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +24,14 @@ use crate::{
     simulator::world::{Event, World, cluster::requests::WATCHES},
 };
 
-/// A replica is behind if it says that nothing has changed, and lacks a change that is older than so many microseconds.
+/// Staleness threshold for watch responses, in microseconds. A response is stale if it reports no changes although the
+/// replica is missing a change older than this.
 const BEHIND_MICROS: u64 = 10_000_000;
-/// So many answers in a row may be behind. A leader that was stopped needs a moment to notice that it leads no more.
+/// Maximum number of consecutive stale responses that a watch may receive. A leader that was paused needs a moment to
+/// detect that it is no longer the leader.
 const BEHIND_ANSWERS_MAX: u32 = 3;
 
-/// One watch, over all the times that it begins again.
+/// The state of a simulated watch, which persists across its restarts.
 #[derive(Debug)]
 pub(crate) struct ActiveWatch {
     client: usize,
@@ -37,17 +40,17 @@ pub(crate) struct ActiveWatch {
     start: Start,
     map: Option<CheckedMap>,
     watcher: Option<Watcher>,
-    /// Its reader takes nothing before this time.
+    /// Simulated time until which the watch's reader is paused and consumes nothing.
     paused_until: u64,
-    /// The number of answers in a row that were behind, by the first position of their arc.
+    /// Number of consecutive stale responses for each hash range, keyed by the range's first position.
     behind: BTreeMap<u64, u32>,
-    /// The number of times that it has heard that its history is lost.
+    /// Number of `HistoryLost` notifications that the watch received.
     pub(crate) losses: u32,
     pub(super) checker: WatchChecker,
 }
 
 impl ActiveWatch {
-    /// The revision in its last token, if it follows one shard.
+    /// Returns the revision in the watch's latest token, if the watch follows a single shard.
     pub(crate) fn token_revision(&self) -> Option<Revision> {
         if let Start::After(token) = &self.start { token.first_place().0 } else { None }
     }
@@ -62,7 +65,7 @@ impl World {
         self.add_watch(range, is_initial, self.plan.faults_micros / 4);
     }
 
-    /// Adds a watch that begins within so many microseconds.
+    /// Adds a watch on `range` that starts at a random time within `micros_max` microseconds.
     pub(crate) fn add_watch(&mut self, range: KeyRange, is_initial: bool, micros_max: u64) {
         let data = &mut self.data;
         let number = data.watches.len();
@@ -87,7 +90,7 @@ impl World {
         self.queue.push(self.now + micros, Event::Data(DataEvent::Watch(number)));
     }
 
-    /// Sends the requests that a watch has, unless its reader has stopped.
+    /// Sends a watch's next requests, unless its reader is paused. Creates the watcher first if necessary.
     pub(super) fn continue_watch(&mut self, number: usize) {
         let watching = &mut self.data.watches[number];
         let client = watching.client;
@@ -130,7 +133,7 @@ impl World {
         self.send_request(client, node, request, ask.deadline_micros);
     }
 
-    /// A request of a watch has its result. Later results of the same request are ignored.
+    /// Handles the result of a watch request. Later results for the same request are ignored.
     pub(crate) fn watch_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let Some((number, id)) = self.data.watch_requests.remove(&request).filter(|_| !self.data.is_after_loss) else {
             return;
@@ -160,7 +163,8 @@ impl World {
         }
     }
 
-    /// A replica that is cut off must say so, and not that nothing has changed.
+    /// Fails the run if a watch gets too many consecutive stale responses. A partitioned replica must return an error
+    /// instead of reporting that nothing changed.
     fn check_watch_staleness(&mut self, number: usize, changes: &Changes) {
         let watching = &mut self.data.watches[number];
         let is_missed = |(key, versions): (&Key, &[Version])| {
@@ -180,7 +184,8 @@ impl World {
         }
     }
 
-    /// Gives news to the reader, which may break off in the middle.
+    /// Delivers notifications to a watch's reader, which may then pause, or abort partway through and restart the
+    /// watch.
     fn deliver_to_watch(&mut self, number: usize, news: Vec<(News, WatchToken)>) {
         let percent = if self.quiet || news.is_empty() { 0 } else { self.plan.data.interrupted_percent };
         let is_interrupted = self.data.rng.u32(..100) < percent;
@@ -206,7 +211,8 @@ impl World {
         }
     }
 
-    /// Returns whether the reader has taken all of it.
+    /// Checks one watch notification and advances the watch's token. Returns false if the reader aborted partway
+    /// through the events.
     fn read_news(
         &mut self,
         number: usize,
@@ -238,12 +244,12 @@ impl World {
             }
         }
 
-        // The token goes through its encoding, so that a watch resumes only from what a stored token keeps.
+        // Round-trip the token through its encoding, so that the watch resumes only from what a stored token contains.
         watching.start = Start::After(WatchToken::decode(&token.encode()).map_err(|error| error.to_string())?);
         Ok(true)
     }
 
-    /// Begins a watch again from its last token, as after the restart of its client.
+    /// Restarts a watch from its last token, as if its client had restarted.
     pub(crate) fn restart_watch(&mut self, number: usize) {
         self.data.watches[number].watcher = None;
         self.data.watch_requests.retain(|_, (watch, _)| *watch != number);
@@ -251,7 +257,7 @@ impl World {
         self.pause_watch(number, micros);
     }
 
-    /// Describes a change that a watch has not heard of.
+    /// Describes a change that some watch has not received yet, or returns `None` if all watches are up to date.
     pub(crate) fn undelivered_change(&self) -> Option<String> {
         let lacking =
             |watching: &ActiveWatch| watching.checker.missing_change(&self.data.versions, self.observer.moment());

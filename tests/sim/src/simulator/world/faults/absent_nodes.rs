@@ -1,14 +1,15 @@
-//! Nodes that stay away in the quiet phase, without power or cut off from all others, until the rest has served
-//! everything that clients were promised. Then they come back and have to catch up.
+//! Nodes that stay absent during the quiet phase, either powered off or partitioned from all others, until the
+//! remaining nodes have served everything that was promised to clients. The absent nodes then return and must catch up.
 //!
-//! The atlas decides which nodes may stay away: every shard keeps a majority of whole replicas among the others.
+//! The fault atlas decides which nodes may be absent: every shard must keep a quorum of intact replicas on the other
+//! nodes.
 //!
-//! *Never produced*: nodes that are away before their cluster is founded, since the founding needs all of them.
+//! *Never produced*: nodes that are absent before their cluster is bootstrapped, since bootstrap needs all of them.
 
 use crate::simulator::world::World;
 
 impl World {
-    /// Chooses the nodes that stay away, as the quiet phase begins.
+    /// Chooses the nodes that stay absent at the start of the quiet phase, and powers them off or partitions them.
     pub(crate) fn choose_absent_nodes(&mut self) {
         if self.plan.operated.away == 0 || !self.all_are_bootstrapped() {
             return;
@@ -33,18 +34,18 @@ impl World {
                 self.network.cut_all(&links);
             } else {
                 self.stop(node, true, "crashed, and stays away");
-                // Cancels a start that is already scheduled.
+                // Cancel any start that is already scheduled.
                 self.machines[node].start += 1;
             }
         }
     }
 
-    /// Whether a node stays away.
+    /// Checks whether a node is being kept absent (powered off or partitioned) during the quiet phase.
     pub(crate) fn is_away(&self, node: usize) -> bool {
         self.away.contains(&node)
     }
 
-    /// Brings all absent nodes back.
+    /// Reconnects or restarts all nodes that were kept absent during the quiet phase.
     pub(crate) fn restore_absent_nodes(&mut self) {
         for node in std::mem::take(&mut self.away) {
             self.trace.mark(self.now, Some(node), || "comes back".to_owned());

@@ -1,14 +1,15 @@
-//! The fault atlas. It decides which disks may be damaged: every shard keeps a majority of whole replicas, and all
-//! other damage is allowed.
+//! The fault atlas, which decides which disks may be corrupted. Any corruption is allowed as long as every shard keeps
+//! a quorum of intact replicas.
 //!
-//! A replica is whole if its node's log and its own files are undamaged. A node's log counts as damaged for good from
-//! the first damage on; it may then be damaged again and again. A replica's files count as damaged until a later start
-//! has proven its state, from other files or from a peer. If the damage took its note of confirmation, that start must
-//! also find a confirmed checkpoint. Damage counts even if it turns out to be harmless.
+//! A replica is intact if neither its node's WAL nor its own files are corrupt. A node's WAL counts as permanently
+//! corrupt after its first corruption, and may then be corrupted repeatedly. A replica's files count as corrupt until a
+//! later start verifies its state, from other files or from a peer. If the corruption destroyed the record that a
+//! checkpoint was confirmed, that start must also find a confirmed checkpoint. Corruption counts even if it turns out
+//! to be harmless.
 //!
-//! A shard whose replicas move needs a majority in several sets of voters: those of its present configurations, and those
-//! of its plans ([`crate::simulator::world::members::groups`] keeps these sets). Damage that was allowed once is allowed again only if
-//! that still holds.
+//! A shard whose replicas are moving needs a quorum in several voter sets: those of its current configurations and
+//! those of its planned moves ([`crate::simulator::world::members::groups`] tracks these sets). Corruption that was
+//! allowed once is allowed again only if all those quorums still hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,32 +17,34 @@ use kv_core::types::{ReplicaId, ShardId};
 
 use crate::simulator::{plan::Plan, world::cluster::machine::bootstrap_record};
 
-/// The replicas of a cluster, and the damage to their disks.
+/// Tracks a cluster's replicas and the corruption injected into their disks, so that fault injection always leaves each
+/// shard a quorum of intact replicas.
 #[derive(Clone, Debug)]
 pub struct Atlas {
     shards: BTreeMap<ShardId, Group>,
-    /// Nodes whose logs were damaged.
+    /// The nodes whose WALs were corrupted.
     logs: BTreeSet<usize>,
-    /// Replicas whose files were damaged, each with the number of the node's start that was under way or scheduled
-    /// then.
+    /// The replicas whose files were corrupted, each with the start number of the node's process that was running or
+    /// scheduled at the time.
     files: BTreeMap<(usize, ShardId), u64>,
-    /// Replicas that were removed with damaged files. A crash before the tombstone is synced brings them back.
+    /// The replicas that had corrupt files when they were removed. A crash before the tombstone is synced brings such a
+    /// replica back.
     removed: BTreeSet<ReplicaId>,
-    /// No further damage is allowed for now.
+    /// Whether all further corruption is temporarily disallowed.
     is_closed: bool,
 }
 
-/// A shard's replicas, as far as the atlas needs them.
+/// The membership of a shard's Raft group, as needed to decide which faults preserve its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// The nodes of all replicas.
+    /// The node index of each of the shard's replicas.
     pub replicas: BTreeMap<ReplicaId, usize>,
-    /// The sets of nodes with voters. Each of them must keep a majority.
+    /// The shard's voter sets, as node indexes. Each set must keep a quorum of intact replicas.
     pub voters: Vec<BTreeSet<usize>>,
 }
 
 impl Atlas {
-    /// The atlas of a plan's cluster, without damage.
+    /// Creates the fault atlas for the cluster in `plan`, with no corruption recorded.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let layout = bootstrap_record(plan).layout();
@@ -54,30 +57,33 @@ impl Atlas {
         Self { shards, logs: BTreeSet::new(), files: BTreeMap::new(), removed: BTreeSet::new(), is_closed: false }
     }
 
-    /// Takes the groups as they are now. With `is_closed` no further damage is allowed.
+    /// Replaces the Raft group memberships with the current ones. While `is_closed` is true, no further corruption is
+    /// allowed.
     pub fn update_groups(&mut self, groups: BTreeMap<ShardId, Group>, is_closed: bool) {
         self.shards = groups;
         self.is_closed = is_closed;
     }
 
-    /// Whether a shard may get voters on these nodes: a majority of them must be whole.
+    /// Checks whether `nodes` may become the voters of `shard`, which requires a quorum of them to be intact.
     #[must_use]
     pub fn admits_voters(&self, shard: ShardId, nodes: &BTreeSet<usize>) -> bool {
         self.keeps_quorum(shard, nodes)
     }
 
-    /// Forgets the damage to the files of a replica that was deleted.
+    /// Clears the file corruption recorded for a deleted replica, noting only that the replica was corrupt when it was
+    /// removed.
     pub fn forget_files(&mut self, node: usize, shard: ShardId, replica: ReplicaId) {
         self.removed.extend(self.files.remove(&(node, shard)).map(|_| replica));
     }
 
-    /// Whether a replica had damaged files when it was removed.
+    /// Checks whether a replica had corrupt files when it was removed.
     #[must_use]
     pub fn was_removed_corrupt(&self, replica: ReplicaId) -> bool {
         self.removed.contains(&replica)
     }
 
-    /// Whether this node's log may be damaged. If so, it counts as damaged from now on.
+    /// Checks whether the node's WAL may be corrupted without costing any shard its quorum. If so, records the WAL as
+    /// permanently corrupt.
     pub fn admits_log(&mut self, node: usize) -> bool {
         let added = self.logs.insert(node);
         let admitted = self.shards.keys().all(|shard| self.admits_corruption(node, *shard));
@@ -87,8 +93,8 @@ impl Atlas {
         admitted
     }
 
-    /// Whether the files of a replica may be damaged. If so, they count as damaged until a start after `start` has
-    /// proven the replica's state.
+    /// Checks whether a replica's files may be corrupted without costing the shard its quorum. If so, records them as
+    /// corrupt until a process started after `start` verifies the replica's state.
     pub fn admits_files(&mut self, node: usize, shard: ShardId, start: u64) -> bool {
         let before = self.files.get(&(node, shard)).copied();
         self.files.insert((node, shard), before.map_or(start, |before| before.max(start)));
@@ -99,25 +105,26 @@ impl Atlas {
         admitted
     }
 
-    /// Whether the state of a replica may be altered in a way that no start can detect by itself. If so, the replica
-    /// counts as damaged until its state is known to be right again and a later start has proven it.
+    /// Checks whether a replica's state may be altered in a way that a restart alone cannot detect. If so, records the
+    /// replica as corrupt until its state is known to be correct again and a later start verifies it.
     pub fn admits_wrong_state(&mut self, node: usize, shard: ShardId) -> bool {
         self.admits_files(node, shard, u64::MAX)
     }
 
-    /// Notes that an altered state is right again, in this start of its node.
+    /// Records that a replica's altered state became correct again during the node's process number `start`.
     pub fn record_repaired(&mut self, node: usize, shard: ShardId, start: u64) {
         if let Some(damaged) = self.files.get_mut(&(node, shard)) {
             *damaged = start;
         }
     }
 
-    /// Notes that a start has loaded a state that was altered before.
+    /// Records that a restarted replica loaded a previously altered state, so that it counts as corrupt again.
     pub fn record_diverged_again(&mut self, node: usize, shard: ShardId) {
         self.files.insert((node, shard), u64::MAX);
     }
 
-    /// Whether the files of all replicas of a node may be damaged. If so, all of them count as damaged.
+    /// Checks whether the files of all replicas on a node may be corrupted without costing any shard its quorum. If so,
+    /// records all of them as corrupt.
     pub fn admits_all_files(&mut self, node: usize, start: u64) -> bool {
         let here = |group: &Group| group.replicas.values().any(|other| *other == node);
         let shards: Vec<ShardId> =
@@ -130,32 +137,34 @@ impl Atlas {
         admitted
     }
 
-    /// Notes that a start of the node has proven the replica's state.
+    /// Records that the node's process number `start` verified the replica's state. This clears corruption that was
+    /// injected before that process.
     pub fn record_verified(&mut self, node: usize, shard: ShardId, start: u64) {
         if self.files.get(&(node, shard)).is_some_and(|damaged| *damaged < start) {
             self.files.remove(&(node, shard));
         }
     }
 
-    /// Whether the node's log was ever damaged. If so, the node may refuse to start.
+    /// Checks whether the node's WAL was ever corrupted, in which case the node may refuse to start.
     #[must_use]
     pub fn has_corrupt_log(&self, node: usize) -> bool {
         self.logs.contains(&node)
     }
 
-    /// Whether files of the replica may be damaged. If so, it may find no usable checkpoint.
+    /// Checks whether the replica's files may be corrupt, in which case it may find no usable checkpoint.
     #[must_use]
     pub fn has_corrupt_files(&self, node: usize, shard: ShardId) -> bool {
         self.files.contains_key(&(node, shard))
     }
 
-    /// The shard that a replica belongs to.
+    /// Returns the shard that a replica belongs to, or `None` if the replica is unknown.
     #[must_use]
     pub fn shard_of(&self, replica: ReplicaId) -> Option<ShardId> {
         self.shards.iter().find(|(_, group)| group.replicas.contains_key(&replica)).map(|(shard, _)| *shard)
     }
 
-    /// Whether all sets of the shard's voters to which this node belongs keep a majority.
+    /// Checks whether corruption is currently allowed, and every voter set of `shard` that contains `node` still has a
+    /// quorum of intact replicas.
     fn admits_corruption(&self, node: usize, shard: ShardId) -> bool {
         let sets = self.shards.get(&shard).map_or(&[][..], |group| &group.voters);
         !self.is_closed
@@ -244,7 +253,7 @@ mod tests {
         assert!(!atlas.admits_voters(ShardId(1), &[0, 3, 4].into()));
         assert!(atlas.admits_voters(ShardId(1), &[0, 1, 4].into()));
 
-        // The group has moved to both damaged nodes all the same: neither may be damaged once more.
+        // The group moved onto both corrupt nodes anyway, so neither may be corrupted again.
         atlas.update_groups(group(&[&[0, 3, 4]]), false);
         assert!(!atlas.admits_log(0));
         assert!(!atlas.admits_log(3));

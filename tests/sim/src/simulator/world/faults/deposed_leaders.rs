@@ -1,23 +1,25 @@
-//! Leaders that do not hear that they are deposed, while callers at the same node go on reading.
+//! Simulates stale leaders, which don't learn that they were deposed while callers keep reading from them.
 //!
-//! A leader that is cut off answers no read. A leader that hears its peers learns of a newer term from the first
-//! message that arrives. Proofs of leadership are needed for the case in between: the voters answer, but the messages
-//! that would tell the leader of the newer term are lost or late. Here the network produces that case. For a while it
-//! drops Raft messages to the leader of a shard whose term is newer than the leader's own, or holds them back until the
-//! end; all others pass. Meanwhile the leadership moves to another replica, by a transfer or because the leader's
-//! messages to its followers are lost, or it does not move at all. In some of these periods the messages that prove the
-//! leadership are also late or lost, each on its own.
+//! A partitioned leader serves no reads, and a leader that is connected to its peers learns of a newer term from the
+//! first message that arrives. Leadership confirmation is needed for the case in between: the voters respond, but the
+//! messages that carry the newer term are lost or delayed. This module makes the network produce that case. For the
+//! length of an *episode*, Raft messages to a shard's leader with a newer term than its own are dropped, or held back
+//! until the episode ends. All other messages pass. Meanwhile the leadership either moves to another replica (by a
+//! transfer, or because the leader's messages to its followers are lost) or does not move at all. In some episodes,
+//! individual leadership confirmation messages are also delayed or lost.
 //!
-//! Runs with read leases have three further ways, in which the leader's lease or a voter's promise matters: see [`DeposeMethod`].
+//! Runs with read leases have three more ways to depose a leader, which exercise the leader's lease or a voter's
+//! promise not to elect another leader. See [`DeposeMethod`].
 //!
-//! Two direct callers ([`crate::simulator::world::clients::direct_callers`]) use the shard all the while. One reads a key again and
-//! again at the old leader; the other writes it at the leader of the newest term.
+//! Two direct callers ([`crate::simulator::world::clients::direct_callers`]) use the shard throughout the episode. One
+//! repeatedly reads a key at the old leader, and the other writes that key at the leader of the newest term.
 //!
-//! A real network may lose or delay any single message, since the transport chooses how to cut messages into envelopes.
+//! A real network can lose or delay any individual message, since the transport decides how to batch messages into
+//! envelopes.
 //!
-//! *Never produced*: a leader that stays unaware for longer than raft lets a leader without a majority continue;
-//! messages that are lost for any part of their content but the term; such a period in the meta shard, whose state is
-//! not read by keys.
+//! *Never produced*: a leader that stays stale for longer than raft-rs lets a leader continue without a quorum;
+//! messages that are dropped based on anything but their term; an episode in the meta shard, whose state is not read by
+//! key.
 
 use fastrand::Rng;
 use kv_core::{
@@ -34,57 +36,60 @@ use crate::simulator::{
     world::{Event, World},
 };
 
-/// The most reads that are under way at once.
+/// Maximum number of concurrent reads at a stale leader.
 const READS_MAX: usize = 8;
 
-/// A leader is asked to transfer its leadership at most so many microseconds after the period began.
+/// Maximum delay between the start of a stale-leader episode and its leadership transfer request, in microseconds.
 const TRANSFER_DELAY_MICROS_MAX: u64 = 100_000;
 
-/// An event in a period in which a leader is unaware.
+/// A scheduled event in a stale-leader episode, during which a leader is kept from learning that it was deposed.
 #[derive(Debug)]
 pub(crate) enum StaleLeaderEvent {
-    /// A leader is chosen, and its period begins.
+    /// A stale-leader episode starts for the leader of a random shard.
     Begin,
-    /// The leader is asked to transfer its leadership; reads may be under way by then.
+    /// The episode's leader receives a leadership transfer request. Reads may already be in flight.
     TransferLeadership {
-        /// The number of the period.
+        /// Sequence number of the stale-leader episode.
         number: u64,
     },
-    /// The other replicas' nodes are killed, and started again at once.
+    /// The nodes that host the shard's other replicas are killed and immediately restarted.
     RestartVoters {
-        /// The number of the period.
+        /// Sequence number of the stale-leader episode.
         number: u64,
     },
-    /// The leader's connections are reset, so that its followers elect another at once.
+    /// The leader's connections are reset, so that its followers immediately elect a new leader.
     ResetConnections {
-        /// The leader's node.
+        /// Index of the node that hosts the stale leader.
         node: usize,
     },
-    /// The direct callers send their next requests.
+    /// The direct callers send their next read to the stale leader and their next write to the newest leader.
     SendRequests {
-        /// The number of the period.
+        /// Sequence number of the stale-leader episode.
         number: u64,
     },
 }
 
-/// The way in which the leader is deposed.
+/// How the leader is deposed in a stale-leader episode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeposeMethod {
-    /// It is asked to transfer its leadership, and does not hear of the election.
+    /// The leader receives a leadership transfer request, but never learns of the resulting election.
     HandsOver,
-    /// Its messages to its followers are lost.
+    /// The leader's Raft messages to its followers are dropped.
     FallsSilent,
-    /// It is not deposed, but most of the answers that would prove its leadership are lost.
+    /// The leader is not deposed, but most responses to its leadership confirmation requests are dropped.
     Unanswered,
-    /// As [`DeposeMethod::FallsSilent`], and later its questions for a proof of leadership are lost too.
+    /// Like [`DeposeMethod::FallsSilent`], but later the leader's leadership confirmation requests are dropped too.
     IsCutOff,
-    /// The other replicas forget their promises in a restart, and hear nothing of the leader from then on.
+    /// The other replicas restart, which loses their in-memory lease promises, and receive nothing from the leader
+    /// afterwards.
     VotersRestart,
-    /// As [`DeposeMethod::HandsOver`], but its `TimeoutNow` arrives after it has given the hand-over up.
+    /// Like [`DeposeMethod::HandsOver`], but the leader's `TimeoutNow` message arrives after the leader aborted the
+    /// transfer.
     HandsOverLate,
 }
 
-/// One of these is drawn, with equal chances.
+/// The ways to depose a leader in runs without read leases. An element is chosen uniformly, so repeated methods are
+/// more likely.
 const DEPOSE_METHODS: [DeposeMethod; 5] = [
     DeposeMethod::HandsOver,
     DeposeMethod::HandsOver,
@@ -92,7 +97,8 @@ const DEPOSE_METHODS: [DeposeMethod; 5] = [
     DeposeMethod::Unanswered,
     DeposeMethod::Unanswered,
 ];
-/// Those of runs with read leases.
+/// The ways to depose a leader in runs with read leases. An element is chosen uniformly, so repeated methods are more
+/// likely.
 const DEPOSE_METHODS_WITH_LEASES: [DeposeMethod; 7] = [
     DeposeMethod::HandsOver,
     DeposeMethod::FallsSilent,
@@ -103,11 +109,11 @@ const DEPOSE_METHODS_WITH_LEASES: [DeposeMethod; 7] = [
     DeposeMethod::HandsOverLate,
 ];
 
-/// A period in which one leader is unaware.
+/// A period during which one leader is kept from learning that it was deposed.
 #[derive(Debug)]
 struct Episode {
     number: u64,
-    /// Draws all random choices of this period.
+    /// Random number generator for all choices within this episode.
     rng: Rng,
     shard: ShardId,
     node: usize,
@@ -115,42 +121,43 @@ struct Episode {
     key: Key,
     method: DeposeMethod,
     until: u64,
-    /// From then on no message of the leader reaches the others.
+    /// Simulated time from which the stale leader's messages no longer reach the other replicas.
     cut_off_at: u64,
-    /// The delay of a `TimeoutNow`, in microseconds.
+    /// Extra delay of the leader's `TimeoutNow` message, in microseconds.
     timeout_now_late_micros: u64,
-    /// Whether the messages that the leader must not hear arrive when the period ends; otherwise they are lost.
+    /// Whether messages that would reveal a newer term to the leader are held until the episode ends, instead of being
+    /// dropped.
     is_held: bool,
-    /// The longest delay of the leader's questions for a proof of leadership, in microseconds.
+    /// Maximum delay of the leader's leadership confirmation requests, in microseconds.
     confirmation_request_delay_micros: u64,
-    /// The longest delay of the answers to them, in microseconds.
+    /// Maximum delay of the responses to leadership confirmation requests, in microseconds.
     confirmation_response_delay_micros: u64,
-    /// Percentage of these answers that are lost.
+    /// Percentage of the responses to leadership confirmation requests that are dropped.
     answers_lost_percent: u32,
-    /// The time between two steps of the direct callers, in microseconds.
+    /// Interval between the direct callers' requests, in microseconds.
     period: u64,
-    /// The number of reads that are under way.
+    /// Number of reads in flight at the stale leader.
     reads: usize,
-    /// Whether a write is under way. There is one at a time, so that few have an unknown outcome.
+    /// Whether a direct write is in flight. Only one is sent at a time, so that few writes have an unknown outcome.
     writes: bool,
-    /// Whether another node was seen to lead while this one still did.
+    /// Whether another leader was observed while the episode's node still considered itself the leader.
     is_deposed: bool,
 }
 
-/// The fate of a message.
+/// What a stale-leader episode does with a message: deliver, drop or delay it.
 enum MessageAction {
     Deliver,
     Lost,
     DeliverAt(u64),
 }
 
-/// Draws the periods, and holds those that have begun.
+/// Generates stale-leader episodes at random and tracks the active ones.
 #[derive(Debug)]
 pub(crate) struct StaleLeaderInjector {
     rng: Rng,
-    /// How many periods begin in a simulated minute, on average; 0 for none.
+    /// Average number of stale-leader episodes per simulated minute, or 0 to disable them.
     often: f64,
-    /// The number of periods drawn so far.
+    /// Number of stale-leader episodes generated so far.
     drawn: u64,
     episodes: Vec<Episode>,
 }
@@ -166,7 +173,8 @@ impl StaleLeaderInjector {
 }
 
 impl Episode {
-    /// Decides the fate of a message that is sent now. `heard` is the leader's present term, if its process runs.
+    /// Decides whether to deliver, drop or delay a message sent at `now`. `leader_term` is the stale leader's current
+    /// term, if its process is running.
     fn filter_message(
         &mut self,
         now: u64,
@@ -213,7 +221,7 @@ impl Episode {
 }
 
 impl World {
-    /// Schedules the next period, if the plan has any.
+    /// Schedules the next stale-leader episode, if the plan enables them.
     pub(crate) fn schedule_stale_leader(&mut self) {
         let StaleLeaderInjector { rng, often, .. } = &mut self.stale_leaders;
         self.queue.push_at_random_time(self.now, rng, *often, Event::StaleLeader(StaleLeaderEvent::Begin));
@@ -227,8 +235,7 @@ impl World {
             StaleLeaderEvent::Begin => {
                 self.stale_leaders.drawn += 1;
                 self.counts.stale_leaders_drawn = self.stale_leaders.drawn;
-                // A generator of its own for each period, so that the next period is the same whatever happens in this
-                // one.
+                // Give each episode its own generator, so that what happens in this episode doesn't affect the next.
                 let rng = Rng::with_seed(self.stale_leaders.rng.u64(..));
                 if self.plan.unaware.kept.keeps(self.stale_leaders.drawn) {
                     self.begin_episode(rng);
@@ -317,7 +324,7 @@ impl World {
         }
     }
 
-    /// Asks the leader to transfer its leadership to another replica.
+    /// Requests that the leader in episode `number` transfer its leadership to a random other replica.
     fn transfer_leadership_unnoticed(&mut self, number: u64) {
         let Some(episode) = self.stale_leaders.episodes.iter_mut().find(|episode| episode.number == number) else {
             return;
@@ -332,7 +339,7 @@ impl World {
         }
     }
 
-    /// The leader of a shard in the newest term.
+    /// Returns the node and term of the shard's leader with the highest term, if there is a leader.
     fn newest_leader(&self, shard: ShardId) -> Option<(usize, Term)> {
         let statuses = self.machines.iter().map(|machine| machine.shard_status(shard));
         let leaders = statuses.enumerate().filter_map(|(node, status)| {
@@ -341,8 +348,8 @@ impl World {
         leaders.max_by_key(|(_, term)| *term)
     }
 
-    /// Lets the direct callers send their next requests. The period ends when its time is over or the node no longer
-    /// leads.
+    /// Sends the direct callers' next requests in a stale-leader episode. Ends the episode instead if its time is up or
+    /// its node is no longer the leader.
     fn continue_episode(&mut self, number: u64) {
         let Some(episode) = self.stale_leaders.episode(number) else { return };
         let shard = episode.shard;
@@ -385,14 +392,14 @@ impl World {
         };
         let episode = self.stale_leaders.episodes.remove(place);
         if episode.writes {
-            // The node that was asked may be gone, so the outcome of the write is unknown.
+            // The node that received the write may be gone, so the write's outcome is unknown.
             let unknown =
                 history::Answer::Failed { kind: ErrorKind::Timeout, outcome: Outcome::Unknown, current: None };
             self.keys.record_write(&episode.key, &unknown);
         }
     }
 
-    /// Notes that a direct caller got an answer.
+    /// Records that a direct caller's read or write in stale-leader episode `number` completed.
     pub(crate) fn record_episode_answer(&mut self, number: u64, operation: &Operation, told: &history::Answer) {
         let Some(episode) = self.stale_leaders.episode(number) else { return };
         match operation {
@@ -404,8 +411,8 @@ impl World {
         }
     }
 
-    /// Removes the messages that a leader must not hear, or that its followers must not hear, and schedules those that
-    /// are only delayed.
+    /// Removes the messages that active stale-leader episodes hide from a leader or its followers, and schedules late
+    /// delivery for those that are only delayed.
     pub(crate) fn filter_stale_leader_messages(&mut self, from: usize, to: usize, messages: &mut Vec<PeerMessage>) {
         if self.stale_leaders.episodes.is_empty() || self.quiet {
             return;

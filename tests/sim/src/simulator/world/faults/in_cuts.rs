@@ -1,4 +1,5 @@
-//! Faults at the steps of cuts. A cut takes milliseconds, so faults at random times would seldom meet one.
+//! Injects faults at the steps of a cut, the protocol that takes a consistent view of all shards. A cut takes
+//! milliseconds, so faults at random times would rarely hit one.
 
 use kv_core::{
     message::{CutStep, PeerMessage},
@@ -9,7 +10,8 @@ use super::injector::FaultKind;
 use crate::simulator::world::{Event, World};
 
 impl World {
-    /// Now and then has a fault strike the sender or the receiver of a step, just before or after the receiver takes it.
+    /// Occasionally schedules a fault on the sender or receiver of a snapshot cut message, just before or after the
+    /// receiver handles it.
     pub(crate) fn schedule_cut_fault(&mut self, from: usize, to: usize, message: &PeerMessage) {
         let PeerMessage::Cut(message) = message else { return };
         let is_renewal = matches!(message.step, CutStep::Renew(_) | CutStep::Renewed);
@@ -35,7 +37,7 @@ impl World {
                 self.trace.mark(self.now, Some(node), || "is cut off during a cut".to_owned());
                 self.cut_for_a_while(self.peer_links_of(node));
             }
-            // Such a pause outlasts a hold, but not the patience of a coordinator.
+            // This pause can be longer than a cut's write hold, but is shorter than the coordinator's timeout.
             5 => self.machines[node].paused_until = self.now + self.cut_faults_rng.u64(..300_000),
             _ => {
                 let to = NodeId(self.cut_faults_rng.u64(1..=self.plan.machines()));

@@ -1,18 +1,19 @@
-//! The plain faults of a run: their kinds, their times, and how long they last.
+//! The basic faults of a run: their kinds, timing and duration.
 //!
-//! Fault model. A *crash* is a loss of power. Writes that were not synced are lost, kept or torn sector by sector, as
-//! the simulated disk draws it, and a write under way is cut at any point. A *kill* ends the process only. A *pause*
-//! stops a node's threads, but not its clock. These three hit all members of a host.
-//! Crashed nodes start again by themselves, as under a supervisor.
+//! Fault model: a *crash* is a power loss. Unsynced writes are lost, kept or torn sector by sector, as the simulated
+//! disk chooses at random, and a write in progress is interrupted at an arbitrary point. A *kill* terminates only the
+//! process. A *pause* stops a node's threads, but not its clock. These three faults hit all nodes on the same host.
+//! Crashed nodes restart automatically, as under a supervisor.
 //!
-//! An [`Atlas`] bounds the damage: every shard keeps a majority of whole replicas. A node whose log is damaged may
+//! An [`Atlas`] limits corruption so that every shard keeps a quorum of intact replicas. A node with a corrupt WAL may
 //! refuse to start, and then stays down. The key index may be lost or altered on any node at any time, since nothing
-//! durable depends on it. More kinds of disk fault are in [`crate::simulator::world::faults::disks::disk_calls`].
+//! durable depends on it. [`crate::simulator::world::faults::disks::disk_calls`] has more kinds of disk fault.
 //!
-//! *Never produced here*: a node that stays down for good though its log is whole; a pause of only one of a node's
-//! threads, or in the middle of a turn ([`crate::simulator::world::faults::bursts::stalls`] stops a node between a turn and its
-//! outputs); a partition whose sides change while it lasts ([`crate::simulator::world::faults::bursts::links`] has some that flap);
-//! damage that leaves a shard without a majority of whole replicas.
+//! *Never produced here*: a node that stays down permanently although its WAL is intact; a pause of only one of a
+//! node's threads, or in the middle of an event loop turn ([`crate::simulator::world::faults::bursts::stalls`] pauses a
+//! node between a turn and its outputs); a partition whose sides change while it lasts
+//! ([`crate::simulator::world::faults::bursts::links`] has flapping partitions); corruption that leaves a shard without
+//! a quorum of intact replicas.
 
 use fastrand::Rng;
 use kv_core::types::{NodeId, ShardId};
@@ -23,58 +24,58 @@ use crate::simulator::{
     world::{World, random},
 };
 
-/// Draws the faults.
+/// Randomly chooses the kind, timing and duration of a run's basic faults, such as crashes and partitions.
 #[derive(Debug)]
 pub struct Injector {
     pub(crate) rng: Rng,
     kinds: Vec<(FaultKind, f64)>,
     lasts_micros: u64,
     pub(crate) atlas: Atlas,
-    /// The number of faults drawn whose time has come.
+    /// Number of generated faults that have come due so far, including any that the plan skips.
     drawn: u64,
 }
 
-/// The kinds of fault, in the order of [`crate::simulator::plan::Faults::kinds`].
+/// A kind of basic fault. The variants are in the same order as [`crate::simulator::plan::Faults::kinds`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
-    /// One node loses its power.
+    /// A node loses power, along with any other nodes on the same host.
     Crash,
-    /// All nodes lose their power at once.
+    /// All nodes lose power at the same time.
     CrashAll,
-    /// A node loses its power, and once more while it recovers.
+    /// A node loses power, and loses it again during startup recovery.
     CrashInRecovery,
-    /// A process is killed.
+    /// A node's process is killed, without a power loss.
     Kill,
-    /// A node's threads stand still.
+    /// A node's threads are paused for a while, but its clock keeps running.
     Pause,
-    /// The network splits in two.
+    /// The network is partitioned into two sides.
     Partition,
-    /// One side of the network does not hear the other.
+    /// The network is partitioned into two sides in one direction only.
     PartitionOneWay,
-    /// One link loses all messages in one direction.
+    /// One link between two nodes drops all messages in one direction.
     Link,
-    /// A disk is slow.
+    /// A node's disk becomes 10 to 1,000 times slower for a while.
     SlowDisk,
-    /// The next sync of a disk fails.
+    /// The next fsync on a node's disk fails.
     FailedSync,
-    /// A disk becomes full.
+    /// A node's disk becomes full or nearly full for a while.
     DiskFull,
-    /// A bit flips or a sector is lost in the log of a node that is down.
+    /// A bit is flipped or a sector is zeroed in the WAL of a stopped node.
     RotLog,
-    /// A bit flips in a checkpoint file.
+    /// A bit is flipped or a sector is zeroed in a checkpoint file of a stopped node.
     RotFile,
-    /// The key index of a node that is down is lost.
+    /// The key index of a stopped node is lost.
     StoreLost,
-    /// A record in the key index of a node that is down is altered.
+    /// A record in the key index of a stopped node is altered.
     StoreAltered,
-    /// A leader is asked to transfer its leadership.
+    /// A node receives a request to transfer the leadership of a random shard.
     Transfer,
-    /// A leader stands still and is cut off from its peers.
+    /// A leader is paused and partitioned from its peers, but not from clients.
     Zombie,
 }
 
 impl FaultKind {
-    /// The node that was drawn, if this kind of fault concerns exactly that node.
+    /// Returns the randomly chosen node `drawn` if this kind of fault targets exactly that node, or `None` otherwise.
     fn node(self, drawn: usize) -> Option<usize> {
         let others = [Self::CrashAll, Self::Partition, Self::PartitionOneWay, Self::Transfer, Self::Zombie];
         (!others.contains(&self)).then_some(drawn)
@@ -101,26 +102,27 @@ const KINDS: [FaultKind; 17] = [
     FaultKind::Zombie,
 ];
 
-/// The end of a fault that lasts.
+/// A scheduled event that ends a temporary fault, or moves it to its next stage.
 #[derive(Clone, Debug)]
 pub enum Fix {
-    /// These links carry messages again.
+    /// The given cut links are restored.
     Links(Vec<(usize, usize)>),
-    /// The node's disk is as fast as before.
+    /// The given node's disk returns to normal speed.
     SlowDisk(usize),
-    /// The node's disk has room again.
+    /// The given node's disk has free space again.
     DiskFull(usize),
-    /// Not a repair: a fault goes on. The node stands still for this long, and is cut off for longer.
+    /// Starts the second stage of a zombie leader fault, instead of ending a fault. The node is paused for `pause`
+    /// microseconds, and partitioned from its peers for longer.
     BecomeZombie {
-        /// The node.
+        /// Index of the node to pause and partition.
         node: usize,
-        /// How long it stands still, in microseconds.
+        /// Duration of the node's pause, in microseconds.
         pause: u64,
     },
 }
 
 impl Injector {
-    /// The faults of a plan.
+    /// Creates an injector for the kinds of basic fault that `plan` enables.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let often = plan.faults.kinds().map(|(_, often)| often);
@@ -133,25 +135,26 @@ impl Injector {
         }
     }
 
-    /// Draws the next fault and the time until then, in microseconds; `None` if the plan has no faults.
+    /// Randomly chooses the next fault, and returns the delay until it occurs (in microseconds) and its kind. Returns
+    /// `None` if the plan has no faults.
     pub fn draw(&mut self) -> Option<(u64, FaultKind)> {
         random::draw_next_event(&mut self.rng, &self.kinds)
     }
 
-    /// Whether a node's log may have been damaged.
+    /// Checks whether a node's WAL may have been corrupted.
     #[must_use]
     pub fn may_be_corrupt(&self, node: usize) -> bool {
         self.atlas.has_corrupt_log(node)
     }
 
-    /// Draws how long a fault lasts, in microseconds, from an exponential distribution.
+    /// Returns a random, exponentially distributed fault duration in microseconds.
     fn draw_duration(&mut self) -> u64 {
         random::draw_duration(&mut self.rng, self.lasts_micros)
     }
 }
 
 impl World {
-    /// Injects a fault at a random node, and schedules the next.
+    /// Injects a fault on a random node, unless the plan skips this fault, and schedules the next one.
     pub(crate) fn inject(&mut self, kind: FaultKind) {
         self.injector.drawn += 1;
         if !self.plan.faults_kept.keeps(self.injector.drawn) {
@@ -162,7 +165,7 @@ impl World {
         self.schedule_fault();
     }
 
-    /// Injects a fault, at this node if the kind concerns a single one.
+    /// Injects a fault of the given kind. If the kind targets a single node, it hits `node`.
     pub(crate) fn inject_at(&mut self, kind: FaultKind, node: usize) {
         self.counts.faults[kind as usize] += 1;
         self.trace.log(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
@@ -222,7 +225,7 @@ impl World {
         }
     }
 
-    /// Ends a fault.
+    /// Ends a temporary fault, or moves it to its next stage.
     pub(crate) fn fix(&mut self, fix: &Fix) {
         match fix {
             Fix::Links(links) => self.network.fix_all(links),
@@ -249,7 +252,7 @@ impl World {
         }
     }
 
-    /// Splits nodes and clients at random into two sides, and cuts the links between them.
+    /// Randomly divides the nodes and clients into two sides, and cuts the links between the sides for a while.
     fn partition(&mut self, both_ways: bool) {
         let nodes = self.machines.len();
         let ends = nodes + self.clients.len();
@@ -279,9 +282,9 @@ impl World {
         self.schedule_fix(after, fix);
     }
 
-    /// Makes a leader stand still, and cuts it off from the other nodes, but not from clients, for longer than that.
-    /// Whatever it answers then must not be trusted. Just before, the answers to its last questions are held back, so
-    /// that they arrive when it continues.
+    /// Turns a random shard's leader into a zombie: pauses it, and partitions it from its peers (but not from clients)
+    /// for longer than the pause. Whatever it responds afterwards cannot be trusted. The responses to its last requests
+    /// before the pause are held back, so that they arrive when it resumes.
     fn make_zombie(&mut self, fallback_node: usize) {
         let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
         let node = self.leader_of(shard).unwrap_or(fallback_node);

@@ -1,12 +1,12 @@
-//! Leaders that are lost together with the writes that they have just acknowledged. The leader is cut off from the
-//! other nodes for a moment while clients still reach it. Then it loses its power, is killed, or is deposed.
+//! Simulates losing a leader together with the writes that it just acknowledged. The leader is briefly partitioned from
+//! the other nodes while clients can still reach it. Then it loses power, is killed or is deposed.
 //!
-//! An asynchronous write is at risk only between its answer and its commit, for a few milliseconds, which random faults
-//! seldom hit. These faults always do. Requests that clients had sent before are under way meanwhile and reach the next
-//! leader.
+//! An asynchronous write is at risk only for the few milliseconds between its response and its commit. Random faults
+//! rarely hit that window, but these faults always do. Requests that clients sent earlier are still in flight, and
+//! reach the next leader.
 //!
-//! *Never produced*: the loss of several leaders at the same moment (other faults do that), and a cut that ends before
-//! the leader is lost.
+//! *Never produced*: the loss of several leaders at the same time (other faults cover that), or a partition that heals
+//! before the leader is lost.
 
 use fastrand::Rng;
 use kv_core::types::ShardId;
@@ -17,26 +17,26 @@ use crate::simulator::{
     world::{Event, World},
 };
 
-/// An event of such a loss.
+/// A scheduled step in the fault that isolates a leader and then takes it down.
 #[derive(Debug)]
 pub(crate) enum LeaderLossEvent {
-    /// The leader of some shard is cut off.
+    /// The leader of a random shard is partitioned from its peers.
     Isolate,
-    /// The node is lost.
+    /// The isolated leader loses power, is killed, or is left running until it is deposed.
     Fail {
-        /// The node that leads the shard.
+        /// Index of the node that hosts the isolated leader.
         node: usize,
     },
 }
 
-/// Draws the losses.
+/// Randomly generates faults that isolate a leader and then take it down.
 #[derive(Debug)]
 pub(crate) struct LeaderLossInjector {
     rng: Rng,
-    /// The average number of losses in a simulated minute; 0 for none.
+    /// Average number of leader losses per simulated minute, or 0 to disable them.
     per_minute: f64,
     cut_micros_max: u64,
-    /// The number of losses drawn so far.
+    /// Number of leader losses generated so far.
     drawn: u64,
 }
 
@@ -48,7 +48,7 @@ impl LeaderLossInjector {
 }
 
 impl World {
-    /// Schedules the next loss, if the plan has any.
+    /// Schedules the next leader loss, if the plan enables them.
     pub(crate) fn schedule_loss(&mut self) {
         let LeaderLossInjector { rng, per_minute, .. } = &mut self.losses;
         self.queue.push_at_random_time(self.now, rng, *per_minute, Event::LeaderLoss(LeaderLossEvent::Isolate));
@@ -83,7 +83,7 @@ impl World {
         self.trace.log(self.now, || format!("LOSS of node {}, the leader of shard {shard}", node + 1));
         let number = self.losses.drawn;
         self.trace.mark(self.now, Some(node), || format!("loss {number}: cut off, the leader of s{shard}"));
-        // The cut lasts at least three election timeouts, so that a leader that is only cut off is deposed.
+        // The partition lasts at least three election timeouts, so that a leader that keeps running is deposed.
         let lasts = cut_micros + 3 * self.plan.election_micros();
         self.schedule_fix(lasts, Fix::Links(links));
         self.queue.push(self.now + cut_micros, Event::LeaderLoss(LeaderLossEvent::Fail { node }));
@@ -91,11 +91,11 @@ impl World {
 
     fn fail_leader(&mut self, node: usize) {
         let kind = self.losses.rng.u8(..4);
-        // The node returns either before the others have missed it, or when another may lead.
+        // The node restarts either before its peers notice, or when another node may already be the leader.
         let most = if self.losses.rng.bool() { 20_000 } else { 4 * self.plan.election_micros() };
         let after = self.losses.rng.u64(1_000..=most);
         if kind == 0 {
-            // The process continues alone until it is deposed.
+            // The process keeps running in isolation until it is deposed.
             return;
         }
         self.stop(node, kind > 1, "lost as a leader");

@@ -1,8 +1,9 @@
-//! The faults of a run. Each kind has a file, whose first lines say what it does and what it never produces.
-//! [`injector`] has the plain faults, [`bursts`] the harder ones of network, clocks and threads, [`disks`] those of disks,
-//! and [`states`] those of a replica's state. [`atlas`] decides how much damage is allowed.
+//! The faults injected during a run. Each kind has its own module, whose header describes what it does and what it
+//! never produces. [`injector`] has the basic faults, [`bursts`] has harsher network, clock and thread faults,
+//! [`disks`] has disk faults, and [`states`] has faults in a replica's state. [`atlas`] decides how much corruption is
+//! allowed.
 //!
-//! The faults of a founding are in [`super::bootstrap`].
+//! Faults during cluster bootstrap are in [`super::bootstrap`].
 
 mod absent_nodes;
 pub mod atlas;

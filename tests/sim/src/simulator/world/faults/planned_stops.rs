@@ -1,9 +1,9 @@
-//! Planned stops: an operator asks a node to stop, as a supervisor does.
+//! Graceful shutdowns, in which an operator requests that a node stop, as a supervisor would.
 //!
-//! Such a node transfers its leaderships. Its process ends when the node leads no shard and owes no decision, or after
-//! some seconds, and is started again later.
+//! The node transfers its leaderships away. Its process exits once the node leads no shard and has no async write or
+//! transaction left to finish, or after a timeout of a few seconds, and is restarted later.
 //!
-//! *Never produced here*: a process that ends unasked while its log is being written (that is a kill).
+//! *Never produced here*: a process that exits without a request while its WAL is being written (that is a kill).
 
 use fastrand::Rng;
 use kv_core::io::Input;
@@ -13,32 +13,33 @@ use crate::simulator::{
     world::{Event, World},
 };
 
-/// How often a stopping node is checked, in microseconds.
+/// Interval between checks of whether a stopping node is ready to exit, in microseconds.
 const POLL_MICROS: u64 = 20_000;
-/// A node that can't transfer its leaderships is stopped after so many microseconds all the same.
+/// Timeout for a graceful shutdown, in microseconds. A node that can't transfer its leaderships in this time is stopped
+/// anyway.
 const STOP_MICROS_MAX: u64 = 5_000_000;
 
-/// An action of the operator.
+/// A scheduled step in a node's graceful shutdown.
 #[derive(Debug)]
 pub(crate) enum PlannedStopEvent {
-    /// Some node is asked to stop.
+    /// The operator requests that a random node shut down gracefully.
     RequestStop,
-    /// Checks whether a node that was asked to stop may end its process.
+    /// The operator checks whether a node that is shutting down is ready to exit.
     Poll {
-        /// The node.
+        /// Index of the node that is shutting down.
         node: usize,
-        /// The number of its process.
+        /// Start number of the process that is shutting down.
         start: u64,
-        /// The time at which it is stopped in any case.
+        /// Simulated time at which the node is stopped even if it is not ready.
         until: u64,
     },
 }
 
-/// Draws the operator's actions.
+/// A simulated operator who gracefully stops nodes at random times.
 #[derive(Debug)]
 pub(crate) struct Operator {
     rng: Rng,
-    /// The average number of stops in a simulated minute; 0 for none.
+    /// Average number of graceful shutdowns per simulated minute, or 0 to disable them.
     stops: f64,
 }
 
@@ -49,7 +50,7 @@ impl Operator {
 }
 
 impl World {
-    /// Schedules the next stop, if the plan has any.
+    /// Schedules the next graceful shutdown, if the plan enables them.
     pub(crate) fn schedule_operator(&mut self) {
         let Operator { rng, stops } = &mut self.operator;
         self.queue.push_at_random_time(self.now, rng, *stops, Event::PlannedStop(PlannedStopEvent::RequestStop));
@@ -77,8 +78,8 @@ impl World {
         }
     }
 
-    /// Stops a node that is ready for it. In the quiet phase the node stops at once: one that is about to stop would
-    /// lead no shard any more.
+    /// Stops a node that is shutting down once it is ready or `until` has passed, and otherwise polls again later. In
+    /// the quiet phase it stops the node immediately, because a node that is shutting down never leads a shard again.
     fn poll_stopping_node(&mut self, node: usize, start: u64, until: u64) {
         if !self.is_current(node, start) {
             return;

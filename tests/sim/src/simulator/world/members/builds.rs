@@ -1,22 +1,23 @@
-//! Clusters of several builds: some nodes begin with release 0.1.0 or 0.1.1, and get the newest build one by one, in any order.
+//! Simulates mixed-version clusters. Some nodes start on release 0.1.0 or 0.1.1, and are upgraded to the newest build
+//! one at a time, in any order.
 //!
-//! Some of them go back to the older build. That works until the cluster's level is raised. A node that goes back later
-//! finds that its directory was written by a newer build, or that no peer lets it in. It changes nothing, and works again
-//! with the newer build.
+//! Some nodes are downgraded again, which works until the cluster's feature level is raised. A node that is downgraded
+//! after that finds that its data directory was written by a newer build, or that every peer rejects it. It changes
+//! nothing, and works again once it runs the newer build.
 //!
-//! *Never produced*: a node that joined and is started with the older build, which has no way to know its cluster; an older
-//! build that differs in more than its level (the tests of releases have the real one).
+//! *Never produced*: a node that joined later and is started on the older build, which has no way to identify its
+//! cluster; an older build that differs in anything but its feature level (the release tests use the real binaries).
 
 use kv_core::level::Level;
 
 use super::{MemberEvent, World};
 use crate::{invariants::shards::format_follows_level, simulator::world::random};
 
-/// The longest time for which a node is down for its new build, in microseconds.
+/// Maximum time for which a node is down while its build is changed, in microseconds.
 const DOWN_MICROS_MAX: u64 = 2_000_000;
 
 impl World {
-    /// Schedules the next change of a build, if the plan has any.
+    /// Schedules the next upgrade or downgrade of a node, if the plan enables them.
     pub(super) fn schedule_build(&mut self) {
         let often = self.plan.members.upgrades;
         if often > 0.0 {
@@ -25,13 +26,14 @@ impl World {
         }
     }
 
-    /// Upgrades a node, or lets one go back.
+    /// Upgrades or downgrades a random initial member, and schedules the next build change.
     pub(super) fn change_build(&mut self) {
         if self.quiet {
             return;
         }
         let rng = &mut self.membership.builds_rng;
-        // Clients and judges take `older == 0` for a run without older builds, also if a hint or the shrinker has set it.
+        // Clients and checkers assume that `older == 0` means a run without older builds, even if a hint or the
+        // shrinker set that value.
         let goes_back = rng.u32(..100) < self.plan.members.back_percent && self.plan.members.older > 0;
         let node = rng.usize(..self.plan.nodes as usize);
         let down_micros = rng.u64(..=DOWN_MICROS_MAX);
@@ -51,7 +53,7 @@ impl World {
         }
     }
 
-    /// Upgrades all nodes, when the faults end.
+    /// Upgrades all nodes to the newest build at the end of the fault phase.
     pub(crate) fn upgrade_all(&mut self) {
         for node in 0..self.machines.len() {
             if self.machines[node].build != self.plan.members.newest() {
@@ -60,24 +62,25 @@ impl World {
         }
     }
 
-    /// Judges that a node has no file which an older build might have to read, and could not.
+    /// Checks that a node has no checkpoint file in a format that an older build might have to read but could not.
     pub(crate) fn check_file_formats(&mut self, node: usize) {
         let machine = &self.machines[node];
         let known_level = self.membership.map.members.level;
-        // A build that does not run may yet be refused by its directory.
+        // A build that is not running yet may still be rejected by its data directory.
         let build = if machine.process.is_some() { machine.build } else { Level::NEWEST };
         if known_level.min(build) >= Level::COMPRESSION || self.is_rolled_back(node) {
             return;
         }
 
-        // A raise counts from its commit on, even if no node has put its map out yet.
+        // A level increase takes effect when it commits, even if no node has published the new shard map yet.
         let level = known_level.max(self.observer.cluster_level());
         if let Err(what) = format_follows_level::check(&machine.disk.checkpoint_files(), level, build) {
             self.fail(format_follows_level::NAME, format!("on node {}, {what}", node + 1));
         }
     }
 
-    /// A directory was written by a newer build than that which was started: the operator starts the newer one.
+    /// Restarts a node on the newest build, as an operator would after an older build refused to open its data
+    /// directory.
     pub(crate) fn start_newer(&mut self, node: usize) {
         self.counts.builds_refused += 1;
         self.machines[node].build = self.plan.members.newest();

@@ -1,17 +1,18 @@
-//! The shell reports its connections to the core, and refuses those of peers whose builds are too old.
+//! Simulates how the server reports its peer connections to the core, and rejects peers whose builds are too old.
 //!
-//! A node has a main connection to each other member. The core hears when one is made, with the level of the peer's build,
-//! and when it is gone. When the core requires a level, connections with peers below it are closed in both directions, and
-//! new ones are refused. Messages go by these rules too; otherwise they are as harsh as ever, and don't need a connection.
+//! A node has a main connection to every other member. The core is notified when a connection is established, along
+//! with the feature level of the peer's build, and when it is lost. When the core requires a level, connections with
+//! peers below that level are closed in both directions and new ones are rejected. Messages follow these rules too.
+//! Apart from that, they are subject to the usual network faults and don't need a connection.
 //!
-//! The peers of a killed process hear of it within 5 ms, which may be before its last messages. A machine that loses its
-//! power just falls silent. A connection may also be reset while both ends run.
+//! The peers of a killed process are notified within 5 ms, possibly before its last messages arrive. A machine that
+//! loses power simply stops responding. A connection may also be reset while both ends are running.
 //!
-//! A node is also refused by each peer whose map lists it as removed, and then ends for good.
+//! A node is also rejected by any peer whose shard map lists it as removed, and it then exits permanently.
 //!
-//! One property is judged here: an older build gets no message that it can't read.
+//! One property is checked here: an older build never receives a message that it can't decode.
 //!
-//! *Never produced*: a peer that tells another level than it has.
+//! *Never produced*: a peer that misreports its feature level.
 
 use fastrand::Rng;
 use kv_core::{
@@ -27,26 +28,27 @@ use kv_core::{
 use super::{MemberEvent, World};
 use crate::disk::{COMPRESSED_FORMAT, checkpoint_format};
 
-/// How often a node looks at its connections, in microseconds.
+/// Interval at which a node checks its peer connections, in microseconds.
 const POLL_MICROS: u64 = 250_000;
-/// A connection without a sign of life is given up after so many looks, as the shell does after three seconds.
+/// Number of consecutive polls without a response that a peer connection survives. This matches the server's timeout of
+/// three seconds.
 const MISSED_POLLS_MAX: u32 = 12;
-/// A peer hears of the end of a process within so many microseconds.
+/// Maximum time until a peer is notified that a process exited, in microseconds.
 const CLOSE_MICROS_MAX: u64 = 5_000;
 
-/// The main connections between nodes, by the node that has made them.
+/// The state of the main connection between each pair of nodes, indexed by the node that opened it.
 #[derive(Debug)]
 pub(super) struct Contacts {
     machines: usize,
     made: Vec<Option<Contact>>,
-    /// For each machine, whether its last process ended by a loss of power, which closes no connection.
+    /// For each machine, whether its last process was stopped by a power loss, which leaves its connections unclosed.
     lost_power: Vec<bool>,
     rng: Rng,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Contact {
-    /// The processes at both ends.
+    /// Start numbers of the connecting process and of the peer's process.
     starts: (u64, u64),
     missed_polls: u32,
 }
@@ -62,16 +64,16 @@ impl Contacts {
 }
 
 impl World {
-    /// Lets a process that has just begun make its connections.
+    /// Schedules a newly started process to connect to its peers.
     pub(crate) fn begin_connections(&mut self, node: usize) {
         let start = self.machines[node].start;
-        // The release 0.1.0 makes connections too, but its core does not hear of them.
+        // Release 0.1.0 also opens connections, but does not report them to its core.
         if self.machines[node].build >= Level::MEMBERS {
             self.push_member_event(0, MemberEvent::Connections { node, start });
         }
     }
 
-    /// A process has ended. Unless the power is lost, its kernel closes its connections.
+    /// Closes the peer connections of a process that exited, as its kernel would. After a power loss, they stay open.
     pub(crate) fn end_connections(&mut self, ended: usize, power: bool) {
         self.membership.contacts.lost_power[ended] = power;
         if power {
@@ -87,14 +89,14 @@ impl World {
         }
     }
 
-    /// A node hears that a peer's process with this number has closed its connection.
+    /// Notifies `node` that the peer's process with start number `start` closed their connection.
     pub(super) fn connection_closed(&mut self, node: usize, peer: usize, start: u64) {
         if self.membership.contacts.of(node, peer).is_some_and(|contact| contact.starts.1 <= start) {
             self.reset_connection(node, peer);
         }
     }
 
-    /// Ends a node's connection to a peer. The node connects again at its next look.
+    /// Closes a node's connection to a peer. The node reconnects at its next poll.
     pub(crate) fn reset_connection(&mut self, node: usize, peer: usize) {
         let start = self.machines[node].start;
         if self.membership.contacts.of(node, peer).take().is_some_and(|contact| contact.starts.0 == start) {
@@ -102,7 +104,8 @@ impl World {
         }
     }
 
-    /// Resets a connection, and makes a new one at once. The shell reports no loss of the peer then.
+    /// Resets a connection and immediately re-establishes it. As in the server, the peer is not reported as lost in
+    /// this case.
     pub(crate) fn renew_connection(&mut self, node: usize, other: usize) {
         let starts = (self.machines[node].start, self.machines[other].start);
         let is_connected = self.membership.contacts.of(node, other).is_some_and(|contact| contact.starts == starts);
@@ -113,7 +116,7 @@ impl World {
         }
     }
 
-    /// Ends all connections to a node, and all of its own.
+    /// Resets all of a node's incoming and outgoing peer connections.
     pub(crate) fn reset_connections_of(&mut self, node: usize) {
         for (from, to) in self.peer_links_of(node) {
             self.reset_connection(from, to);
@@ -138,7 +141,7 @@ impl World {
         let peer = NodeId(other as u64 + 1);
         let starts = (self.machines[node].start, self.machines[other].start);
         let is_let_in = self.machines[other].process.is_some() && self.are_builds_compatible(node, other);
-        // A starved node stands still at nearly every look, but runs in between.
+        // A CPU-starved node is paused at nearly every poll, but runs in between.
         let answers = is_let_in
             && self.machines[other].frozen_until(self.now) < self.now + POLL_MICROS
             && self.network.is_open(node, other)
@@ -152,7 +155,7 @@ impl World {
             if seems_open && known.missed_polls <= MISSED_POLLS_MAX {
                 return;
             }
-            // The contacts of an earlier process of this node are unknown to the present one.
+            // The current process doesn't know about connections that an earlier process on this node opened.
             let was_told = known.starts.0 == starts.0;
             *contact = None;
             if was_told {
@@ -166,7 +169,8 @@ impl World {
         }
     }
 
-    /// The core requires a level of all peers: connections with others are closed at once.
+    /// Applies the minimum feature level that a node's core requires of its peers, and immediately closes its
+    /// connections to incompatible builds.
     pub(crate) fn require_level(&mut self, node: usize, level: Level) {
         self.trace.log(self.now, || format!("n{} requires level {level} of its peers", node + 1));
         self.machines[node].required = level;
@@ -177,13 +181,15 @@ impl World {
         }
     }
 
-    /// Whether two nodes let each other in: the build of each has the level that the other requires.
+    /// Checks whether two nodes accept each other, meaning that each runs a build with at least the feature level that
+    /// the other requires.
     fn are_builds_compatible(&self, one: usize, other: usize) -> bool {
         let (one, other) = (&self.machines[one], &self.machines[other]);
         one.required <= other.build && other.required <= one.build
     }
 
-    /// Whether messages may pass between two nodes. A node that hears from a peer that it is removed ends for good.
+    /// Checks whether node `to` accepts messages from node `from`. If the receiver's shard map lists the sender as
+    /// removed, the sender exits permanently.
     pub(crate) fn admits_peer(&mut self, from: usize, to: usize) -> bool {
         let own = NodeId(from as u64 + 1);
         let member_state = self.machines[to].process.as_ref().map(|process| {
@@ -196,7 +202,7 @@ impl World {
                 self.exit_as_removed(from);
                 false
             }
-            // The receiver has not heard yet of a node that has joined: it refuses for the time being.
+            // The receiver doesn't know yet that the sender joined, so it rejects the sender for now.
             Some((_, false)) => false,
             _ => self.are_builds_compatible(from, to),
         }
@@ -211,7 +217,7 @@ impl World {
         }
     }
 
-    /// Checks that an older build can read a message that has come to it.
+    /// Fails the run if a node that runs an older build received a message that it cannot decode.
     pub(crate) fn check_readable(&mut self, from: usize, to: usize, message: &PeerMessage) {
         if self.machines[to].build < Level::NEWEST && level_needed(message) > self.machines[to].build {
             let message = crate::simulator::report::summarize_message(message);
@@ -221,7 +227,7 @@ impl World {
     }
 }
 
-/// The level that a build needs to read a message.
+/// Returns the minimum feature level that a build needs to decode `message`.
 fn level_needed(message: &PeerMessage) -> Level {
     match message {
         PeerMessage::Raft { message, .. } => level_of_raft(message),

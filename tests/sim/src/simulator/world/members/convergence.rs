@@ -1,5 +1,5 @@
-//! The end of all changes of members: in the quiet phase the cluster's level is raised, machines have joined, and moves end
-//! and leave nothing behind.
+//! Checks that membership converges in the quiet phase: the cluster's feature level is raised, new machines finish
+//! joining, and replica moves complete and leave nothing behind.
 
 use std::collections::BTreeSet;
 
@@ -23,13 +23,14 @@ use crate::{
     simulator::world::cluster::machine::Machine,
 };
 
-/// How often the operator looks whether an operation is due, in microseconds.
+/// Interval at which the simulated operator checks for dead nodes to remove, in microseconds.
 const OPERATIONS_MICROS: u64 = 2_000_000;
-/// How often the state of the cluster is examined, in microseconds.
+/// Interval between checks of whether the cluster's membership has converged, in microseconds.
 const POLL_MICROS: u64 = 100_000;
 
 impl World {
-    /// Waits until members no longer change, and judges what is there then.
+    /// Runs the simulation until membership stops changing, and checks the final state. Fails the run if membership has
+    /// not converged by the time `limit`.
     pub(crate) fn await_stable_membership(&mut self, limit: u64) {
         if self.plan.members.newest() < Level::MEMBERS {
             return;
@@ -56,7 +57,8 @@ impl World {
         }
     }
 
-    /// The first property that does not hold yet, with a description.
+    /// Returns the name of the first membership property that does not hold yet, with a description, or `None` if they
+    /// all hold.
     fn unmet_membership_condition(&self) -> Option<(&'static str, String)> {
         if let Some(what) = self.still_joining() {
             return Some(("who joins is a member", what));
@@ -102,7 +104,7 @@ impl World {
         Some((nothing_left_over::NAME, left))
     }
 
-    /// Whether the cluster's settings hold by now.
+    /// Checks that the cluster-wide settings have taken effect on the running nodes and in the shards' replica counts.
     pub(crate) fn check_settings(&self) -> Result<(), String> {
         let map = &self.membership.map;
         let running = map.nodes.iter().filter_map(|node| self.machines.get(node.node.0 as usize - 1)?.process.as_ref());
@@ -114,7 +116,7 @@ impl World {
         settings_hold::check(&known, &replicas, takers)
     }
 
-    /// Whether the preferred leaders are placed by now, in a cluster that does so by itself.
+    /// Checks that the shards' preferred leaders are placed as intended, if the cluster places leaders automatically.
     fn check_leaders(&self) -> Result<(), String> {
         let leader = self.leader_of(META_SHARD).and_then(|leader| self.machines[leader].process.as_ref());
         let node = &leader.ok_or("the meta shard has no leader")?.node;
@@ -130,10 +132,11 @@ impl World {
         leaders_placed::check(map, node.cluster_settings().of_cluster(), chosen, serves)
     }
 
-    /// Describes a record that a shard has dropped, and that the files of a running node still have.
+    /// Describes a record that a shard dropped but that is still in the running node's files, or returns `None` if
+    /// there is none.
     pub(crate) fn dropped_on_disk(&self, node: usize) -> Option<String> {
         let machine = &self.machines[node];
-        // A read that is about to fail must fail for the node, not for the observer.
+        // An injected read failure must hit the node, not the observer.
         if machine.store.is_about_to_fail() {
             return None;
         }
@@ -147,7 +150,7 @@ impl World {
 }
 
 impl Machine {
-    /// The replicas and files that the node holds, if it runs.
+    /// Returns the replicas and files that the node holds, or `None` if it is not running.
     fn holding(&self) -> Option<NodeContents> {
         let status = self.process.as_ref()?.node.status();
         let mut files = self.disk.files();

@@ -1,8 +1,8 @@
-//! The groups of shards as they are now, for the atlas: a majority of each set of voters must stay whole.
+//! Computes the current Raft groups for the fault atlas, which keeps a quorum of each voter set intact.
 //!
-//! These sets are the voters of the newest configuration, and those of older ones that some voter still goes by, since it
-//! could not win an election without them. They are also the voters of each plan that a leader may still carry out, and of
-//! each operation that may still become a plan.
+//! The voter sets include those of the newest configuration, and those of older configurations that some voter still
+//! uses, since it could not win an election without them. They also include the voters of each planned move that a
+//! leader may still execute, and of each operator request that may still become a planned move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ use super::World;
 use crate::simulator::world::faults::atlas::{Atlas, Group};
 
 impl World {
-    /// The atlas, with the groups as they are now.
+    /// Returns the fault atlas, after updating it with the current Raft group memberships.
     pub(crate) fn atlas(&mut self) -> &mut Atlas {
-        // A cluster also makes plans by itself, when a node has been silent for long.
+        // A cluster also plans moves automatically when a node has been unresponsive for a long time.
         if self.plan.members.change() || !self.membership.plans.is_empty() {
             let groups = self.shards().into_iter().filter_map(|shard| Some((shard, self.group(shard)?))).collect();
-            // Until a majority of the new replicas exists, all replicas of the old shard may be needed.
+            // During a split, all replicas of the parent shard may be needed until a quorum of the new replicas exists.
             self.injector.atlas.update_groups(groups, !self.membership.map.members.splits.is_empty());
         }
         &mut self.injector.atlas

@@ -1,13 +1,13 @@
-//! Machines that join the cluster while it runs.
+//! Simulates machines that join a running cluster.
 //!
-//! A machine draws an incarnation, and asks the members whose addresses it has in turn, until one answers. The answer has its
-//! id and the map. It stores both, and only then begins as a node. If it crashes before, it asks again with the same
-//! incarnation, and gets the same id.
+//! A joining machine generates an incarnation id and contacts the members whose addresses it knows, one after another,
+//! until one responds. The response contains its node id and the shard map. The machine stores both, and only then
+//! starts as a node. If it crashes before that, it retries with the same incarnation and gets the same id.
 //!
-//! The machines behind the founding ones are there from the beginning, and each belongs to one id. So a machine that joins
-//! is bound to its place when it hears its id.
+//! The simulated machines beyond the initial members exist from the start of the run, and each corresponds to one node
+//! id. A joiner is therefore bound to one of these machines only when it learns its id.
 //!
-//! *Never produced*: a request to join that a member of release 0.1.0 answers.
+//! *Never produced*: a join request that is answered by a member on release 0.1.0.
 
 use fastrand::Rng;
 use kv_core::{
@@ -28,26 +28,26 @@ use crate::simulator::world::cluster::{
     network::Delivery,
 };
 
-/// A machine that got no answer asks the next member after so many microseconds.
+/// Delay before a joining machine retries its request with the next member, in microseconds.
 const RETRY_DELAY_MICROS: u64 = 1_000_000;
 
-/// A machine that joins.
+/// The state of a machine that joins the running cluster.
 #[derive(Debug)]
 pub(super) struct Joiner {
     incarnation: Incarnation,
-    /// The address of the member that it wants to replace.
+    /// The peer address of the member that the joining machine is to replace, if any.
     pub(super) claims: Option<String>,
-    /// The founder whose host it shares.
+    /// The initial member whose host the joining node shares, if any.
     host: Option<NodeId>,
-    /// How often it has asked.
+    /// Number of join requests sent so far.
     attempts: usize,
-    /// The machine that it has become.
+    /// Index of the simulated machine that the joiner became, once it received its node id.
     node: Option<usize>,
-    /// An operator had the node removed before the machine had heard of its id, and it ended.
+    /// Whether the joiner gave up, for example because an operator removed its node before it learned its id.
     pub(super) was_removed: bool,
 }
 
-/// The answer to a machine that joins.
+/// A successful response to a join request, with the new node's id, the bootstrap record and the shard map.
 #[derive(Debug)]
 pub(crate) struct JoinAccepted {
     joiner: usize,
@@ -65,7 +65,7 @@ impl Joiner {
 }
 
 impl Machine {
-    /// Whether the machine has joined, and crashed before it had stored what it was told.
+    /// Checks whether the machine joined the cluster but crashed before it stored the join response.
     pub(crate) fn lost_join_response(&self) -> bool {
         let has_no_map = self.join_response.as_ref().is_some_and(|newcomer| newcomer.map.is_none());
         has_no_map && matches!(self.disk.files().size(IDENTITY), Ok(None))
@@ -73,20 +73,20 @@ impl Machine {
 }
 
 impl World {
-    /// The host on which a node really runs.
+    /// Returns the host on which a node actually runs, identified by the id of the host's first node.
     pub(crate) fn host_of(&self, node: NodeId) -> NodeId {
         let newcomer = self.machines.get(node.0 as usize - 1).and_then(|machine| machine.join_response.as_ref());
         let is_it = |joiner: &&Joiner| newcomer.is_some_and(|it| it.description.incarnation == joiner.incarnation);
         self.membership.joiners.iter().find(is_it).and_then(|joiner| joiner.host).unwrap_or(node)
     }
 
-    /// The machines that fail together with one, itself included.
+    /// Returns the machines that share a host with `node` and therefore fail together with it, including `node` itself.
     pub(crate) fn host_with(&self, node: usize) -> Vec<usize> {
         let host = |node: usize| self.host_of(NodeId(node as u64 + 1));
         (0..self.machines.len()).filter(|other| host(*other) == host(node)).collect()
     }
 
-    /// Schedules all joins of the plan, in the first two thirds of the phase with faults.
+    /// Schedules all the plan's joins at random times in the first two thirds of the fault phase.
     pub(super) fn schedule_joins(&mut self) {
         for joiner in 0..self.membership.joiners.len() {
             let after = self.membership.joins_rng.u64(..=self.plan.faults_micros * 2 / 3);
@@ -94,13 +94,14 @@ impl World {
         }
     }
 
-    /// Lets an empty machine ask to join in the place of the member at this address.
+    /// Makes an empty machine request to join as the replacement for the member at `address`.
     pub(crate) fn ask_to_replace(&mut self, joiner: usize, address: String) {
         self.membership.joiners[joiner].claims = Some(address);
         self.ask_to_join(joiner);
     }
 
-    /// Lets a machine ask the next member, unless it has joined.
+    /// Sends a machine's join request to the next member and schedules a retry, unless the machine already joined or
+    /// gave up.
     pub(crate) fn ask_to_join(&mut self, joiner: usize) {
         let here = &mut self.membership.joiners[joiner];
         if here.node.is_some() || here.was_removed {
@@ -111,7 +112,8 @@ impl World {
         }
 
         here.attempts += 1;
-        // It does not know its id yet, and stands where the last machine would.
+        // The joiner doesn't know its id yet, so it borrows the network endpoint of one of the machines after the
+        // initial members.
         let place = self.plan.nodes as usize + joiner;
         let contact = here.attempts % self.plan.nodes as usize;
         let newcomer = command::JoiningNode {
@@ -130,7 +132,8 @@ impl World {
         self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
     }
 
-    /// A machine that asks to join is refused for good if it or its host was removed meanwhile.
+    /// Handles a rejected join request. The machine gives up permanently if its node or its host was removed in the
+    /// meantime.
     pub(super) fn join_refused(&mut self, joiner: usize, error: &Error) {
         let here = &mut self.membership.joiners[joiner];
         let is_final =
@@ -138,7 +141,7 @@ impl World {
         here.was_removed |= error.kind() == ErrorKind::Invalid && is_final;
     }
 
-    /// Sends a machine its id and the map, from the node that has led the join.
+    /// Sends a joining machine its node id and the shard map, from the leader that handled the join.
     pub(super) fn send_join_accepted(&mut self, from: usize, joiner: usize, node: NodeId) {
         let map = self.machines[from].process.as_ref().map(|process| process.node.map().clone());
         let place = self.plan.nodes as usize + joiner;
@@ -149,7 +152,7 @@ impl World {
         }
     }
 
-    /// A machine hears its id, and begins as that node.
+    /// Handles a successful join response: checks the assigned node id and starts the machine as that node.
     pub(super) fn join(&mut self, welcome: JoinAccepted) {
         let JoinAccepted { joiner, node: id, record, map } = welcome;
         let here = &mut self.membership.joiners[joiner];
@@ -176,13 +179,13 @@ impl World {
         machine.join_response = Some(JoinResponse { description, map: Some(map) });
         self.counts.joined += 1;
         self.trace.mark(self.now, Some(node), || "joins".to_owned());
-        // It starts when it comes back.
+        // An absent machine starts when it is brought back.
         if !self.is_away(node) {
             self.schedule_start(node, 0);
         }
     }
 
-    /// A machine that has lost what it was told asks again, unless it does so already.
+    /// Makes a machine that lost its join response request to join again, unless it is already doing so.
     pub(crate) fn retry_join(&mut self, node: usize) {
         if let Some(joiner) = self.membership.joiners.iter().position(|joiner| joiner.node == Some(node)) {
             self.membership.joiners[joiner].node = None;
@@ -190,21 +193,23 @@ impl World {
         }
     }
 
-    /// Machines that have not joined give up, and those that are lost with all that they were told.
+    /// Cancels the joins of the machines that have not joined yet, and of the joined machines for which `is_lost`
+    /// returns true.
     pub(crate) fn give_up_joining(&mut self, is_lost: impl Fn(usize) -> bool) {
         for joiner in self.membership.joiners.iter_mut().filter(|joiner| joiner.node.is_none_or(&is_lost)) {
             joiner.was_removed = true;
         }
     }
 
-    /// Gives each member whose first one is lost a machine of its own, as the report of a recovery demands.
+    /// Moves each node whose host's first member is lost onto a host of its own, as the report of a cluster recovery
+    /// requires.
     pub(crate) fn leave_lost_hosts(&mut self, is_lost: impl Fn(usize) -> bool) {
         for joiner in &mut self.membership.joiners {
             joiner.host.take_if(|host| is_lost(host.0 as usize - 1));
         }
     }
 
-    /// Describes a machine that still waits to join.
+    /// Describes a machine that is still waiting to join the cluster, or returns `None` if there is none.
     pub(crate) fn still_joining(&self) -> Option<String> {
         let is_waiting = |joiner: &Joiner| joiner.node.is_none() && !joiner.was_removed;
         let waits = self.membership.joiners.iter().position(is_waiting)?;

@@ -1,11 +1,14 @@
-//! The users of a topic. Each partition has limits of its own, two publishers, up to three groups of two consumers, a
-//! subscriber and an operator. Each user makes one call at a time, as its [role](roles) draws it.
+//! The simulated users of a topic. Each partition has its own limits, two publishers, up to three groups of two
+//! consumers, a subscriber and an operator. Each user makes one call at a time, generated according to its
+//! [role](roles).
 //!
-//! They rest while the quiet phase judges the cluster. Then they *drain* the topic: each publisher sends a last message,
-//! and consumers acknowledge at once. Their waits are so long then that one which misses a message is noticed.
+//! The users are idle while the quiet phase checks the cluster. Then they *drain* the topic: each publisher sends a
+//! last message, and consumers acknowledge immediately. Waits have long timeouts during the drain, so a wait that
+//! misses a message is detected.
 //!
-//! *Never produced*: the deletion of a topic, and plain writes to its keys. Nor a command on a
-//! group in the entry that creates its partition: a shard does not prefetch the group's key then, and may wait for the disk.
+//! *Never produced*: the deletion of a topic, or plain writes to its keys. A command on a consumer group is also never
+//! in the same entry that creates its partition, because the shard does not prefetch the group's key then and may block
+//! on the disk.
 
 mod draw;
 mod roles;
@@ -40,15 +43,16 @@ use crate::{
     },
 };
 
-/// So long after the last command on a partition, in microseconds, every delivery is due and its leader has noticed that.
+/// Time after the last command on a partition by which every delivery is due and the shard's leader must have noticed,
+/// in microseconds. A wait that still finds no message after that missed its wakeup.
 const MISSED_WAKEUP_MICROS: u64 = 15_000_000;
 
-/// All users of the topic.
+/// The state of all the simulated publishers, consumers, subscribers and operators of the topic.
 #[derive(Debug)]
 pub(crate) struct TopicUsers {
     rng: Rng,
     users: Vec<User>,
-    /// The user and the client of each call under way, by its number.
+    /// The user index and client index of each in-flight call, keyed by call number.
     open: BTreeMap<u64, (usize, usize)>,
     is_draining: bool,
 }
@@ -56,11 +60,11 @@ pub(crate) struct TopicUsers {
 #[derive(Debug)]
 struct User {
     partition: Partition,
-    /// The number of groups that have consumers there.
+    /// Number of consumer groups on the user's partition.
     groups: usize,
     style: UsagePattern,
     role: Role,
-    /// Whether it has no call under way, and none scheduled.
+    /// Whether the user has no call in flight or scheduled.
     is_idle: bool,
 }
 
@@ -69,7 +73,8 @@ impl TopicUsers {
         let mut rng = plan.stream("topic users");
         let mut users = Vec::new();
         let mut styles = plan.stream("topic styles");
-        // The name decides the positions on the ring, and so whether a split takes a partition along.
+        // The topic's name determines its partitions' positions on the hash ring, and therefore whether a split moves a
+        // partition.
         let topic = Name::new(format!("t{}", rng.u8(..))).expect("it is a name");
         for number in 0..plan.data.partitions {
             let partition = Partition::new(&topic, number).expect("a plan has few");
@@ -82,12 +87,12 @@ impl TopicUsers {
         Self { rng, users, open: BTreeMap::new(), is_draining: false }
     }
 
-    /// The number of calls under way.
+    /// Returns the number of topic calls in flight.
     pub(super) fn open(&self) -> usize {
         self.open.len()
     }
 
-    /// The number of those of one client.
+    /// Returns the number of topic calls that `client` has in flight.
     pub(crate) fn open_at(&self, client: usize) -> usize {
         self.open.values().filter(|(_, at)| *at == client).count()
     }
@@ -113,7 +118,7 @@ impl World {
         let TopicUsers { rng, users, is_draining, .. } = &mut self.data.topics;
         let User { partition, groups, style, role, .. } = &mut users[user];
 
-        // A few calls are enough to show that a cluster at level 3 refuses them.
+        // A few calls are enough to show that a cluster at level 3 rejects timers.
         let is_early = will_have_timers
             && !has_timers
             && self.data.topic_checker.ledger(partition).is_some()
@@ -144,7 +149,7 @@ impl World {
             self.data.topics.users[user].is_idle = true;
             return;
         }
-        // A few calls are enough to show that a cluster with older builds refuses them.
+        // A few calls are enough to show that a cluster with older builds rejects topic commands.
         if !self.has_topics() && self.data.topics.rng.u32(..10) > 0 {
             return self.schedule_topic_user(user, 500_000);
         }
@@ -157,7 +162,8 @@ impl World {
             return;
         };
 
-        // Where a shard remembers few sessions, several clients could evict each other for ever.
+        // Drain through a single client: if a shard retains few sessions, several clients could evict each other's
+        // sessions forever.
         let number = self.data.last;
         let client = if is_draining { 0 } else { user % self.clients.len() };
         self.data.topics.open.insert(number, (user, client));
@@ -174,7 +180,7 @@ impl World {
         }
     }
 
-    /// Gives a result to its user, and returns whether it has one.
+    /// Passes the result of call `number` to the topic user that made it. Returns false if no topic user made the call.
     pub(super) fn topic_answered(
         &mut self,
         number: u64,
@@ -220,7 +226,8 @@ impl World {
         self.fail_on_violation(judged);
     }
 
-    /// Counts the steps that have touched the rarer keys. `appended` is the word for one that has written a message.
+    /// Updates the report's counts of topic steps that wrote the rarer kinds of key. A step that wrote a message is
+    /// counted under the label `appended`, if one is given.
     fn count_topic_writes(&mut self, step: &TopicStep, appended: Option<&'static str>) {
         let words = step.writes.iter().filter_map(|(key, _)| match Partition::of_key(key.as_bytes())?.1 {
             KeyKind::Message(_) => appended,
@@ -240,7 +247,8 @@ impl World {
         }
     }
 
-    /// In the quiet phase: the users drain the topic.
+    /// Drains the topic in the quiet phase: waits until the publishers finish and all consumers and subscribers have
+    /// processed every message.
     pub(super) fn end_topics(&mut self) {
         if self.data.topics.users.is_empty() || self.data.is_after_loss || !self.has_topics() {
             return;
@@ -259,9 +267,11 @@ impl World {
         self.data.topics.is_draining = false;
     }
 
-    /// The time that a drain may lose if a shard has no room for the waits of all readers.
+    /// Returns the extra time, in microseconds, that draining the topic may take if a shard lacks the capacity to let
+    /// all consumers and subscribers wait.
     ///
-    /// A refused consumer claims only after the deadline of its wait. In an ordered group it then gets a single message.
+    /// A consumer whose wait is rejected claims only after that wait's deadline. In an ordered group it then gets a
+    /// single message.
     fn refused_wait_micros(&self) -> u64 {
         let users = &self.data.topics.users;
         let readers = users.iter().filter(|user| matches!(user.role, Role::Consumer { .. } | Role::Subscriber { .. }));
@@ -275,7 +285,7 @@ impl World {
     }
 }
 
-/// The word under which the report counts a command.
+/// Returns the label under which the report counts an executed topic command.
 fn kind_of(run: &TopicRun) -> &'static str {
     let is_timer = |(key, _): &(Key, Ttl)| matches!(Partition::of_key(key.as_bytes()), Some((_, KeyKind::Slot(_))));
     match (&run.command.action, &run.result) {

@@ -1,4 +1,5 @@
-//! The calls of publishers, consumers, subscribers and operators. Consumers and subscribers take the steps of kv-client's.
+//! The calls that simulated publishers, consumers, subscribers and operators make. Consumers and subscribers follow the
+//! same steps as those in kv-client.
 
 use kv_core::{
     command::Transacted,
@@ -12,17 +13,18 @@ use crate::{
     simulator::world::random,
 };
 
-/// A user's role, with the state that it keeps between calls.
+/// A topic user's role, with the state that the user keeps between calls.
 #[derive(Debug)]
 pub(super) enum Role {
     Publisher,
-    /// `held` has the offset and the token of each delivery.
+    /// A member of a consumer group. `held` has the offset and token of each delivery that the consumer holds.
     Consumer {
         group: Name,
         may_have_more: bool,
         held: Vec<(u64, u64)>,
     },
-    /// `head` is the last one that it has read, until it has reached its end.
+    /// A subscriber that reads messages in offset order. `head` caches the partition head that it last read, until it
+    /// has read all the messages listed there.
     Subscriber {
         next: u64,
         last_hash: u64,
@@ -30,7 +32,7 @@ pub(super) enum Role {
         head: Option<Box<Head>>,
     },
     Operator,
-    /// A publisher that has sent its last message.
+    /// A publisher that has sent its last message and makes no more calls.
     Ended,
 }
 
@@ -43,7 +45,7 @@ impl Role {
         Self::Subscriber { next: 0, last_hash: 0, may_have_more: false, head: None }
     }
 
-    /// Its next call; `None` if it has nothing to do.
+    /// Generates the user's next call, or returns `None` if the user has nothing to do.
     pub(super) fn next(&mut self, draw: &mut CallGenerator<'_>) -> Option<Operation> {
         let transaction = match self {
             Self::Publisher if draw.ledger.is_none() => draw.create(),
@@ -63,7 +65,7 @@ impl Role {
             }
             Self::Consumer { group, .. } => return Some(draw.wait(Awaited::Claimable(group.clone()), None)),
             Self::Subscriber { next, last_hash, may_have_more: false, head: None } => {
-                // Older clients take no messages in the answer.
+                // Sometimes omit the hash, like older clients, which don't accept messages in the response.
                 let last_hash = (!draw.number.is_multiple_of(3)).then_some(*last_hash);
                 return Some(draw.wait(Awaited::Offset(*next), last_hash));
             }
@@ -76,7 +78,8 @@ impl Role {
         Some(Operation::Transact(Box::new(transaction)))
     }
 
-    /// Takes the answer to its call; `None` if that has failed.
+    /// Updates the user's state from the response to its call, and checks any messages received. `answer` is `None` if
+    /// the call failed.
     pub(super) fn answered(
         &mut self,
         operation: &Operation,
@@ -132,7 +135,8 @@ impl Role {
         Ok(())
     }
 
-    /// The time before its next call. A slow consumer often takes longer than its visibility time.
+    /// Returns a random delay before the user's next call, in microseconds. A slow consumer often exceeds its
+    /// visibility timeout.
     pub(super) fn pause_micros(&self, draw: &mut CallGenerator<'_>) -> u64 {
         let pauses = match self {
             _ if draw.ledger.is_none() => 1,
@@ -145,7 +149,7 @@ impl Role {
         random::draw_duration(draw.rng, 1_000 * draw.plan.publish_millis * pauses).min(5_000_000)
     }
 
-    /// The offset of a message that it has yet to deal with.
+    /// Returns the offset of a message that this consumer or subscriber has yet to process, if any.
     pub(super) fn unprocessed_offset(&self, ledger: &Ledger) -> Option<u64> {
         match self {
             Self::Consumer { .. } | Self::Subscriber { .. } if ledger.has_delayed() => Some(ledger.next()),

@@ -1,22 +1,23 @@
-//! Bursts on the network: partitions of many shapes, and disturbed messages on the links that remain.
+//! Network fault bursts: partitions of many shapes, and disturbed messages on the remaining links.
 //!
-//! Links between nodes are cut in one direction or both, and half of the time links to and from clients too. The shapes
-//! are: any number of nodes cut off; one node, or the leader of a shard, alone; two halves that share one node; a ring
-//! in which each node reaches only its neighbours. A shape may flap. On the remaining links, up to half of all
-//! envelopes are lost or delivered twice. That includes a client's reads and waits, which arrive again as another
-//! request whose answer is dropped, and answers. Envelopes overtake each other. A few are held for up to five minutes
-//! and then reach whatever process the node runs by then, outside the order of their connection. A link delivers
-//! nothing for a while and then everything. A damaged frame is lost, and its sender always hears of it, since a real
-//! connection is closed then.
+//! Links between nodes are cut in one or both directions, and half of the time some links to and from clients are cut
+//! too. The partition shapes are: any number of nodes cut off from the rest; a single isolated node or shard leader;
+//! two halves that share one node; and a ring in which each node reaches only its neighbours. A partition may flap.
 //!
-//! The transport promises never to send a Raft message twice, and a connection ends with the process at either end.
-//! Messages that arrive twice or at a later process therefore test more than the transport needs; Raft promises to
-//! tolerate both.
+//! On the remaining links, up to half of all envelopes are lost or duplicated. This includes responses, and a client's
+//! reads and waits, whose duplicates arrive as separate requests with their responses dropped. Envelopes are reordered.
+//! A few are held for up to five minutes and then delivered out of order to whichever process the node is running by
+//! then. A link may deliver nothing for a while and then everything. A corrupt frame is lost and its sender is always
+//! notified, since a real connection would be closed.
 //!
-//! *Never produced*: a client's *write* that the network duplicates (no transport of ours does so, and a client could
-//! not truthfully say `NotApplied` if one did; the router's own repetitions are a separate matter); an altered message
-//! that passes for whole (frames carry checksums below this layer, and the fuzzers cover lying peers); a message that
-//! reaches another node than its receiver; a message of another cluster or incarnation.
+//! The real transport guarantees never to send a Raft message twice, and a connection closes when the process at either
+//! end exits. Messages that arrive twice or at a later process therefore test more than the transport requires, but
+//! Raft promises to tolerate both.
+//!
+//! *Never produced*: a client *write* that the network duplicates (none of our transports does this, and if one did, a
+//! client could not reliably report `NotApplied`; the router's own retries are a separate matter); an altered message
+//! that passes as intact (frames carry checksums below this layer, and the fuzzers cover malicious peers); a message
+//! delivered to the wrong node; a message from another cluster or incarnation.
 
 use kv_core::{
     io::Operation,
@@ -29,11 +30,11 @@ use crate::simulator::{
     world::{World, cluster::network::Endpoint},
 };
 
-/// A cut link, in one direction.
+/// A directed network link that is cut, as a `(from, to)` pair of endpoints.
 pub type CutLink = (Endpoint, Endpoint);
 
 impl World {
-    /// Cuts the network into a shape for a while.
+    /// Partitions the network for a random duration, in the shape that `burst` specifies.
     pub(crate) fn cut_shape(&mut self, burst: Burst, node: usize) {
         let nodes = self.machines.len();
         let clients = self.clients.len();
@@ -74,7 +75,8 @@ impl World {
         self.schedule_burst_event(lasts, BurstEvent::Fix(cuts));
     }
 
-    /// Cuts the links if they are whole, fixes them if they are cut, and schedules the next change.
+    /// Toggles flapping links between cut and open, and schedules the next toggle. After `until`, the links are left
+    /// open.
     pub(crate) fn flap(&mut self, cuts: Vec<CutLink>, are_cut: bool, period: u64, until: u64) {
         if are_cut {
             self.network.fix_all(&cuts);
@@ -88,7 +90,7 @@ impl World {
         self.schedule_burst_event(after, BurstEvent::Flap { cuts, are_cut: !are_cut, period, until });
     }
 
-    /// Resets a node's connections, or only some of them.
+    /// Resets either all of a node's peer connections or a random subset of them.
     pub(crate) fn reset_some(&mut self, node: usize) {
         let resets_all = self.bursts.rng.bool();
         for (from, to) in self.peer_links_of(node) {
@@ -98,7 +100,8 @@ impl World {
         }
     }
 
-    /// Cuts a node off from its peers for a while, and lets all of them know at once.
+    /// Partitions a node from its peers for a while, and resets its connections so that all of them detect this
+    /// immediately.
     pub(crate) fn reject(&mut self, node: usize) {
         let cuts = self.peer_links_of(node);
         self.network.cut_all(&cuts);
@@ -108,7 +111,8 @@ impl World {
         self.schedule_burst_event(lasts, BurstEvent::Fix(cuts));
     }
 
-    /// Makes links to a node, or links everywhere, hold back their messages.
+    /// Simulates congestion: makes a random subset of a node's links, or of links across the cluster, hold back their
+    /// messages for a while.
     pub(crate) fn clog(&mut self, node: usize) {
         let until = self.now + self.bursts.draw_duration();
         let everywhere = self.bursts.rng.u32(..4) == 0;
@@ -119,7 +123,8 @@ impl World {
         }
     }
 
-    /// Asks the leader of some shard to transfer it to some node, and schedules the next such request.
+    /// Requests a leadership transfer of a random shard to a random node, and schedules the next request unless `until`
+    /// has passed.
     pub(crate) fn transfer_again(&mut self, period: u64, until: u64) {
         let shard = ShardId(self.bursts.rng.u64(..=self.plan.shards));
         let to = NodeId(self.bursts.rng.u64(1..=self.plan.machines()));
@@ -131,7 +136,8 @@ impl World {
         }
     }
 
-    /// Whether the network may duplicate a client's request: only those that change nothing.
+    /// Checks whether the network may duplicate a client's request. Only requests without side effects may be
+    /// duplicated.
     pub(crate) fn may_be_duplicated(operation: &Operation) -> bool {
         matches!(operation, Operation::Get { .. } | Operation::WaitDurable { .. })
     }
@@ -142,12 +148,13 @@ impl World {
     }
 }
 
-/// All links between nodes of which exactly one is `inside`.
+/// Returns all directed links between a node that satisfies `inside` and a node that doesn't.
 fn between(nodes: usize, inside: impl Fn(usize) -> bool) -> Vec<CutLink> {
     cuts_where(nodes, |one, other| inside(one) != inside(other))
 }
 
-/// Cuts for a bridge: the first node of the order reaches all others, and these reach only the nodes of their half.
+/// Returns the links to cut for a bridge partition. The first node in `order` reaches all others, which are split into
+/// two halves that cannot reach each other.
 fn bridge(order: &[usize]) -> Vec<CutLink> {
     let half = order.len().div_ceil(2);
     let place = |node: usize| order.iter().position(|other| *other == node).unwrap_or(0);
@@ -157,7 +164,8 @@ fn bridge(order: &[usize]) -> Vec<CutLink> {
     })
 }
 
-/// Cuts for a ring: each node reaches its two neighbours in the order; with three nodes, only the next one.
+/// Returns the links to cut for a ring partition. Each node reaches only its two neighbours in `order`, or only the
+/// next node if there are three nodes.
 fn ring(order: &[usize]) -> Vec<CutLink> {
     let nodes = order.len();
     let place = |node: usize| order.iter().position(|other| *other == node).unwrap_or(0);

@@ -1,13 +1,13 @@
-//! Bursts of faults: harder conditions than the faults of [`super::injector`]. There are partitions of many shapes, links that
-//! flap, clog, or lose or duplicate half of their messages, clocks that run at half or twice their rate or jump by
-//! years, and threads that stand still in the middle of their work.
+//! Fault bursts, which create harsher conditions than the faults in [`super::injector`]. They include partitions of
+//! many shapes, links that flap, clog, or lose or duplicate half of their messages, clocks that run at half or double
+//! speed or jump by years, and threads that pause in the middle of their work.
 //!
-//! Half of all seeds have no bursts. Each of the others leaves out most kinds, and draws how often the rest comes and
-//! how long it lasts (swarm testing). All random choices here come from streams of their own, so that they
-//! leave the other choices of a seed as they are.
+//! Half of all seeds have no bursts. Each of the others disables most kinds, and randomly chooses the frequency and
+//! duration of the rest (swarm testing). All random choices here come from separate random streams, so they don't
+//! affect a seed's other choices.
 //!
-//! The limits of each kind are described where it is made: [`links`], [`crate::simulator::world::cluster::clock`], [`stalls`],
-//! [`slowness`], [`lasting`].
+//! Each kind's limitations are described in the module that implements it: [`links`],
+//! [`crate::simulator::world::cluster::clock`], [`stalls`], [`slowness`] and [`sustained`].
 
 pub mod links;
 pub mod slowness;
@@ -25,51 +25,51 @@ use crate::simulator::{
     world::{World, random},
 };
 
-/// The next event of a burst.
+/// A scheduled event that starts, continues or ends a fault burst.
 #[derive(Clone, Debug)]
 pub enum BurstEvent {
-    /// A burst begins.
+    /// A fault burst of the given kind starts.
     Begin(Burst),
-    /// These links carry messages again.
+    /// The given cut links are restored.
     Fix(Vec<CutLink>),
-    /// Links that flap are cut or fixed.
+    /// Flapping links toggle between cut and open.
     Flap {
-        /// The links.
+        /// The directed links that are flapping.
         cuts: Vec<CutLink>,
-        /// Whether they are cut now.
+        /// Whether the flapping links are currently cut.
         are_cut: bool,
-        /// How long each state lasts, in microseconds.
+        /// Average time between toggles of the flapping links, in microseconds.
         period: u64,
-        /// The time at which the flapping ends.
+        /// Simulated time at which the links stop flapping.
         until: u64,
     },
-    /// Messages are no longer disturbed in this way.
+    /// The message disturbance caused by the given kind of burst ends.
     Clear(Burst),
-    /// A leader is asked to transfer its leadership.
+    /// A random shard's leader receives a leadership transfer request, as part of a series.
     Transfer {
-        /// The time between two such requests, in microseconds.
+        /// Interval between leadership transfer requests, in microseconds.
         period: u64,
-        /// The time at which the requests end.
+        /// Simulated time at which the leadership transfer requests stop.
         until: u64,
     },
-    /// The node gets all of its processor again.
+    /// CPU throttling of the given node ends.
     EndStarvation(usize),
-    /// A node turns slow, or is as fast as before.
+    /// A node becomes slow, or returns to normal speed.
     Slow {
-        /// The node.
+        /// Index of the node whose speed changes.
         node: usize,
-        /// The way in which it is slow.
+        /// The resource that is slow: disk, CPU or network.
         how: SlownessKind,
-        /// Whether it is slow from now on.
+        /// Whether the node becomes slow (true) or returns to normal speed (false).
         is_slow: bool,
     },
-    /// A node in a crash loop is killed.
+    /// The given node is killed as part of a crash loop.
     Kill(usize),
-    /// These links carry long messages again.
+    /// The given links stop dropping large messages.
     EndLengthLimit(Vec<CutLink>),
 }
 
-/// Draws the bursts.
+/// Randomly chooses the kind, timing and duration of fault bursts.
 #[derive(Debug)]
 pub struct BurstInjector {
     pub(crate) rng: Rng,
@@ -78,7 +78,7 @@ pub struct BurstInjector {
 }
 
 impl BurstInjector {
-    /// The bursts of a plan.
+    /// Creates an injector for the kinds of fault burst that `plan` enables.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let kinds = ALL.into_iter().zip(plan.bursts.per_minute).map(|((burst, ..), often)| (burst, often));
@@ -89,26 +89,27 @@ impl BurstInjector {
         }
     }
 
-    /// Draws the next burst and the time until then, in microseconds; `None` if the plan has no bursts.
+    /// Randomly chooses the next burst, and returns the delay until it starts (in microseconds) and its kind. Returns
+    /// `None` if the plan has no bursts.
     fn draw(&mut self) -> Option<(u64, Burst)> {
         random::draw_next_event(&mut self.rng, &self.kinds)
     }
 
-    /// Draws how long a burst lasts, in microseconds, from an exponential distribution.
+    /// Returns a random, exponentially distributed burst duration in microseconds.
     pub(crate) fn draw_duration(&mut self) -> u64 {
         random::draw_duration(&mut self.rng, self.lasts_micros)
     }
 }
 
 impl World {
-    /// Schedules the next burst, if the plan has any.
+    /// Schedules the next fault burst, if the plan enables any.
     pub(crate) fn schedule_burst(&mut self) {
         if let Some((after, burst)) = self.bursts.draw() {
             self.schedule_burst_event(after, BurstEvent::Begin(burst));
         }
     }
 
-    /// Handles the next event of a burst; the quiet phase ends all bursts.
+    /// Handles a fault burst event. Does nothing in the quiet phase, which ends all bursts.
     pub(crate) fn burst_event(&mut self, next: BurstEvent) {
         if self.quiet {
             return;

@@ -1,30 +1,31 @@
-//! Bursts in which nodes are slow for long enough to be found out.
+//! Fault bursts that make nodes slow for long enough that the cluster detects it.
 //!
-//! One node, two or all have slow syncs, a twentieth of a processor, or slow links. That lasts, or comes and goes.
+//! One, two or all nodes get slow syncs, a twentieth of a processor, or slow links. The slowness is either continuous
+//! or intermittent.
 //!
-//! *Never produced*: a link that is slow in one direction only.
+//! *Never produced*: a link that is slow in only one direction.
 
 use super::BurstEvent;
 use crate::simulator::world::{World, cluster::machine::CpuThrottle};
 
-/// The ways in which a node is slow.
+/// The resource that makes a simulated node slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlownessKind {
-    /// Its syncs take a hundred times as long.
+    /// The node's disk syncs take 100 times as long as normal.
     Disk,
-    /// It runs for 5 ms in every 100.
+    /// The node runs for only 5 ms out of every 100 ms.
     Cpu,
-    /// Its messages, and those to it, take 50 ms longer.
+    /// Messages to and from the node take an extra 50 ms.
     Link,
 }
 
 impl SlownessKind {
-    /// All of them.
+    /// All the ways in which a node can be slow.
     pub const ALL: [Self; 3] = [Self::Disk, Self::Cpu, Self::Link];
 }
 
 impl World {
-    /// Makes a node slow, or ends that.
+    /// Makes a node's disk, CPU or network slow, or restores its normal speed if `is_slow` is false.
     pub(crate) fn set_slow(&mut self, node: usize, how: SlownessKind, is_slow: bool) {
         self.trace.log(self.now, || format!("n{} {how:?} slow: {is_slow}", node + 1));
         match how {
@@ -36,7 +37,7 @@ impl World {
         }
     }
 
-    /// Schedules a period of slowness that begins with this node.
+    /// Schedules a random period of slowness for one or more consecutive nodes, starting with node `first`.
     pub(super) fn slow_down(&mut self, first: usize) {
         let nodes = self.machines.len();
         let rng = &mut self.bursts.rng;

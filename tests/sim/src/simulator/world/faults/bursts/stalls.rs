@@ -1,12 +1,13 @@
-//! Bursts on a node's threads: they stand still in the middle of their work, or get a twentieth of a processor.
+//! Fault bursts that affect a node's threads: they pause in the middle of their work, or get a twentieth of a
+//! processor.
 //!
-//! A node may stand still for half an election timeout to four of them, either after it has computed a turn and before
-//! any output takes effect, or after its log was synced and before it hears of that. A starved node runs for the first
-//! twentieth of each period (20 ms to 2 s), as the kernel's bandwidth control does it. All ticks that it misses
-//! meanwhile count as one.
+//! A node may pause for half an election timeout to four election timeouts, at one of two points: after it computes an
+//! event loop turn but before any output takes effect, or after its WAL is synced but before the node is notified. A
+//! CPU-starved node runs for the first twentieth of each period (20 ms to 2 s), as under the kernel's CPU bandwidth
+//! control. All the ticks that it misses in between count as one.
 //!
-//! *Never produced*: a pause between two outputs of the same turn (for all others that is the same as late messages,
-//! which the network produces); threads of one node that are starved separately.
+//! *Never produced*: a pause between two outputs of the same turn (to everyone else this looks like delayed messages,
+//! which the network produces); threads of one node that are starved independently.
 
 use super::BurstEvent;
 use crate::simulator::{
@@ -15,7 +16,8 @@ use crate::simulator::{
 };
 
 impl World {
-    /// Makes a node stand still after its next turn or sync, or starves it for a while.
+    /// Arranges for a node to pause after its next event loop turn or WAL sync, or throttles its CPU for a while,
+    /// depending on `burst`.
     pub(crate) fn stall(&mut self, burst: Burst, node: usize) {
         let election_micros = self.plan.election_micros();
         let pause = self.bursts.rng.u64(election_micros / 2..=4 * election_micros);
@@ -33,7 +35,8 @@ impl World {
         }
     }
 
-    /// Whether the outputs of this turn wait because the node stands still; if so, schedules their release.
+    /// Starts a pending pause between the node's current turn and its outputs, and schedules the release of those
+    /// outputs. Returns false if no such pause is pending.
     pub(crate) fn pauses_in_turn(&mut self, node: usize, start: u64) -> bool {
         let Some(pause) = self.machines[node].pause_in_turn.take() else { return false };
         let until = self.now + pause;
@@ -43,7 +46,7 @@ impl World {
         true
     }
 
-    /// Lets the outputs of the turn before the pause take effect.
+    /// Performs the outputs that were held back while the node was paused after an event loop turn.
     pub(crate) fn release(&mut self, node: usize, start: u64) {
         if !self.is_current(node, start) {
             return;
@@ -54,11 +57,12 @@ impl World {
         process.turn_scheduled = true;
         self.observe_turn(node, &outputs);
         self.perform(node, &mut outputs);
-        // Handles the inputs that arrived during the pause.
+        // Process the inputs that arrived during the pause.
         self.queue.push(self.now, Event::Turn { node, start });
     }
 
-    /// Makes the node stand still after a sync of its log, if that is planned, before it hears of the sync.
+    /// Starts a pending pause after a WAL sync, before the node is notified of the sync. Does nothing if no such pause
+    /// is pending.
     pub(crate) fn pause_after_sync(&mut self, node: usize) {
         if let Some(pause) = self.machines[node].pause_after_sync.take() {
             let machine = &mut self.machines[node];

@@ -1,13 +1,13 @@
-//! Bursts that last for many seconds, while every node seems healthy most of the time: links that lose only long
-//! messages, crash loops, and distant sites.
+//! Fault bursts that last for many seconds while every node appears healthy most of the time: links that drop only
+//! large messages, crash loops, and distant sites.
 //!
-//! *Never produced*: a long message that also blocks the short ones behind it, as on a real connection.
+//! *Never produced*: a large message that also blocks the small ones behind it, as it would on a real connection.
 
 use super::BurstEvent;
 use crate::simulator::world::{World, faults::injector::FaultKind};
 
 impl World {
-    /// Lets the links from a node, and perhaps those to it, lose long messages without a report.
+    /// Makes a node's outgoing links, and possibly its incoming links, silently drop large messages for a while.
     pub(super) fn lose_long_messages(&mut self, node: usize) {
         let mut links = self.peer_links_of(node);
         if self.bursts.rng.bool() {
@@ -20,7 +20,7 @@ impl World {
         self.schedule_burst_event(lasts, BurstEvent::EndLengthLimit(links));
     }
 
-    /// Schedules several kills of a node.
+    /// Simulates a crash loop by scheduling several kills of a node at regular intervals.
     pub(super) fn begin_crash_loop(&mut self, node: usize) {
         let period = self.bursts.rng.u64(1_000_000..8_000_000);
         for number in 0..self.bursts.rng.u64(3..=6) {
@@ -34,7 +34,8 @@ impl World {
         }
     }
 
-    /// Puts the nodes into sites, where they stay until the next such burst or the quiet phase.
+    /// Assigns the nodes to two or three random sites with latency between them. The assignment lasts until the next
+    /// such burst or the quiet phase.
     pub(crate) fn draw_sites(&mut self) {
         let rng = &mut self.bursts.rng;
         let sites: Vec<u64> = (0..rng.usize(2..=3)).map(|_| rng.u64(..50_000)).collect();

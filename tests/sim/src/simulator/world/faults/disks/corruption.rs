@@ -1,27 +1,29 @@
-//! Damage to data on disks: bits, sectors and whole files of logs and checkpoints, and stored indexes.
+//! Corrupts data on disk: bits, sectors and whole files of WALs and checkpoints, as well as stored key indexes.
 //!
-//! Logs are damaged while their node is down, since they are read only at a start. The damage is any number of flipped
-//! bits, of sectors that are zeroed or hold other or older data, and of segments that are cut short or lost. The result
-//! is judged at once, on copies: either the log is refused, or it returns all that it returned before. There is exactly
-//! one exception, the known gap in the log's rule. If every sector behind some block has lost its stamp, and a sector
-//! of that block too, the log ends there as if that block were torn, and the node has forgotten what it had
-//! acknowledged. Such a node is taken out of the run, since none of its answers could be relied on; an operator who
-//! knew of the damage would have to do the same. Damage that leaves the stamps intact is not covered by the exception,
-//! not even in the very last block: a log that ends there has cut off a block that it could have known to be synced.
+//! A WAL is corrupted while its node is down, since it is read only at startup. The corruption is any number of flipped
+//! bits, sectors that are zeroed or hold other or older data, and segments that are truncated or lost. The result is
+//! checked immediately, on copies of the disk: either the WAL is rejected, or it returns everything that it returned
+//! before.
 //!
-//! Checkpoint files are damaged in running nodes too. Stored indexes are read only at a start.
+//! There is exactly one exception, the known gap in the WAL's rule for torn writes. If one sector of a block and every
+//! sector after that block lost their stamps, the WAL ends there as if the block were torn, and the node loses data
+//! that it had acknowledged. Such a node is removed from the run, since none of its responses could be trusted. An
+//! operator who knew about the corruption would have to do the same. The exception does not cover corruption that
+//! leaves the stamps intact, even in the very last block: a WAL that ends there discards a block that it could have
+//! known was synced.
 //!
-//! *Left out*: damage to identity files; a disk that lies about syncs, and an old image of a whole disk that no peer
-//! can distinguish from the disk that went on (`bootstrap/restored_disks.rs` has the other old images). kv does not
-//! survive these two. They make a node forget acknowledgements and votes without any sign that it could see by itself.
-//! One such node and one crash elsewhere can lose an acknowledged write, so that no count of whole replicas allows
-//! them.
+//! Checkpoint files are also corrupted on running nodes. Stored key indexes are read only at startup.
 //!
-//! Even without a crash elsewhere a write can be lost. Suppose that one node of three has lost an entry which it had
-//! acknowledged, and the node that holds the entry too is cut off. The first node and the third, which never had the
-//! entry, then elect a leader without it. A node that has lost its vote may vote twice in a term. The loss is harmless
-//! only if nothing lost was ever counted: no vote, and no entry that needs this node for its majority. Such a node
-//! equals one that has been down since then, and every run has those.
+//! *Not covered*: corrupt identity files; a disk that lies about syncs; and an old image of a whole disk that no peer
+//! can distinguish from the current disk (`bootstrap/restored_disks.rs` covers other old images). kv does not survive
+//! the last two. They make a node lose acknowledged entries and votes with no sign that it could detect on its own. One
+//! such node and one crash elsewhere can lose an acknowledged write, so no number of intact replicas makes them safe.
+//!
+//! A write can be lost even without a crash elsewhere. Suppose that one of three nodes loses an entry that it had
+//! acknowledged, and the other node that holds the entry is partitioned. The first node and the third, which never had
+//! the entry, then elect a leader without it. Similarly, a node that loses its vote may vote twice in a term. The loss
+//! is harmless only if nothing that was lost ever counted: no vote, and no entry that needed this node for its quorum.
+//! Such a node is equivalent to one that has been down since then, which every run covers.
 
 use fastrand::Rng;
 use kv_core::{
@@ -34,12 +36,12 @@ use crate::{
     simulator::world::{World, faults::injector::FaultKind},
 };
 
-/// Bytes of a sector's stamp, its check included.
+/// Size of the stamp at the start of each WAL sector in bytes, including its checksum.
 const STAMP_BYTES: usize = 16;
-/// The approximate number of bytes that the stamp and the header take in a block's first sector.
+/// Approximate size of the stamp and the block header in the first sector of a WAL block, in bytes.
 const BLOCK_HEADER_BYTES: usize = 48;
 
-/// Segment epoch and block number: the stamp with which every sector of a log begins.
+/// The segment epoch and block number with which every WAL sector starts.
 type Stamp = (u64, u32);
 
 fn stamp(sector: &[u8]) -> Stamp {
@@ -48,7 +50,7 @@ fn stamp(sector: &[u8]) -> Stamp {
     (epoch.map_or(0, u64::from_le_bytes), number.map_or(0, u32::from_le_bytes))
 }
 
-/// A sector of a log that holds data: its file, its number, its stamp.
+/// A WAL sector that holds data, as its file path, sector number and stamp.
 type WrittenSector = (String, usize, Stamp);
 
 fn written_sectors(disk: &SimDisk) -> Vec<WrittenSector> {
@@ -62,15 +64,15 @@ fn written_sectors(disk: &SimDisk) -> Vec<WrittenSector> {
     written
 }
 
-/// The prefix of the paths of all checkpoint files.
+/// The path prefix that matches the checkpoint files of every replica.
 pub(crate) const ANY_REPLICA: &str = "files/r";
 
 impl World {
-    /// Stops the node, flips a bit or loses a sector, and starts it again. The node must repair the damage or refuse to
-    /// start.
+    /// Crashes the node, corrupts its WAL or a checkpoint file by flipping a bit or zeroing a sector, and restarts it.
+    /// The node must either repair the corruption or refuse to start.
     pub(crate) fn inject_corruption(&mut self, node: usize, kind: FaultKind) {
         if !self.all_are_bootstrapped() {
-            // The damage would count for members that have no data yet.
+            // The corruption would count against members that have no data yet.
             return;
         }
         let is_log = kind == FaultKind::RotLog;
@@ -88,7 +90,7 @@ impl World {
         self.schedule_start(node, after);
     }
 
-    /// Damages the log of a node that is down, and judges what the next start will find.
+    /// Corrupts the WAL of a stopped node with `damage`, and checks what the next start will recover.
     pub(crate) fn corrupt_log_and_check(
         &mut self,
         node: usize,
@@ -99,8 +101,8 @@ impl World {
         }
 
         let disk = self.machines[node].disk.clone();
-        // Damage accumulates until a start checks the log: two flipped bits may look like a torn block where each alone
-        // would be refused.
+        // Corruption accumulates until a start checks the WAL: two flipped bits may look like a torn block even though
+        // either alone would be rejected.
         let before = self.machines[node].before_corruption.get_or_insert_with(|| disk.fork()).fork();
         let what = damage(&disk, &mut self.injector.rng);
         self.trace.log(self.now, || format!("rot on node {}: {what:?}", node + 1));
@@ -118,8 +120,8 @@ impl World {
         }
     }
 
-    /// Damages or loses a checkpoint file whose path begins with `prefix`, if the atlas allows it for the file's
-    /// replica.
+    /// Corrupts or, if `may_lose` is set, possibly deletes a random checkpoint file whose path starts with `prefix`,
+    /// provided that the fault atlas allows it for the file's replica. Returns a description of the fault.
     pub(crate) fn corrupt_file(&mut self, node: usize, prefix: &str, may_lose: bool) -> Option<String> {
         self.atlas();
         let machine = &self.machines[node];
@@ -141,7 +143,8 @@ impl World {
         disk.corrupt_any(&path, rng)
     }
 
-    /// Tells the atlas of the loaded states whose files the checkpoint thread has now read. Until then they may be rotten.
+    /// Reports to the fault atlas the loaded replicas whose files the checkpoint thread has now verified. Until then,
+    /// those files may be corrupt.
     pub(crate) fn record_verifications(&mut self, node: usize) {
         let Some(process) = &mut self.machines[node].process else { return };
         let is_verified = |shard: &mut ShardId| {
@@ -157,8 +160,9 @@ impl World {
         }
     }
 
-    /// Whether a replica has no confirmed checkpoint after a fault took a note of confirmation. No start fixes that: the
-    /// replica has nothing to give to a peer that lags until a majority confirms another checkpoint.
+    /// Checks whether a replica has no confirmed checkpoint because a fault destroyed a confirmation file. A restart
+    /// doesn't fix that: the replica has no snapshot to send to a lagging peer until a quorum confirms another
+    /// checkpoint.
     pub(crate) fn is_missing_confirmation(&self, node: usize, shard: ShardId) -> bool {
         self.machines[node].shard_status(shard).filter(|status| status.confirmed.is_none()).is_some_and(|status| {
             let directory = format!("r{}/", status.replica.0);
@@ -179,12 +183,12 @@ impl World {
     }
 }
 
-/// Damages a log where it holds data. Flips a bit, often in the stamp or header at the beginning of a sector and often
-/// at the very end, or loses a whole sector of the newest segment.
+/// Corrupts a written part of the WAL and returns a description of the fault. Either flips a bit, often in a sector's
+/// stamp or header and often in the last sector, or zeroes a whole sector of the newest segment.
 pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
     let mut written = written_sectors(disk);
     if rng.u32(..3) == 0 {
-        // A recycled segment still has its old contents behind the newest block.
+        // A recycled segment still has its old contents after the newest block.
         let path = written.last()?.0.clone();
         written.retain(|(other, _, _)| *other == path);
         let epoch = written.first()?.2.0;
@@ -200,7 +204,8 @@ pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
     Some(format!("bit {bit} of {path}"))
 }
 
-/// Damages a log several times, in all possible ways; `older` is an earlier state of the disk.
+/// Corrupts the WAL up to five times, using every kind of corruption, and returns a description of the faults. `older`
+/// is an earlier copy of the disk that supplies stale sectors.
 pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mut Rng) -> Option<String> {
     let mut told = Vec::new();
     for _ in 0..rng.u32(1..6) {
@@ -244,20 +249,20 @@ fn sector_of(disk: &SimDisk, path: &str, sector: usize) -> Option<Vec<u8>> {
     content.get(sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES).map(<[u8]>::to_vec)
 }
 
-/// The effect of damage to a log.
+/// The effect of injected corruption on reopening the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CorruptionEffect {
-    /// The log returns all that it returned before.
+    /// The WAL still returns everything that it returned before the corruption.
     Harmless,
-    /// The log is refused.
+    /// Opening the WAL detects the corruption and fails.
     Refused,
-    /// The log looks torn at a place behind which all sectors have lost their stamps.
+    /// The WAL is truncated as if by a torn write, at a point after which all sectors lost their stamps.
     LooksTorn,
-    /// Any other effect.
+    /// The corruption had an effect that is not allowed. Holds a description of the effect.
     Wrong(String),
 }
 
-/// Judges the damage of a log by opening copies of the disk as it was before and after.
+/// Classifies the effect of WAL corruption by opening copies of the disk from before and after it.
 #[must_use]
 pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSettings) -> CorruptionEffect {
     let open = |disk: &SimDisk| Log::open(disk.fork().log(), settings.clone()).map(|(_, recovered)| recovered);
@@ -276,13 +281,13 @@ pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSett
     CorruptionEffect::Wrong(format!("the log says {} instead of {}", summarize(&says), summarize(&said)))
 }
 
-/// Copies of the undamaged disk, cut in each way that the gap in the log's rule allows: at a block of which a sector
-/// has lost its stamp, if all sectors behind it have lost theirs as well.
+/// Returns copies of the uncorrupted disk, with the WAL truncated at each point where corruption is indistinguishable
+/// from a torn write: at a block in which a sector lost its stamp, provided that all later sectors lost theirs too.
 pub(crate) fn allowed_truncations(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk> {
     let mut sectors = written_sectors(before);
-    // A recycled segment has older blocks behind its own; they do not belong to the log.
+    // A recycled segment has older blocks after its own. They are not part of the WAL.
     sectors.retain(|(path, _, stamp)| path.ends_with(&format!("{:016x}", stamp.0)));
-    // In the order of their places: a stamp may have rotted before without harm.
+    // Keep the blocks in disk order, since a stamp may have been harmlessly corrupted earlier.
     let mut blocks: Vec<Stamp> = sectors.iter().map(|(_, _, stamp)| *stamp).collect();
     blocks.dedup();
 

@@ -1,12 +1,13 @@
-//! Failing calls that change names or sync directories, half-made log segments, and key indexes that lose their latest
-//! writes. Each kind has a random stream of its own.
+//! Injects failures of directory operations (name changes and directory syncs), half-created WAL segments, and key
+//! indexes that lose their latest writes. Each kind has its own random stream.
 //!
-//! After such a failed call the process stops, as after any failed call that changes a disk. It is then unknown whether
-//! the change took place, and the next start must work in either case. A key index that lost writes from before the end
-//! of its process is the result of an index that is never synced. That may cost time and must cost nothing else.
+//! The process stops after a failed directory operation, as after any failed call that modifies a disk. It is then
+//! unknown whether the change took effect, and the next start must work either way. A key index can lose writes from
+//! before its process exited because it is never synced. That may cost time, but must have no other effect.
 //!
-//! *Never produced*: failing directories during a founding (the cuts of [`crate::simulator::world::bootstrap::faults`] cover that),
-//! and a directory that fails for longer than one call, since the node would not start at all.
+//! *Never produced*: directory failures during bootstrap (the interruptions in
+//! [`crate::simulator::world::bootstrap::faults`] cover that), or a directory that fails for more than one call, since
+//! the node would not start at all.
 
 use fastrand::Rng;
 
@@ -18,12 +19,12 @@ use crate::simulator::{
     world::{Event, World},
 };
 
-/// The most changes of names that succeed before one fails.
+/// Maximum number of directory operations that succeed before the injected failure.
 const NAMES_BEFORE_MAX: u64 = 12;
-/// The most writes that a key index loses.
+/// Maximum number of recent writes that a key index loses when its process exits.
 const WRITES_BACK_MAX: usize = 40;
 
-/// Draws these faults.
+/// Randomly generates failed directory operations, half-created WAL segments and lost key index writes.
 #[derive(Debug)]
 pub(crate) struct DirectoryFaultInjector {
     rng: Rng,
@@ -45,13 +46,13 @@ impl DirectoryFaultInjector {
 }
 
 impl World {
-    /// Schedules the next of these faults, if the plan has any.
+    /// Schedules the next directory fault, if the plan enables them.
     pub(crate) fn schedule_directory_fault(&mut self) {
         let DirectoryFaultInjector { rng, often, .. } = &mut self.directory_faults;
         self.queue.push_at_random_time(self.now, rng, *often, Event::DirectoryFault);
     }
 
-    /// Lets one of the next changes of names on a node fail.
+    /// Makes one of the next directory operations on a random node fail, and schedules the next such fault.
     pub(crate) fn inject_directory_fault(&mut self) {
         if self.quiet {
             return;
@@ -63,7 +64,7 @@ impl World {
             *self.counts.disk_faults.entry(FAILED_NAMES).or_default() += 1;
             self.trace.log(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));
             self.machines[node].disk.fail_names_after(before);
-            // Few writes create a segment, so a fault at a random write would hardly ever hit one.
+            // Few writes create a WAL segment, so a fault at a random write would hardly ever hit one.
             if self.directory_faults.segments.bool() {
                 let node = self.directory_faults.segments.usize(..self.machines.len());
                 self.trace.log(self.now, || format!("FAULT the next segment is made by half (node {})", node + 1));
@@ -73,8 +74,8 @@ impl World {
         self.schedule_directory_fault();
     }
 
-    /// Lets the key index of a node lose its latest writes at the end of the process. If the power is lost too, the
-    /// index may lose all its long values.
+    /// Randomly discards the latest writes to a node's key index when its process exits. If the machine also lost
+    /// power, about half of the stored indexes may be truncated.
     pub(crate) fn roll_back_tree(&mut self, node: usize, power: bool) {
         let Some(rng) = &mut self.directory_faults.trees else { return };
         if power && rng.u8(..4) == 0 {

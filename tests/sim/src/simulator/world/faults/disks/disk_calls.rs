@@ -1,11 +1,12 @@
-//! More faults of disks than [`crate::simulator::world::faults::injector`] has, drawn from a random stream of their own: calls that
-//! fail or stall, damage while a node runs, logs that are damaged in many places at once, and lost files.
+//! Disk faults in addition to those in [`crate::simulator::world::faults::injector`], generated from a separate random
+//! stream: calls that fail or stall, corruption on a running node, WALs that are corrupted in many places at once, and
+//! lost files.
 //!
-//! Each seed leaves out each kind two times in three. The atlas decides which disks may be damaged. A stalled disk
-//! answers no call for 10 to 30 seconds, neither for the log nor for checkpoints.
+//! Each seed disables each kind with a probability of two in three. The fault atlas decides which disks may be
+//! corrupted. A stalled disk completes no calls for 10 to 30 seconds, for either the WAL or checkpoints.
 //!
-//! *Never produced*: the cases that [`super::corruption`] lists; a disk that stays slow or fails again and again for longer
-//! than a run.
+//! *Never produced*: the cases listed in [`super::corruption`]; a disk that stays slow or keeps failing for longer than
+//! a run.
 
 use fastrand::Rng;
 
@@ -21,17 +22,18 @@ use crate::{
     },
 };
 
-/// Draws these faults.
+/// Randomly generates disk faults such as stalls, failed reads and writes, and corruption.
 #[derive(Debug)]
 pub struct DiskInjector {
     rng: Rng,
     kinds: Vec<((DiskFault, &'static str), f64)>,
-    /// An older state of each node's disk, from which damaged logs get sectors.
+    /// An earlier copy of each node's disk, used as a source of stale sectors when corrupting its WAL.
     older: Vec<Option<SimDisk>>,
 }
 
 impl DiskInjector {
-    /// The faults of a plan; none if the plan has no other faults.
+    /// Creates an injector with a random subset of the disk fault kinds. No kind is enabled if the plan has no other
+    /// faults.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let mut rng = plan.stream("disk faults");
@@ -50,20 +52,20 @@ impl DiskInjector {
 }
 
 impl World {
-    /// Schedules the next of these faults, if the plan has any.
+    /// Schedules the next disk fault, if any kind is enabled.
     pub(crate) fn schedule_disk_fault(&mut self) {
         if let Some((after, (kind, name))) = self.disk_injector.draw() {
             self.queue.push(self.now + after, Event::DiskFault { kind, name });
         }
     }
 
-    /// Injects a fault, and schedules the next.
+    /// Injects a disk fault on a random node and schedules the next one.
     pub(crate) fn inject_disk_fault(&mut self, kind: DiskFault, name: &'static str) {
         let node = self.disk_injector.rng.usize(..self.machines.len());
         *self.counts.disk_faults.entry(name).or_default() += 1;
         self.trace.log(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
 
-        // During the founding the fault would count as damage to members that have no data yet.
+        // During bootstrap, the fault would count as corruption of members that have no data yet.
         let is_bootstrapped = self.all_are_bootstrapped();
         let shards = self.shards();
         self.atlas();
@@ -80,10 +82,11 @@ impl World {
                 let after = self.restart_delay();
                 self.schedule_start(node, after);
             }
-            // Unreadable data counts as damaged, and the next read may be of any file.
+            // Unreadable data counts as corrupt, and the next read could be of any file.
             DiskFault::FailedRead => {
                 if is_bootstrapped && self.injector.atlas.admits_all_files(node, start) {
-                    // The node may still have replicas that their groups have removed. No majority needs them.
+                    // The node may still have replicas that were removed from their Raft groups. No quorum depends on
+                    // them.
                     for shard in shards.into_iter().filter(|shard| machine.shard_status(*shard).is_some()) {
                         self.injector.atlas.admits_files(node, shard, start);
                     }

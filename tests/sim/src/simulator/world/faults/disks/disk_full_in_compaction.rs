@@ -1,10 +1,12 @@
-//! Disks that become full while checkpoint files are merged.
+//! Disks that fill up during a compaction.
 //!
-//! A merge begins right after a checkpoint was written or confirmed, and takes milliseconds. A disk that becomes full
-//! at a random time has usually refused the checkpoint before. Here some merges that wait or are under way find no free
-//! space from their next step on, for up to a few seconds. The only effect may be that the deltas stay for longer.
+//! A compaction starts right after a checkpoint is written or confirmed, and takes milliseconds. A disk that fills up
+//! at a random time usually makes the preceding checkpoint fail instead. Here, some pending or running compactions find
+//! no free space from their next step on, for up to a few seconds. The only permitted effect is that the delta files
+//! are kept for longer.
 //!
-//! *Never produced*: such merges in seeds that merge as seldom as production does, since there would be hardly any.
+//! *Never produced*: this fault in seeds that compact as rarely as production does, since they have hardly any
+//! compactions.
 
 use fastrand::Rng;
 use kv_core::checkpoint::COMPACTION_TRIGGER_FILES;
@@ -14,13 +16,14 @@ use crate::simulator::{
     world::{World, faults::injector::Fix},
 };
 
-/// Percentage of merges that find a full disk, while the plan has some left.
+/// Percentage chance that a compaction step is followed by a full disk, until the plan's number of such faults is used
+/// up.
 const SHARE_PERCENT: u32 = 20;
 
-/// The longest time for which a disk is full, in microseconds.
+/// Maximum time for which a disk stays full, in microseconds.
 const FULL_MICROS_MAX: u64 = 3_000_000;
 
-/// Draws the merges that find a full disk.
+/// Randomly chooses the compactions that run into a full disk.
 #[derive(Debug)]
 pub(crate) struct DiskFullCompactions {
     rng: Rng,
@@ -34,7 +37,7 @@ impl DiskFullCompactions {
 }
 
 impl Plan {
-    /// Draws how many merges find a full disk; only some seeds have any.
+    /// Randomly chooses how many compactions in this run hit a full disk. Only some seeds have any.
     pub(crate) fn draw_disk_full_compactions(&mut self) {
         let mut rng = self.stream("full merges drawn");
         if rng.bool() && self.faults.happen() && self.merge_deltas < COMPACTION_TRIGGER_FILES {
@@ -44,7 +47,7 @@ impl Plan {
 }
 
 impl World {
-    /// May fill the disk after a step of the checkpoint thread, if the thread is at a merge.
+    /// Randomly fills the node's disk after a step of the checkpoint thread, if a compaction is pending or running.
     pub(crate) fn fill_disk_during_compaction(&mut self, node: usize) {
         let compactions = self.machines[node].process.as_ref().is_some_and(|process| process.has_compactions());
         let DiskFullCompactions { rng, left } = &mut self.disk_full_compactions;

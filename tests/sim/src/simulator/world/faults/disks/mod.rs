@@ -1,4 +1,4 @@
-//! Faults of disks: calls that fail or stall, names that are lost, a disk that is full, and damaged files.
+//! Disk faults: calls that fail or stall, lost directory entries, full disks and corrupt files.
 
 pub mod corruption;
 pub(crate) mod directories;

@@ -1,20 +1,21 @@
-//! Streams of checkpoint files that break off for good. The receiving node is cut off, with a nearly full disk, for so
-//! long that it gives the stream up and deletes the files that have arrived.
+//! Snapshot transfers that are aborted permanently. The receiving node is partitioned, with a nearly full disk, for
+//! long enough that it abandons the transfer and deletes the files that it received.
 //!
-//! A receiver keeps the files of an interrupted stream for the next one, which begins as soon as there is a leader. It
-//! deletes them only after a silence that no other fault is long enough for.
+//! A receiver keeps the files from an interrupted transfer for the next transfer, which starts as soon as there is a
+//! leader. It deletes them only after a timeout that is longer than any other fault lasts.
 //!
-//! *Never produced*: such a silence in a run whose faults end before it would.
+//! *Never produced*: this fault if it would last beyond the end of the run's fault phase.
 
 use crate::simulator::world::{Event, World, faults::injector::Fix};
 
-/// How often the run looks for a stream, in microseconds.
+/// Interval between checks for a snapshot transfer to interrupt, in microseconds.
 const POLL_MICROS: u64 = 100_000;
-/// The silence in ticks: the time after which a receiver gives a stream up, and some more for slow clocks.
+/// Length of the receiver's partition in ticks: the timeout after which it abandons a snapshot transfer, plus a margin
+/// for slow clocks.
 const SILENCE_TICKS: u64 = 480;
 
 impl World {
-    /// Schedules the next look for a stream, if the plan has another one to cut.
+    /// Schedules the next check for a snapshot transfer to interrupt, if the plan calls for more interruptions.
     pub(crate) fn schedule_stream_cut(&mut self) {
         if self.counts.streams_cut < self.plan.streams_cut {
             self.queue.push(self.now + POLL_MICROS, Event::StreamCut);
@@ -37,7 +38,7 @@ impl World {
         self.schedule_stream_cut();
     }
 
-    /// Finds a node that responds and that receives a snapshot from a leader.
+    /// Finds a responsive node that is receiving a Raft snapshot from a leader.
     fn find_stream_receiver(&self) -> Option<usize> {
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let mut followers =

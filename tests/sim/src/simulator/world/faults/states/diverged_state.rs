@@ -1,17 +1,21 @@
-//! Replicas whose state is made to differ from their group's while their process runs. A record changes in memory
-//! without a log entry, as by a flipped bit or a bug of ours, or the key index misses it, as by a flipped bit in a filter.
+//! Makes a running replica's state diverge from the rest of its Raft group. Either a record changes in memory without a
+//! log entry, as through a bit flip or a bug in kv, or the key index misses a record, as through a bit flip in a Bloom
+//! filter.
 //!
-//! The changes are drawn from a random stream of their own and bounded by the atlas: a majority of each shard stays
-//! right. Until the replica is right again, its answers to clients are lost on the way, and the checkers do not hear
-//! what it applied; they hear it afterwards, see [`super::repaired_state`]. A wrong state may of course give wrong
-//! answers before any node can know. Three properties are judged instead. The difference does not last: in the quiet
-//! phase every altered state is found and replaced. It does not spread: replicas that were not altered are compared as
-//! ever. And no replica with a right state is thrown away.
+//! The changes come from a separate random stream and are limited by the fault atlas, so a quorum of each shard stays
+//! correct. Until the replica is correct again, its responses to clients are dropped and the entries that it applies
+//! are withheld from the checkers. They are reported afterwards (see [`super::repaired_state`]). A diverged replica can
+//! of course give wrong responses before any node can detect it, so three other properties are checked instead:
 //!
-//! *Never produced*: a checkpoint file that rots under a running replica (the fault `rot-running` does that, and the
-//! scrub's own tests are the only ones to judge that the scrub finds it); shards without writes, since they have no
-//! marks; a wrong majority, which no node can notice; answers of a wrong replica that reach a client before the replica
-//! is found; transactions over shards beside a wrong replica, through which it could spread.
+//! - Divergence does not last: in the quiet phase, every altered state is detected and replaced.
+//! - Divergence does not spread: unaltered replicas are compared as usual.
+//! - No replica with a correct state is discarded.
+//!
+//! *Never produced*: a checkpoint file that becomes corrupt under a running replica (the `rot-running` fault does that,
+//! and only the scrub's own tests check that the scrub finds it); shards without writes, since they have no checkpoint
+//! marks; a diverged quorum, which no node can detect; responses from a diverged replica that reach a client before the
+//! divergence is detected; cross-shard transactions while a replica has diverged, through which the divergence could
+//! spread.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,27 +34,30 @@ use crate::{
     },
 };
 
-/// Stands for the index of a change in a key index. Digests are updated incrementally, so only a scan of all records finds it.
+/// Sentinel log index for a divergence in the key index, which counts as repaired only once the state is reloaded.
+/// Digests are updated incrementally, so only a scan of all records detects such a divergence.
 const UNTIL_LOADED: LogIndex = LogIndex(u64::MAX);
 
-/// The altered replicas, and the source of further changes.
+/// Injects divergence into replica states, and tracks the replicas that were altered.
 #[derive(Debug)]
 pub(crate) struct Divergence {
     rng: Rng,
-    /// Draws the changes to key indexes, in plans that have any.
+    /// Random number generator for altering key indexes, if the plan enables that.
     trees: Option<Rng>,
-    /// The average number of changes in a simulated minute; 0 for none.
+    /// Average number of injected divergences per simulated minute, or 0 to disable them.
     often: f64,
-    /// The number of changes drawn so far.
+    /// Number of divergences generated so far.
     drawn: u64,
-    /// The replicas whose state may be wrong, by node and shard, with the applied index at the time of the change.
+    /// The replicas whose state may have diverged, keyed by node and shard, each with its applied index at the time it
+    /// was altered.
     altered: BTreeMap<(usize, ShardId), LogIndex>,
-    /// Replicas whose state is right again as a whole, but whose checkpoint may be wrong: one that is still being
-    /// written may hold a wrong record, or a digest that was continued from a wrong record when that was overwritten.
+    /// The replicas whose current state is correct again, but whose checkpoint may be wrong. A checkpoint that is still
+    /// being written may hold a wrong record, or a digest that was updated incrementally from a wrong record when that
+    /// record was overwritten.
     suspect: BTreeSet<(usize, ShardId)>,
-    /// All replicas that were ever altered.
+    /// All replicas whose state was ever altered, by node and shard.
     ever_altered: BTreeSet<(usize, ShardId)>,
-    /// The remains of wrong states whose replicas are right again.
+    /// The unreported entries and bad checkpoints that diverged replicas leave behind after they are repaired.
     pub(crate) repaired: RepairedStates,
 }
 
@@ -69,24 +76,26 @@ impl Divergence {
         }
     }
 
-    /// Whether a replica's state may be wrong.
+    /// Checks whether a replica's state was altered and may still be wrong.
     pub(crate) fn is_altered(&self, node: usize, shard: ShardId) -> bool {
         self.altered.contains_key(&(node, shard))
     }
 
-    /// Whether a replica's pins may be wrong. They outlive a wrong record that is overwritten.
+    /// Checks whether a replica's state was ever altered. If so, its pinned snapshots may be wrong, since they keep a
+    /// wrong record even after it is overwritten.
     pub(crate) fn was_altered(&self, node: usize, shard: ShardId) -> bool {
         self.ever_altered.contains(&(node, shard))
     }
 
-    /// Forgets a replica that was deleted.
+    /// Stops tracking the divergence of a deleted replica.
     pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
         self.altered.remove(&(node, shard));
         self.suspect.remove(&(node, shard));
         self.repaired.forget(node, shard);
     }
 
-    /// Notes that a replica's state is wrong from this index on. A key index that is wrong stays so.
+    /// Records that a replica's state is wrong from `index` on. A divergence already recorded for its key index stays
+    /// in effect.
     pub(crate) fn record_diverged(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         self.ever_altered.insert((node, shard));
         let since = self.altered.entry((node, shard)).or_insert(index);
@@ -95,20 +104,20 @@ impl Divergence {
         }
     }
 
-    /// Whether a checkpoint of a replica may be wrong.
+    /// Checks whether a repaired replica may still have a wrong checkpoint.
     pub(crate) fn is_suspect(&self, node: usize, shard: ShardId) -> bool {
         self.suspect.contains(&(node, shard))
     }
 }
 
 impl World {
-    /// Schedules the next change, if the plan has any.
+    /// Schedules the next injected state divergence, if the plan enables them.
     pub(crate) fn schedule_divergence(&mut self) {
         let divergence = &mut self.divergence;
         self.queue.push_at_random_time(self.now, &mut divergence.rng, divergence.often, Event::Diverge);
     }
 
-    /// Draws a replica and alters its state.
+    /// Alters the state of a random replica if the fault atlas allows it, and schedules the next divergence.
     pub(crate) fn diverge(&mut self) {
         if self.quiet {
             return;
@@ -137,7 +146,7 @@ impl World {
         self.schedule_divergence();
     }
 
-    /// Alters a replica's state in memory; returns false if it has none.
+    /// Corrupts a replica's in-memory state. Returns false if the replica has no state to corrupt.
     pub(crate) fn alter(&mut self, node: usize, shard: ShardId, random: u64) -> bool {
         let Some(process) = &mut self.machines[node].process else { return false };
         let Some(status) = process.node.shard_status(shard) else { return false };
@@ -151,7 +160,7 @@ impl World {
         true
     }
 
-    /// Makes a replica's key index miss a record; returns false if there is none.
+    /// Hides a random record from a replica's key index. Returns false if there is no record to hide.
     pub(crate) fn alter_tree(&mut self, node: usize, shard: ShardId) -> bool {
         let machine = &mut self.machines[node];
         let Some(status) = machine.shard_status(shard).filter(|status| status.live) else { return false };
@@ -163,8 +172,8 @@ impl World {
         true
     }
 
-    /// Compares a known digest of a state with the model; if they agree, the replica is right again. `loaded` tells
-    /// whether the whole state was read back, so that nothing of the earlier one remains.
+    /// Compares a replica's state digest at `index` with the model, and marks the replica as repaired if they match.
+    /// `loaded` is true if the entire state was reloaded, so that nothing of the earlier state remains.
     pub(crate) fn check_repaired(
         &mut self,
         node: usize,
@@ -178,7 +187,7 @@ impl World {
         }
 
         let Some(since) = self.divergence.altered.get(&(node, shard)).copied() else { return };
-        // The digest of a checkpoint that was frozen before the change proves nothing.
+        // The digest of a checkpoint that was frozen before the alteration proves nothing.
         if self.observer.digest_at(shard, index) != Some(digest) || (!loaded && index <= since) {
             return;
         }
@@ -192,13 +201,13 @@ impl World {
         }
     }
 
-    /// Tells the checkers that a replica's state now stands at an index, and that it continues from there.
+    /// Notifies the checkers that a replica's state was reset to `index` and continues from there.
     pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         let place = self.observer.state_begins(node, shard, index);
         self.report_fact(&Fact::StateReset { place, index });
     }
 
-    /// Makes a change in each shard that has a replica whose state may be wrong.
+    /// Commits a write (by opening a session) in each shard that has a possibly diverged replica.
     pub(crate) fn write_to_diverged_shards(&mut self) {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
@@ -208,7 +217,8 @@ impl World {
         }
     }
 
-    /// Describes a replica that was altered and is not known to be right again.
+    /// Describes an altered replica whose state is not yet known to be correct, or returns `None` if there is none.
+    /// Replicas found to be correct along the way are marked as repaired.
     pub(crate) fn still_diverged(&mut self) -> Option<String> {
         let altered: Vec<_> = self.divergence.altered.keys().copied().collect();
         for (node, shard) in altered {
@@ -228,7 +238,7 @@ impl World {
             let mut others = (0..self.machines.len()).filter(|other| !self.divergence.is_altered(*other, shard));
             let right =
                 others.find_map(|other| self.machines[other].state_digest(shard).filter(|(at, _)| *at == index));
-            // A leader may be ahead of all others at each look.
+            // Fall back to the model, since a leader may be ahead of all other replicas at every check.
             if right.map(|(_, right)| right).or_else(|| self.observer.digest_at(shard, index)) != Some(digest) {
                 return Some(format!("node {} holds a wrong state of shard {shard} at {index}", node + 1));
             }
@@ -249,13 +259,14 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    /// Three nodes without random faults, with a mark every two seconds and little log kept.
+    /// Returns a running three-node cluster with no random faults, a checkpoint mark every two seconds, and little Raft
+    /// log retention.
     fn calm() -> World {
         let mut plan = Plan::draw(1, Options { light: true, ..Options::default() });
         plan.settings.checkpoint_ticks = 40;
         plan.settings.kept_bytes_max = 2 * 1024;
         plan.workload.operations_per_second = 40;
-        // With so many keys, an altered record is not overwritten before the next mark.
+        // With this many keys, an altered record is not overwritten before the next checkpoint mark.
         plan.workload.keys = 2_000;
         let mut world = World::new(plan, Trace::new(None));
         run_for(&mut world, 8);

@@ -1,4 +1,4 @@
-//! Faults of the state of a replica: it diverges, is repaired, or its files are cut off on their way from a peer.
+//! Faults in a replica's state: divergence and its repair, and interrupted transfers of checkpoint files from a peer.
 
 mod cut_streams;
 pub(crate) mod diverged_state;

@@ -1,43 +1,45 @@
-//! Checkpoint files that a replica fetches again under the name of their proven predecessors. A replica has just
-//! received a checkpoint from a peer, and one of its files rots. The node is killed while the same files arrive once
-//! more, and loses its power soon after it has loaded something.
+//! Makes a replica fetch checkpoint files again, under the same name as the verified files that they replace. Right
+//! after a replica receives a checkpoint from a peer, one of the files is corrupted. The node is killed while the same
+//! files are being fetched again, and loses power soon after it loads a state.
 //!
-//! The log still names the first checkpoint then, and the directory of the second has the same name. This takes five
-//! faults in this order within a second or two, which random faults hardly ever produce.
+//! At that point the WAL still refers to the first checkpoint, and the second checkpoint's directory has the same name.
+//! This takes five faults in the right order within a second or two, which random faults hardly ever produce.
 //!
-//! *Never produced*: a rotten file where the atlas does not allow it, and more kills than let the files arrive in the
-//! end.
+//! *Never produced*: a corrupt file where the fault atlas disallows it, or so many kills that the files never arrive.
 
 use fastrand::Rng;
 use kv_core::{checkpoint::job::CheckpointEvent, types::ReplicaId};
 
 use crate::simulator::{plan::Plan, world::World};
 
-/// While files arrive again: percentage of the checkpoint thread's steps after which the node is killed.
+/// Percentage chance that the node is killed after each step of its checkpoint thread, while it is fetching the
+/// checkpoint files again.
 const KILL_PERCENT: u32 = 15;
-/// The most kills before the files are left to arrive.
+/// Maximum number of times that the node is killed before its checkpoint files are allowed to arrive.
 const KILLS_MAX: u32 = 4;
-/// Once the state is loaded: percentage of steps after which the power is lost.
+/// Percentage chance that the node loses power after each step of its checkpoint thread, once it has loaded the
+/// refetched state.
 const POWER_PERCENT: u32 = 25;
-/// A killed node starts again within this many microseconds.
+/// Maximum delay before a killed node restarts, in microseconds.
 const RESTART_MICROS_MAX: u64 = 50_000;
 
-/// The progress of the chain of faults.
+/// The current phase of the fault sequence that makes a replica fetch a checkpoint twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RefetchPhase {
-    /// No replica has received a checkpoint yet.
+    /// The fault sequence is waiting for a replica to receive a checkpoint from a peer.
     Waiting,
-    /// The files have arrived and are proven.
+    /// The replica received the checkpoint files and verified them.
     Received,
-    /// The replica uses the files; one may rot.
+    /// The replica switched to the received checkpoint files, so one of them can now be corrupted.
     Switched,
-    /// A file has rotted, and all must arrive again.
+    /// A checkpoint file was corrupted, so the replica must fetch all the files again. `kills` counts the times that
+    /// the node was killed since.
     Corrupt { kills: u32 },
-    /// The replica has loaded a state again.
+    /// The replica loaded a state again after the corruption, and the node is about to lose power.
     Loaded,
 }
 
-/// Drives the chains of faults.
+/// Drives the fault sequences that make a replica fetch the same checkpoint twice.
 #[derive(Debug)]
 pub(crate) struct Refetches {
     rng: Rng,
@@ -56,7 +58,7 @@ impl Refetches {
         }
     }
 
-    /// Advances the chain by an event of a checkpoint thread.
+    /// Advances the refetch fault sequence in response to an event from a node's checkpoint thread.
     pub(crate) fn observe(&mut self, node: usize, event: &CheckpointEvent) {
         if self.left == 0 {
             return;
@@ -78,7 +80,7 @@ impl Refetches {
 }
 
 impl Plan {
-    /// Draws how many chains there are; only some seeds have any.
+    /// Randomly chooses how many times the run makes a replica fetch a checkpoint twice. Only some seeds do so at all.
     pub(crate) fn draw_refetched(&mut self) {
         let mut rng = self.stream("refetched drawn");
         if rng.bool() && self.faults.happen() && self.nodes > 2 {
@@ -88,7 +90,8 @@ impl Plan {
 }
 
 impl World {
-    /// Injects the chain's next fault after a step of a checkpoint thread, if it is due.
+    /// Injects the next fault of the refetch sequence, if one is due. Called after each step of a node's checkpoint
+    /// thread.
     pub(crate) fn refetch(&mut self, node: usize) {
         let Refetches { rng, left, stage, at } = &mut self.refetches;
         if *left == 0 || self.quiet || node != at.0 {
@@ -101,7 +104,8 @@ impl World {
             RefetchPhase::Switched => {
                 let is_corrupt = self.corrupt_file(node, &format!("{own}set-"), false).is_some();
                 if is_corrupt {
-                    // Without stored indexes the next start finds the rot, and loads nothing before the files are back.
+                    // Without stored key indexes, the next start detects the corruption and loads nothing until the
+                    // files are fetched again.
                     self.machines[node].store.lose();
                 }
                 (if is_corrupt { RefetchPhase::Corrupt { kills: 0 } } else { RefetchPhase::Waiting }, false)

@@ -1,12 +1,13 @@
-//! The remains of an altered state once its replica is right again: the entries that the replica applied in the
-//! meantime, which the checkers have not heard of, and the checkpoints that it wrote.
+//! Tracks what a diverged replica leaves behind once it is repaired: the entries that it applied in the meantime, which
+//! were withheld from the checkers, and the checkpoints that it wrote.
 //!
-//! The entries matter because the replica may have been the only one to apply some of them, and may show their effects
-//! now. A wrong state may give a command a wrong outcome. Up to the index at which the replica is known to be right,
-//! the outcomes are therefore taken from the model.
+//! The entries matter because the replica may be the only one that applied some of them, and it may now expose their
+//! effects. A diverged state can give a command the wrong outcome, so outcomes are taken from the model up to the index
+//! at which the replica is known to be correct.
 //!
-//! The checkpoints matter because a later start may find nothing newer, if the newer files have rotted. Then the
-//! replica is wrong again, as it was when it wrote that checkpoint, and marks have to find it as before.
+//! The checkpoints matter because a later start may fall back to one of them if the newer files are corrupt. The
+//! replica has then diverged again, just as when it wrote that checkpoint, and the digest comparison at checkpoint
+//! marks must detect this as before.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use crate::{
     simulator::world::World,
 };
 
-/// An entry that a replica applied while its state may have been wrong.
+/// A Raft entry that a replica applied while its state may have diverged, and that was withheld from the checkers.
 #[derive(Debug)]
 pub(crate) struct UnreportedEntry {
     pub(crate) place: ReplicaLocation,
@@ -25,36 +26,36 @@ pub(crate) struct UnreportedEntry {
     pub(crate) commands: Vec<AppliedCommand>,
 }
 
-/// The remains of wrong states, by node and shard.
+/// The withheld entries and bad checkpoints left behind by diverged replicas, keyed by node and shard.
 #[derive(Debug, Default)]
 pub(crate) struct RepairedStates {
-    /// The entries that were applied, ascending by index.
+    /// For each replica, the applied entries that were withheld from the checkers, in ascending index order.
     unreported: BTreeMap<(usize, ShardId), Vec<UnreportedEntry>>,
-    /// Checkpoints that hold a wrong state.
+    /// For each replica, the log index and digest of each checkpoint that holds a diverged state.
     bad_checkpoints: BTreeMap<(usize, ShardId), BTreeSet<(LogIndex, Digest)>>,
 }
 
 impl RepairedStates {
-    /// Keeps an entry that a replica has applied. After a load the replica may apply the same entry again; only the
-    /// last time counts.
+    /// Stores an entry that a diverged replica applied, to be reported later. After loading a checkpoint the replica
+    /// may apply the same entry again, and only the last application counts.
     pub(crate) fn keep(&mut self, node: usize, applied: UnreportedEntry) {
         let unreported = self.unreported.entry((node, applied.place.shard)).or_default();
         unreported.retain(|earlier| earlier.entry.index < applied.entry.index);
         unreported.push(applied);
     }
 
-    /// Takes the entries that were kept for a replica.
+    /// Removes and returns the withheld entries of a replica.
     pub(crate) fn take(&mut self, node: usize, shard: ShardId) -> Vec<UnreportedEntry> {
         self.unreported.remove(&(node, shard)).unwrap_or_default()
     }
 
-    /// Forgets a replica that was deleted.
+    /// Discards the withheld entries and bad checkpoints of a deleted replica.
     pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
         self.unreported.remove(&(node, shard));
         self.bad_checkpoints.remove(&(node, shard));
     }
 
-    /// Whether a replica's files hold a wrong state that a start may find.
+    /// Checks whether a replica has a checkpoint with a diverged state that a restart could load.
     pub(crate) fn has_bad_checkpoint(&self, node: usize, shard: ShardId) -> bool {
         self.bad_checkpoints.contains_key(&(node, shard))
     }
@@ -63,7 +64,8 @@ impl RepairedStates {
         self.bad_checkpoints.entry((node, shard)).or_default().insert((index, digest));
     }
 
-    /// Notes that a start has found these checkpoints and loaded the one at `index`. Returns whether that one is wrong.
+    /// Records that a restarted replica found the checkpoints in `found` and loaded the one at `index`. Returns whether
+    /// the loaded checkpoint holds a diverged state.
     fn loads(&mut self, node: usize, shard: ShardId, found: &[(LogIndex, Digest)], index: LogIndex) -> bool {
         let Some(spoiled) = self.bad_checkpoints.get_mut(&(node, shard)) else { return false };
         spoiled.retain(|checkpoint| found.contains(checkpoint));
@@ -76,8 +78,8 @@ impl RepairedStates {
 }
 
 impl World {
-    /// Handles a durable checkpoint of a replica that may be wrong: if the checkpoint is wrong, a later start may load
-    /// it.
+    /// Handles a newly durable checkpoint. If the replica may have diverged and the digest differs from the model's,
+    /// records the checkpoint as bad, because a later start may load it.
     pub(crate) fn wrote_checkpoint(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
         let may_be_wrong = self.divergence.is_altered(node, shard) || self.divergence.is_suspect(node, shard);
         if may_be_wrong && self.observer.digest_at(shard, index) != Some(digest) {
@@ -85,7 +87,8 @@ impl World {
         }
     }
 
-    /// Handles the checkpoint that a start has loaded: if it holds a wrong state, the replica is wrong again.
+    /// Handles a checkpoint that was loaded at startup. If it holds a diverged state, marks the replica as diverged
+    /// again.
     pub(crate) fn loaded_checkpoint(
         &mut self,
         node: usize,
@@ -100,9 +103,9 @@ impl World {
         }
     }
 
-    /// Tells the checkers which entries a replica has applied since its state was altered, now that it is known to be
-    /// right at `right_at`. If the whole state was loaded, the replica will apply the entries after that again, and
-    /// they are left out.
+    /// Reports to the checkers the entries that a replica applied since its state was altered, now that the state is
+    /// known to be correct at `right_at`. If the entire state was reloaded (`loaded`), entries after `right_at` are
+    /// omitted, because the replica will apply them again.
     pub(crate) fn report_withheld_entries(&mut self, node: usize, shard: ShardId, right_at: LogIndex, loaded: bool) {
         let mut last = None;
         for UnreportedEntry { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
