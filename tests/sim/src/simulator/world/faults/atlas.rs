@@ -57,8 +57,8 @@ impl Atlas {
         Self { shards, logs: BTreeSet::new(), files: BTreeMap::new(), removed: BTreeSet::new(), is_closed: false }
     }
 
-    /// Replaces the Raft group memberships with the current ones. While `is_closed` is true, no further corruption is
-    /// allowed.
+    /// Replaces the Raft group memberships with the current ones. While `is_closed` is true, new corruption is
+    /// disallowed.
     pub fn update_groups(&mut self, groups: BTreeMap<ShardId, Group>, is_closed: bool) {
         self.shards = groups;
         self.is_closed = is_closed;

@@ -267,8 +267,8 @@ impl World {
         self.data.topics.is_draining = false;
     }
 
-    /// Returns the extra time, in microseconds, that draining the topic may take if a shard lacks the capacity to let
-    /// all consumers and subscribers wait.
+    /// Returns the extra time, in microseconds, that draining the topic may take if a shard has too little capacity to
+    /// let all consumers and subscribers wait.
     ///
     /// A consumer whose wait is rejected claims only after that wait's deadline. In an ordered group it then gets a
     /// single message.

@@ -5,7 +5,8 @@
 //! At that point the WAL still refers to the first checkpoint, and the second checkpoint's directory has the same name.
 //! This takes five faults in the right order within a second or two, which random faults hardly ever produce.
 //!
-//! *Never produced*: a corrupt file where the fault atlas disallows it, or so many kills that the files never arrive.
+//! *Never produced*: a corrupt file where the fault atlas disallows it, or repeated kills that keep the files from ever
+//! arriving.
 
 use fastrand::Rng;
 use kv_core::{checkpoint::job::CheckpointEvent, types::ReplicaId};
