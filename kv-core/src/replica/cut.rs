@@ -44,8 +44,8 @@ pub(crate) struct PinOrigin {
 
 /// The steps of a cut, in protocol order.
 impl Replica {
-    /// Returns this leader's shard, term and arc if it can take part in a cut, or `None` otherwise. `backup` is the
-    /// backup's id, or `None` for a snapshot cut.
+    /// Returns this leader's shard, term and arc (hash range) if it can take part in a cut, or `None` otherwise.
+    /// `backup` is the backup's id, or `None` for a snapshot cut.
     pub(crate) fn ready_for_cut(&self, backup: Option<CutId>) -> Option<ReadyLeader> {
         let state = self.pinnable_state().ok()?;
         let is_ready = self.leads()

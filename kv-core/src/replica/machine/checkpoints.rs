@@ -105,8 +105,8 @@ pub(super) struct CheckpointState {
     is_wanted: bool,
     /// Whether a checkpoint was due at the last check. The next event loop turn that touches the replica checks again.
     is_due: bool,
-    /// Whether this shard is keeping the oldest WAL segment from being freed. If so, no entries up to the confirmed
-    /// checkpoint are retained for followers.
+    /// Whether the node requested that the Raft log be truncated all the way to the confirmed checkpoint, for example
+    /// to free the oldest WAL segment. If so, no earlier entries are retained for lagging followers.
     is_pinned: bool,
     /// When a checkpoint last finished or the Raft log was last truncated, on the steady clock.
     progress_at: Option<Time>,

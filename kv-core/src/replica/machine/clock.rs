@@ -91,8 +91,8 @@ impl ShardClock {
         self.own.now(steady)
     }
 
-    /// Returns whether the replica is waiting for the other replicas' time estimates. A leader must not write a time
-    /// until then, because that would invalidate those estimates.
+    /// Returns whether the replica is waiting for the other replicas' time estimates. A leader must not write a time to
+    /// the log while it waits, because that would invalidate those estimates.
     pub(super) fn awaits_estimates(&self, state: Option<&ShardState>) -> bool {
         self.request_ticks.is_some() && state.is_some_and(shares_time)
     }

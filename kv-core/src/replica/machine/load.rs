@@ -303,7 +303,8 @@ impl Machine {
         self.receiver.handle_offer(offer, &self.phase, &self.loads, consensus, cx)
     }
 
-    /// Resends any requests for a state or its pieces that a peer hasn't answered. Called on every tick.
+    /// Retries any unanswered request for a peer's checkpoint or for a piece of its files, and times out a stalled
+    /// transfer. Called on every tick.
     pub(crate) fn tick_transfer(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receiver.tick(&self.phase, consensus, cx);
     }

@@ -68,7 +68,7 @@ const MARK_INTERVAL_TICKS_MIN: u64 = 2;
 const DISPUTE_TICKS: u64 = 40;
 const DISPUTE_DOUBLINGS_MAX: u32 = 8;
 /// How long a replica's request for a state is remembered, in microseconds. A replica without a state repeats its
-/// request every second, so after this long it may have obtained one.
+/// request every second, so one that has sent no request for this long may have obtained a state.
 const STATE_REQUEST_AGE_MICROS_MAX: u64 = 20_000_000;
 /// Limit on the size of committed but unconfirmed entries, as a multiple of `checkpoint_log_bytes_max`. Beyond it, the
 /// leader rejects writes.
@@ -444,8 +444,8 @@ impl Marks {
         wants_mark
     }
 
-    /// Returns whether a leader that is rejecting writes because too much is committed but unconfirmed should propose
-    /// another checkpoint mark.
+    /// Returns whether this leader should propose another checkpoint mark because the committed but unconfirmed entries
+    /// have reached the size limit for bulk writes, so that it is holding writes back.
     ///
     /// The replicas may each have taken a checkpoint without a mark, at different indexes. There is then nothing to
     /// confirm and, with no writes being accepted, no mark would be due until the next periodic checkpoint.
