@@ -14,7 +14,7 @@ use crate::{admin::format::node_names, text::shown};
 /// The error message with which a node rejects peers while it waits for the response to its join request.
 pub const STILL_JOINING: &str = "the node is still joining the cluster";
 /// The error message that a new node reports for a peer whose shard map doesn't include the new node yet.
-pub const NOT_HEARD_OF: &str = "it does not know this node yet";
+pub const NOT_HEARD_OF: &str = "it has not heard of this node yet";
 
 /// A connectivity failure: a node responds to this client, but some of its peers can't reach it. Displays as a
 /// sentence.
@@ -97,7 +97,7 @@ mod tests {
 
         for (from, to, reason, is_broken) in [
             (1, 2, STILL_JOINING, false),
-            (2, 1, NOT_HEARD_OF, false),
+            (2, 1, "it has not heard of this node yet", false),
             (2, 1, STILL_JOINING, true),
             (1, 2, "Connection refused", true),
         ] {
