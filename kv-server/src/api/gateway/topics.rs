@@ -363,6 +363,6 @@ impl Relay for GatewayRelay {
 
 impl fmt::Debug for GatewayRelay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Agent").finish_non_exhaustive()
+        f.debug_struct("GatewayRelay").finish_non_exhaustive()
     }
 }
