@@ -292,8 +292,8 @@ impl Machine {
         state.due_keys(tree, now, appended_bytes_max)
     }
 
-    /// Returns whether the replica is still waiting for the other replicas' time estimates. Until they arrive, it must
-    /// not write a time to the Raft log.
+    /// Returns whether the replica is still waiting for the other replicas' time estimates. It must not write a time to
+    /// the Raft log while it waits.
     pub(crate) fn awaits_time_estimates(&self) -> bool {
         self.clock.awaits_estimates(self.state())
     }

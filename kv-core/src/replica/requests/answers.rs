@@ -387,8 +387,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Responds to the durability waits whose write is no longer undecided, for example because it was committed or
-    /// lost.
+    /// Responds to the durability waits whose write is known to be committed or lost, or whose outcome can no longer be
+    /// determined.
     pub(super) fn answer_durable_waits(&mut self, state: &ShardState, cx: &mut Context<'_>) {
         self.durable_waits.retain(|wait| {
             let result = match tagged_durability(state.header(), *cx.cluster, wait.token) {

@@ -33,6 +33,8 @@ use crate::{
 /// Number of pending commands in a shard at which a node stops queueing its own internal commands, and retries later
 /// instead. Without this limit they would pile up while a leader has no quorum: the leader reissues such commands
 /// repeatedly, and every node keeps reporting its address to the meta shard.
+///
+/// Outside the meta shard, only maintenance commands count towards the limit, and each counts double.
 pub const INTERNAL_COMMANDS_MAX: usize = 16;
 
 impl Requests {

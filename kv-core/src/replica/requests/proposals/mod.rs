@@ -41,8 +41,8 @@ const QUEUED_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub(super) struct CommandWaiter {
     pub(super) request: RequestId,
     pub(super) deadline: Time,
-    /// Whether the request already received a response, because it was acknowledged early as an async write or because
-    /// it timed out.
+    /// Whether the request already received a response, for example because it was acknowledged early as an async write
+    /// or because it timed out. Always true for an internal command, which has no client.
     pub(super) answered: bool,
 }
 
@@ -94,8 +94,8 @@ struct EntryTotals {
     early_bytes: usize,
 }
 
-/// A replica's progress in starting a new generation, which it must do the first time it becomes leader after being
-/// opened. See [`crate::state::record::generations`].
+/// A replica's progress in starting a new generation, which it must do before the first command that it proposes after
+/// being opened. See [`crate::state::record::generations`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OwnGeneration {
     #[default]
@@ -230,8 +230,8 @@ impl Proposals {
         }
     }
 
-    /// Returns the highest log index with an early-acknowledged async write. Reads wait for this index, so that clients
-    /// can read their own writes.
+    /// Returns the highest log index that linearizable reads must wait for. It covers the early-acknowledged async
+    /// writes, so that clients can read their own writes, and the entries included in a consistent cut.
     pub(super) fn acknowledged_up_to(&self) -> LogIndex {
         self.acknowledged
     }
