@@ -165,8 +165,9 @@ pub trait FileDisk: FileSource {
         Ok(())
     }
 
-    /// Evicts the `bytes` bytes at `offset` from the page cache, and leaves most of the rest of the file cached.
-    /// Intended for a caller that reads the file sequentially from the start, and calls this before each read.
+    /// Ensures that a sequential reader gets the `bytes` bytes at `offset` from the device rather than the page cache,
+    /// while leaving most of the rest of the file cached. The caller must read the file from its start, and call this
+    /// before each read.
     ///
     /// # Errors
     /// Fails if the file can't be opened.

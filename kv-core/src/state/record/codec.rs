@@ -28,8 +28,8 @@ use crate::model::{
 const HEADER_FORMAT: u8 = 1;
 /// Format byte of a state header whose feature level is above `Level::FIRST`. The level follows this byte.
 const HEADER_FORMAT_WITH_LEVEL: u8 = 2;
-/// Format byte of a state header that has both a feature level and a nonzero shard time. The time is stored after the
-/// fields of the previous format, followed by the time of each pending split.
+/// Format byte of a state header that has both a feature level and a nonzero shard time. The shard time is stored after
+/// `strays_since`, followed by the time of each pending split.
 const HEADER_FORMAT_WITH_TIME: u8 = 3;
 /// Flag that can be combined with header formats 2 and 3, from feature level 3 on. It indicates that the header ends
 /// with the shard's backup and restore status, followed by the restore status of each pending split.

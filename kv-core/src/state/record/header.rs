@@ -26,7 +26,8 @@ pub struct StateHeader {
     pub term: Term,
     /// The range of the hash ring that the shard owns, or `None` for the meta shard.
     pub arc: Option<shard_map::Arc>,
-    /// The version of the shard's arc, as recorded in the shard map.
+    /// The shard's epoch as of its creation or its last split. The epoch in the shard map can be higher, because it
+    /// also increases when the shard's replicas change.
     pub epoch: Epoch,
     /// The most recently assigned revision.
     pub revision: Revision,
@@ -41,8 +42,8 @@ pub struct StateHeader {
     /// Split children that are not yet serving independently. This field and `strays_since` keep their names because
     /// they have been public since release 0.1.1.
     pub offshoots: Vec<SplitChild>,
-    /// The log index at which the last split was settled, if this shard may still hold leftover records of the split
-    /// child. Otherwise 0.
+    /// The log index of the last settled split or recovery, if this shard may still hold leftover records that belong
+    /// to another shard. Otherwise 0.
     pub strays_since: LogIndex,
     /// The shard's replicated clock, against which keys expire.
     pub time: LogTime,
@@ -108,7 +109,7 @@ pub struct Footer {
     pub digest: Digest,
 }
 
-/// A new shard created by a split that is not yet serving independently, as recorded in its parent's state header.
+/// A shard that was created by a split and is not yet serving independently, as recorded in its parent's state header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitChild {
     /// The split command that created the child shard.

@@ -1,5 +1,5 @@
-//! A map keyed by write sequence number. Keys mostly arrive in ascending order, and an insert is usually accompanied by
-//! a removal.
+//! A map keyed by write sequence number. Keys mostly arrive in ascending order, and are mostly removed in the same
+//! order.
 //!
 //! The map is a sorted deque. Appending a new highest key and removing the lowest key need no search. Inserting or
 //! removing in the middle shifts the entries on the shorter side. Unused capacity is released, because there are many

@@ -172,8 +172,8 @@ impl Participant<'_> {
             Some(outcome) => return Ok(decision_of(outcome)),
         };
 
-        // Keys without a granted lock belong to the primary shard. They were never locked for this transaction, so they
-        // must be unlocked now.
+        // Keys without a granted lock belong to the primary shard. They were never locked for this transaction, so it
+        // can only commit if no other transaction holds a lock on them.
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
         // A split may have moved one of the primary shard's keys to another shard since the transaction started.
         let is_free = |key: &Key| self.writer.header.owns(key) && self.locks.of(key).is_none();

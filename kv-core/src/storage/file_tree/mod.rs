@@ -93,8 +93,8 @@ pub struct FileTree<F> {
 /// The reason for a key lookup, which determines how the lookup uses the row cache and metrics.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LookupPurpose {
-    /// A client's get. Only these lookups fill the row cache, because a write is about to replace the record that it
-    /// reads.
+    /// A client's get. Only these lookups fill the row cache. There is no point in caching the record that a write
+    /// reads, because the write is about to replace it.
     Get,
     /// A prefetch. The event loop will repeat the lookup, and count it in the metrics then.
     Fetch,

@@ -16,8 +16,8 @@ use crate::{
 /// Bloom filter bits per key for a base file, if the memory budget allows. With [`HASHES_MAX`] hashes, the false
 /// positive rate is 0.4%.
 const BASE_BITS_PER_KEY: u64 = 12;
-/// Bloom filter bits per key for a delta file, giving a false positive rate of 0.1%. It is lower than for a base file
-/// because most lookups check every delta, so their false positives add up.
+/// Bloom filter bits per key for a delta file, if the memory budget allows. This gives a false positive rate of 0.1%.
+/// Deltas get more bits than a base file because most lookups check every delta, so their false positives add up.
 const DELTA_BITS_PER_KEY: u64 = 16;
 /// Maximum uncompressed size in bytes of a section that combines several compressed blocks. This is about the size of
 /// one uncompressed block.
