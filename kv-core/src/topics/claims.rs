@@ -185,8 +185,9 @@ impl Draft<'_> {
             + if returns > 0 { returns.min(return_capacity(group, now) as u64) } else { 0 }
     }
 
-    /// Applies a consumer's acknowledgements, and returns how many there were. A delivery can still be acknowledged
-    /// after its visibility timeout, until another claim takes the offset.
+    /// Applies a consumer's settlements, each of which completes, retries, extends or releases a delivery. Returns the
+    /// number of settlements. A delivery can still be settled after its visibility timeout, until another claim takes
+    /// the offset.
     pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> PlanResult<usize> {
         let mut change = self.change(name)?;
         for &Settlement { offset, token, verdict } in settlements {

@@ -26,7 +26,8 @@ pub(super) struct Pages {
     old_index: Index,
     loaded: BTreeMap<u64, Offsets>,
     changed: BTreeSet<u64>,
-    /// The numbers of the pages in whose offset span this command may have added ranges to the head.
+    /// The numbers of the pages that cover offsets at which this command may have fragmented the head's list. The head
+    /// may spill ranges into these pages.
     scattered: BTreeSet<u64>,
     /// Whether a page was missing or unreadable. Such a page is treated as empty, and the command is rejected when it
     /// finishes.
@@ -49,7 +50,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Returns the number of listed offsets, in both the head and the pages.
+    /// Returns the number of message offsets that the partition lists, counting those in its head record and in its
+    /// pages.
     pub(super) fn count_listed(&self) -> u64 {
         self.head.stored.count() + self.pages.index.count()
     }
@@ -72,7 +74,8 @@ impl Draft<'_> {
         in_head.into_iter().chain(in_page).min()
     }
 
-    /// Removes an offset from the head or its page, and returns whether it was listed.
+    /// Removes a message offset from the partition's list, whether it is in the head record or in a page. Returns
+    /// whether the offset was listed.
     pub(super) fn unlist(&mut self, offset: u64) -> bool {
         self.head.stored.remove(offset) || self.take_from_page(offset)
     }

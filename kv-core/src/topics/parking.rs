@@ -52,7 +52,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Returns whether there may be parked messages at or above offset `from` that the search has not found yet.
+    /// Returns whether there may be parked messages (stored, but unlisted while their retries wait) at or above offset
+    /// `from` that the search has not found yet.
     pub(super) fn needs_search(&self, from: u64) -> bool {
         self.next_to_search() >= Some(from)
     }

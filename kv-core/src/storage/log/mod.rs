@@ -298,7 +298,7 @@ impl<D: LogDisk> Log<D> {
             self.failed = false;
         }
 
-        // Segments are only recycled by appends, and an idle node has none, so append empty batches.
+        // Only appends recycle segments, and an idle node makes no appends, so append empty batches.
         let empty = LogBatch { number: BatchNumber(0), records: Vec::new(), level: Level::FIRST, is_disk_full: false };
         while self.oldest <= last && self.oldest < self.oldest_needed() {
             self.append(&empty)?;
