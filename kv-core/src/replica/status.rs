@@ -93,7 +93,8 @@ pub struct ShardStatus {
     pub restoring: Option<u64>,
     /// The digest of the newest checkpoint that this replica wrote or verified.
     pub digest: Option<Digest>,
-    /// Number of requests that are pending on this replica.
+    /// Number of requests that are pending on this replica. Long polls for topic messages are not counted, and scans
+    /// and watches only count while they wait for a lock or a leadership confirmation.
     pub waiting: usize,
     /// The status of the group's other replicas. Empty unless this replica is the leader.
     pub followers: Vec<FollowerStatus>,

@@ -75,9 +75,11 @@ pub struct Router {
     /// The last known leader of each shard, in the same order as the shard map's rows.
     leaders: Vec<(ShardId, Option<NodeId>)>,
     routes: routes::Routes,
-    /// The recent responses and failures of each node. Only contains nodes that are in the shard map.
+    /// The recent responses and failures of each node. Nodes that are not in the shard map are dropped when the map is
+    /// replaced.
     health: BTreeMap<NodeId, Health>,
-    /// The adaptive throttling state of each node. Only contains nodes that are in the shard map.
+    /// The adaptive throttling state of each node. Nodes that are not in the shard map are dropped when the map is
+    /// replaced.
     throttles: BTreeMap<NodeId, throttle::Throttle>,
     /// The client's zone, if one is configured.
     zone: Option<String>,
@@ -127,7 +129,7 @@ impl Router {
     }
 
     /// Returns whether the shard map is missing or known to be stale, in which case the caller should fetch one from
-    /// any node. Stays `true` until [`Router::update_map`] is called.
+    /// any node. Stays `true` until the caller passes in a node's map, for example with [`Router::update_map`].
     #[must_use]
     pub fn map_wanted(&self) -> bool {
         self.map_wanted

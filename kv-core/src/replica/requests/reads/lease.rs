@@ -8,7 +8,8 @@
 //! quorum that could elect another leader includes either a voter that made the promise or this leader itself.
 //!
 //! The server uses `CLOCK_BOOTTIME`, or `CLOCK_MONOTONIC` on macOS. A promise lasts for three quarters of the election
-//! timeout. A node counts as paused once it stalls for a quarter of that timeout, or for 1 s.
+//! timeout. A node counts as paused if the gap between two event loop turns exceeds a quarter of that timeout or 1 s,
+//! whichever is shorter.
 //!
 //! Invariant: the quorum is evaluated each time the lease is used, against the configuration at that moment.
 //!
