@@ -417,6 +417,7 @@ struct KeyAccess {
     is_own: bool,
     /// Whether the shard is closed to the command because a restore is running.
     is_closed: bool,
-    /// Whether a cross-shard transaction holds a lock on any of the command's keys.
+    /// Whether a cross-shard transaction holds a lock on any of the command's keys. Also set for a topic command that
+    /// is deferred because the log entry has used up its budget for topic work.
     is_locked: bool,
 }

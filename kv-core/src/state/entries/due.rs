@@ -58,7 +58,7 @@ pub(crate) struct DueKeys {
 /// The kinds of expiring keys, each of which has its own backlog of keys that had to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BacklogKind {
-    /// A key outside any topic. Its expiry only waits for a lock on the key itself.
+    /// Any key other than a topic's messages, timers and clocks. Its expiry only waits for a lock on the key itself.
     Ordinary,
     /// A topic key: an old message, a retry or a clock. Its expiry waits for any lock in its partition.
     OfTopic,

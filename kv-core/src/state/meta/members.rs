@@ -50,7 +50,7 @@ impl ClusterState {
             self.record_host(self.last_node, host, changes);
 
             // The host's other members hand replicas to the new one, and may lose all their leaderships in the process,
-            // so refill them too.
+            // so mark them as filling too.
             self.refill(host, changes);
         }
 
