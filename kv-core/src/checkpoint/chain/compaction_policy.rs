@@ -71,14 +71,15 @@ const AT_REST_DELTAS_PERCENT: u64 = 10;
 /// percentage of the state's size.
 const FULL_DISK_PERCENT: u64 = 5;
 /// The amount of obsolete data that triggers a major compaction even though files are pinned, as a percentage of the
-/// state's size. A replica move finishes at about half of this if writes arrive at a quarter of the move's rate.
+/// state's size. If writes arrive at a quarter of a replica move's transfer rate, about half of this amount accumulates
+/// before the move finishes.
 const PINNED_PERCENT: u64 = 200;
-/// For each step of this many percentage points beyond [`OBSOLETE_PERCENT`], checkpoint writes yield one more turn to
-/// an overdue major compaction. Memtables then fill up and gradually throttle clients. Yielding all turns immediately
-/// would nearly stall a shard whose compaction is only slightly late.
+/// For each step of this many percentage points beyond [`OBSOLETE_PERCENT`], checkpoint writes yield one more turn on
+/// the checkpoint thread to an overdue major compaction. Memtables then fill up and gradually throttle clients.
+/// Yielding all turns immediately would nearly stall a shard whose compaction is only slightly late.
 const URGENCY_STEP_PERCENT: u64 = 3;
-/// Maximum number of turns that a checkpoint write yields to compactions per turn of its own. This is about twice the
-/// work that compactions do per record, so they catch up.
+/// Maximum number of turns on the checkpoint thread that a checkpoint write yields to compactions per turn of its own.
+/// This is about twice the work that compactions do per record, so they catch up.
 const URGENCY_MAX: u64 = 15;
 
 /// The file counts at which compactions are due: [`COMPACTION_TRIGGER_FILES`] and [`FILES_MAX`], or fewer in
@@ -128,8 +129,8 @@ pub(crate) struct DueCompactions {
     /// minor compactions must continue concurrently.
     pub(crate) long: Option<Range<usize>>,
     pub(crate) minor: Option<Range<usize>>,
-    /// Number of turns that a checkpoint write yields to the major compaction per turn of its own, so that the disk
-    /// doesn't fill up.
+    /// Number of turns on the checkpoint thread that a checkpoint write yields to the major compaction per turn of its
+    /// own, so that the disk doesn't fill up.
     pub(crate) urgency: u32,
 }
 
@@ -260,8 +261,8 @@ impl CompactionThresholds {
         }
     }
 
-    /// Returns the number of turns that a checkpoint write yields to compactions per turn of its own, while a chain of
-    /// `files` files is waiting for compaction.
+    /// Returns the number of turns on the checkpoint thread that a checkpoint write yields to compactions per turn of
+    /// its own, while a chain of `files` files is waiting for compaction.
     ///
     /// A growing shard has no obsolete data, so [`DueCompactions::urgency`] stays 0, yet compactions rewrite each of
     /// its bytes several times. With only every other turn, they would fall behind until a full chain stalled the

@@ -50,8 +50,7 @@ impl ClosingFile {
         Self { writer, description, steps, reader: None, plan: None, index: None }
     }
 
-    /// Like `new`, but also builds the file's key index during the read-back, so that the file can be attached to a
-    /// tree.
+    /// Like `new`, but also builds the file's key index during the read-back, so that the file can then serve reads.
     pub(crate) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &dyn FileTrees) -> Self {
         Self { plan: Some(store.plan(description.bytes)), ..Self::new(writer, description) }
     }
@@ -70,7 +69,8 @@ impl ClosingFile {
         }
     }
 
-    /// Attaches the file to the replica's tree, which then serves reads from it. The file must already be durable.
+    /// Attaches the file to the replica's tree (its part of the key index), which then serves reads from it. The file
+    /// must already be durable.
     pub(crate) fn attach(&mut self, store: &dyn FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
         assert!(self.steps.is_empty(), "a tree reads only durable files");
         store.attach(tree, &self.writer.path(), self.index.take().expect("it was stored before the rename").index)

@@ -28,8 +28,8 @@ use crate::{
 
 /// Number of bytes to read from the file at a time.
 const READ_BYTES: usize = 256 * 1024;
-/// Maximum size of a footer. Larger footers are rejected. In practice, 4,096 Raft terms take up to 80 KiB, and
-/// configurations add little.
+/// Maximum size of a footer. Larger footers are rejected. Real footers are far smaller: they list at most 4,096 Raft
+/// terms, which take up to 80 KiB, and configurations add little.
 const FOOTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A checkpoint file's footer and description, read without reading the rest of the file.

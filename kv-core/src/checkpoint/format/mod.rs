@@ -58,7 +58,7 @@ const SAVED_BYTES_LIMIT: u64 = 1 << 48;
 /// Whether a checkpoint file is a base or a delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FileKind {
-    /// A file with the changes since the previous checkpoint.
+    /// A file with the changes since the previous file in the chain.
     Delta,
     /// A file with a replica's complete state.
     Base,

@@ -65,7 +65,8 @@ impl ChildSumTask {
         else {
             let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };
 
-            // There is no result if the confirmed checkpoint predates the split, or if the split is already settled.
+            // There is no result if the confirmed checkpoint predates the split, or if the split is already settled,
+            // meaning that the child serves independently.
             let kept = header.offshoots.iter().find(|kept| kept.shard() == self.child);
             let Some(kept) = kept else { return Ok(Progress::Done) };
             let child =
