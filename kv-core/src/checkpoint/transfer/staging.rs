@@ -38,8 +38,8 @@ use crate::{
     },
 };
 
-/// Number of received chunks (2 MiB) between fsyncs. A WAL fsync may have to wait for all the data that is flushed to
-/// the device in one go.
+/// Number of received chunks after which a staged file is fsynced, which amounts to 2 MiB. A WAL fsync may have to wait
+/// for all the data that is flushed to the device in one go.
 const UNSYNCED_PIECES_MAX: u32 = 8;
 
 /// The state of a staging directory that this process created to receive a checkpoint.
@@ -66,8 +66,8 @@ pub(super) fn stage_failure(error: DiskError) -> TaskError {
     }
 }
 
-/// Converts an fsync error that occurred during staging. A missing file only aborts the stream, whereas any other fsync
-/// failure terminates the process.
+/// Converts an fsync error that occurred during staging. A missing file only aborts the stream. Any other failure
+/// remains a disk error, which terminates the process unless the disk is merely full.
 pub(super) fn lost_or_fatal(error: DiskError) -> TaskError {
     if error.kind == DiskErrorKind::NotFound { stage_failure(error) } else { error.into() }
 }

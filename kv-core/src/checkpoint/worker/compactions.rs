@@ -107,8 +107,8 @@ pub(super) struct CompactionLane {
     /// compactions.
     was_verification: bool,
     scrubs_before_verification: u32,
-    /// The replicas whose compaction ran out of disk space and needs a retry. Nothing else might trigger the compaction
-    /// again, since the node rejects puts while its disk is full.
+    /// The replicas whose compaction ran out of disk space and needs a retry. There may be no new checkpoint to trigger
+    /// the compaction again, since the node rejects puts while its disk is full.
     awaiting_space: BTreeMap<ReplicaId, NoSpaceRetry>,
     /// Whether the node is rejecting puts because its disk is full.
     pub(super) is_disk_full: bool,
@@ -198,9 +198,9 @@ impl CompactionLane {
         }
     }
 
-    /// Returns the number of turns that a checkpoint write yields to this lane per turn of its own, so that neither the
-    /// disk nor a file chain fills up. Only the chains of `growing` replicas can fill up, and extra turns help only
-    /// replicas that have work in this lane.
+    /// Returns the number of turns on the checkpoint thread that a checkpoint write yields to this lane per turn of its
+    /// own, so that neither the disk nor a file chain fills up. Only the chains of `growing` replicas can fill up, and
+    /// extra turns help only replicas that have work in this lane.
     pub(super) fn urgency(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
         let mut urgency = self.long.running.as_ref().map_or(0, |running| running.urgency);
         for replica in growing {

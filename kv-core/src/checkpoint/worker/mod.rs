@@ -52,7 +52,7 @@ pub struct Worker {
     turn: usize,
     /// The pending scrub job: the replica to read, and the number of slices still to read.
     scrub: Option<(ShardId, ReplicaId, u64)>,
-    /// Number of steps that the pending scrub job has been waiting for.
+    /// Number of steps of other work that ran while the scrub job was pending.
     scrub_waited: u32,
     /// The headroom reported in the most recent [`CheckpointEvent::CompactionHeadroom`].
     compaction_headroom_bytes: Option<u64>,
@@ -67,7 +67,8 @@ const LANES: usize = 5;
 const SCRUB_WAITS_STEPS_MAX: u32 = 64;
 
 impl Worker {
-    /// Creates a worker with no replicas loaded. The first job for each replica must be a load.
+    /// Creates a worker with no replicas loaded. A replica must be loaded before any job that reads or extends its
+    /// checkpoints.
     pub fn new(files: Box<dyn FileDisk>, store: Box<dyn FileTrees>) -> Self {
         Self {
             cx: WorkerContext::new(files, store),

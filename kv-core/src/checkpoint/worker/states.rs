@@ -37,7 +37,7 @@ pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     load: Option<(Box<LoadTask>, LoadInfo)>,
     write: Option<Box<WriteTask>>,
-    /// Number of turns that the checkpoint write yields to other work before its next step.
+    /// Number of turns on the checkpoint thread that the checkpoint write yields to other work before its next step.
     turns_to_yield: u32,
 }
 
