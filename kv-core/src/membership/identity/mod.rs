@@ -138,7 +138,7 @@ pub fn check_handshake(local_state: LocalNodeState<'_>, meant: NodeId, hello: &H
     match check_identity(record, map, &own, hello) {
         Ok(()) => Ok(Admission::Member),
         // An initial member is admitted so that a bootstrap message can tell it what to do. A non-member gets no
-        // connection for such a message, so the rejection has to explain it.
+        // connection for such a message, so the rejection itself has to carry the advice.
         Err(Refusal::Unfounded) => match record.member(hello.node) {
             Some(_) if was_removed(map, hello.node) => Err(Refusal::Removed { node: hello.node }),
             Some(_) => Ok(Admission::BootstrapOnly),

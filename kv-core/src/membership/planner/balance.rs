@@ -48,7 +48,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
         for node in self.filling() {
             // When a host's members divide a small number of shards, the division leaves a remainder, which the pending
-            // splits would multiply.
+            // splits would multiply. So keep filling until the splits are done.
             let awaits_splits = self.splits_are_due() && self.partners.on_host_of(node.node).len() > 1;
             if !awaits_splits && self.next_move(node, |_| true).is_none() {
                 self.commands.push(ClusterCommand::MarkFilled { node: node.node });

@@ -25,8 +25,8 @@
 //! Invariant: the planner never lowers the number of a shard's reachable replicas on its own. Setting `replication` can
 //! lower it. So can removing a node if no other node can take its replicas: four replicas then become three, but two
 //! remain two, since a single copy would be worse. The only exception is the meta shard. It shrinks to three replicas
-//! if only three would survive the loss of a zone, and it shrinks to let a node drain as long as it still tolerates as
-//! many failures as the other shards.
+//! if three would survive the loss of a zone but more would not, and it shrinks to let a node drain as long as it still
+//! tolerates as many failures as the other shards.
 //!
 //! Invariant: the sequence of commands terminates. Rebalancing only moves a replica if the receiver has at least two
 //! fewer replicas than the donor, adjusted for weight.
@@ -312,7 +312,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     /// Returns how many replicas a shard should have once the `going` nodes are gone, and how many failures it must
-    /// still tolerate unless an operator is removing those nodes. `before` is the shard's current replica count.
+    /// still tolerate unless an operator is removing those nodes. `before` is the shard's current or planned replica
+    /// count, whichever is higher, capped at the replication factor if an administrator set that.
     fn replica_target(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than the replication factor keeps those that add to its fault tolerance.
@@ -356,8 +357,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     /// Chooses the node for an additional replica of a shard that already has replicas on `nodes`. Prefers the node
-    /// that keeps the fewest replicas in one zone, then a node whose ring slice contains the shard, then the least
-    /// loaded node.
+    /// that keeps the shard's crowding (the largest number of its replicas in any one zone) lowest, then a node whose
+    /// ring slice contains the shard, then the least loaded node.
     ///
     /// Returns `None` if there is no candidate, or if the best candidate is already receiving the maximum number of
     /// replicas.

@@ -8,7 +8,7 @@
 //! splits.
 //!
 //! A move or repair cancels a split whose data a quorum hasn't copied yet, and otherwise waits for the split to finish.
-//! A move or split defers the shard's compactions until the shard reaches three times its size.
+//! A move or split defers the shard's compactions until its files reach three times the size of its live data.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 

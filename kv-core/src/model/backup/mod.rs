@@ -32,10 +32,10 @@ use super::{
     types::{Digest, LogIndex, LogTime, Revision, Term},
 };
 
-/// Minimum time for which a leader may pause writes during a backup cut, in microseconds. The client can request a
-/// longer hold. The cut fails if the hold expires.
+/// Lower bound on the timeout of a backup cut's write pause, in microseconds. The client can request a longer timeout.
+/// The cut fails if the timeout expires.
 pub const HOLD_MICROS_MIN: u64 = 500_000;
-/// Maximum time for which a client can have a leader pause writes during a backup cut, in microseconds.
+/// Upper bound on the timeout that a client can request for a backup cut's write pause, in microseconds.
 pub const HOLD_MICROS_MAX: u64 = 10_000_000;
 /// Maximum time that a leader takes to respond to a backup's `Prepare` step, in microseconds. If it isn't ready by
 /// then, it responds with [`BackupAnswer::Pending`].

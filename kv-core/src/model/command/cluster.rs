@@ -122,7 +122,8 @@ pub enum ClusterCommand {
         plan: MapVersion,
         /// The voting replicas of the Raft group.
         voters: Vec<ReplicaPlace>,
-        /// The non-voting replicas of the Raft group.
+        /// The Raft group's other replicas: its learners and, in a joint configuration, the voters that are being
+        /// demoted.
         others: Vec<ReplicaPlace>,
     },
     /// Records that a node has deleted replicas that were removed from their Raft groups.
