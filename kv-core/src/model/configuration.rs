@@ -197,8 +197,8 @@ impl Configuration {
     /// # Errors
     /// Fails if the change is not valid for this configuration, or belongs to an outdated plan.
     pub fn after(&self, change: &ConfigurationChange) -> Result<Self, NotAdmitted> {
-        // Otherwise a leader that hasn't received the newer plan could bring back replicas that were permanently
-        // removed.
+        // Reject changes from an older plan. Otherwise a leader that hasn't received the newer plan could bring back
+        // replicas that were permanently removed.
         if change.plan < self.plan {
             return Err(NotAdmitted);
         }

@@ -17,7 +17,7 @@ pub struct Policy {
     /// Whether an upgrade hold keeps the cluster's feature level from rising, so that upgraded nodes can still be
     /// rolled back.
     pub holds_level: bool,
-    /// Host name patterns from which new nodes are allowed to join a cluster that uses TLS.
+    /// Patterns that match the host names or IP addresses of the nodes that may join a cluster that uses TLS.
     pub invited: BTreeSet<String>,
     /// The cluster-wide settings that can be changed at runtime.
     pub settings: ClusterSettings,

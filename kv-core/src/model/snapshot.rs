@@ -118,8 +118,8 @@ pub fn out_of_range_error() -> Error {
 pub enum SnapshotAnswer {
     /// The snapshot's table of pinned shard states, in response to `Open`, `Renew` or `GiveWay`.
     Table(SnapshotTable),
-    /// A single-shard `Open` failed, because cross-shard transactions keep the range's keys locked. Send the request to
-    /// the meta shard's leader instead.
+    /// A single-shard `Open` failed, because cross-shard transactions keep the range's keys locked, or the range is not
+    /// within one hash tag. Send the request to the meta shard's leader instead.
     NeedsCut,
     /// Acknowledges a `Close` request, even if the snapshot had already ended.
     Closed,
@@ -140,7 +140,8 @@ pub enum Loss {
     Age,
     /// The snapshot's coordinator lost contact with a node that held pinned state for it.
     Silence,
-    /// A replica pinned by the snapshot was removed, or its state was reloaded or is disputed.
+    /// A replica pinned by the snapshot was removed or reloaded, its pinned files could not be read, or the shard's
+    /// replicas have diverged and no quorum agrees on one state.
     Replica,
     /// A restore closed one of the snapshot's shards.
     Restore,

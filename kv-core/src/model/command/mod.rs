@@ -365,14 +365,16 @@ pub enum CommandOutcome {
     Trimmed,
     /// The `Recover` command was applied, and the shard resumes operation.
     Recovered,
-    /// A command that splits the shard or cleans up after a split was applied, or was already in effect.
+    /// A command that splits the shard or cleans up after a split was applied, or had no effect, for example because it
+    /// was already applied earlier.
     Divided,
     /// The backup or restore update was merged into the shard's record. Any stale parts were ignored.
     Noted(Box<Noted>),
     /// The command was not applied, because a restore has closed the shard to clients. This outcome is not cached in
     /// the session.
     Closed,
-    /// The restored entries were not written, because their restore is no longer running.
+    /// The restored entries were not written, because their restore is not in its writing phase, for example because it
+    /// has finished or was cancelled.
     RestoreOver,
     /// The outcome of a [`ClusterCommand`].
     Cluster(ClusterOutcome),

@@ -54,8 +54,8 @@ pub struct Plan {
     pub number: MapVersion,
     /// The target voters, with the preferred leader first. Once the plan is complete, the shard has no other replicas.
     pub replicas: Vec<ReplicaPlace>,
-    /// Replicas that may exist until the plan is complete, in addition to the target voters and the replicas in the
-    /// shard's row.
+    /// The shard's replicas that are not target voters, but may still exist until the plan is complete. This can
+    /// include replicas that the shard's row doesn't list.
     pub others: Vec<ReplicaPlace>,
 }
 

@@ -18,8 +18,8 @@ use crate::model::{
 pub const OFFSETS_MAX: usize = 128;
 /// Maximum size of a deduplication id in bytes. A larger id is rejected.
 pub const ID_BYTES_MAX: usize = 128;
-/// Maximum size of a delivery's failure reason in bytes. `Failure::because` truncates a longer reason, and a command
-/// that carries one is rejected.
+/// Maximum size of a delivery's failure reason in bytes. `Failure::because` truncates the reason to this size, and a
+/// command with a longer reason is rejected.
 pub const REASON_BYTES_MAX: usize = 200;
 /// Maximum size of a delayed message in bytes, so that it fits in its timer record. A larger message is rejected.
 pub const DELAYED_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
@@ -52,7 +52,8 @@ pub enum TopicAction {
         /// The visibility timeout: how long the claimed messages are hidden from other claims.
         visibility: Ttl,
     },
-    /// Atomically settles or extends the given deliveries of a consumer group.
+    /// Atomically acknowledges the given deliveries of a consumer group. Each message is marked as done, scheduled for
+    /// a retry, released, or kept by its consumer for longer.
     Ack(Name, Vec<Settlement>),
     /// Atomically marks the given deliveries of a consumer group as failed. Each delivery is identified by its offset
     /// and claim token.
