@@ -193,8 +193,8 @@ impl Group {
         }
     }
 
-    /// Returns the index of the pending delivery at `offset`, or `Refusal::Late` unless the claim `token` still holds
-    /// it.
+    /// Returns the index of the pending delivery at `offset` if the claim `token` still holds it. Otherwise fails with
+    /// `Refusal::Late`.
     pub(crate) fn find_held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
         let at = self.find(offset).map_err(|_| Refusal::Late)?;
         let pending = &self.pending[at];

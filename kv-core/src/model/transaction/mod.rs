@@ -175,7 +175,8 @@ impl Transaction {
         self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()
     }
 
-    /// Returns the total size in bytes of the transaction's keys and of the values that it writes.
+    /// Returns the total size in bytes of the transaction's keys and of the values that it writes, including the
+    /// approximate size of its topic command.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let values = self.mutations.iter().filter_map(|mutation| mutation.put.as_ref());

@@ -28,8 +28,8 @@ pub const USERS_MAX: usize = 1_000;
 /// Maximum encoded size of the user table in bytes, limited because the table is sent in a single message. Adding a
 /// user or setting permissions is rejected if it would exceed this size.
 pub const TABLE_BYTES_MAX: usize = 512 * 1024;
-/// Maximum number of old tokens per user that are still valid after rotations. A rotation whose overlap would exceed
-/// the limit is rejected.
+/// Maximum number of old tokens per user that are still valid after rotations. A rotation that would leave more old
+/// tokens valid is rejected.
 pub const OLD_TOKENS_MAX: usize = 4;
 /// Maximum length of a user name in bytes, which matches the limit on a certificate's common name.
 pub const NAME_BYTES_MAX: usize = 64;

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use crate::model::{range::KeyRange, transaction::Transaction};
 
-/// Maximum number of key prefixes in a user's permissions, counting read and write prefixes together.
+/// Maximum number of key prefixes in a user's permissions, counting read and write prefixes together. Permissions with
+/// more prefixes are rejected.
 pub const PREFIXES_MAX: usize = 64;
 
 /// A user's permissions. An empty prefix matches all keys.

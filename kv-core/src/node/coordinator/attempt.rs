@@ -176,8 +176,9 @@ impl CommitAttempt {
         self.abort_reason = Some(self.abort_reason.map_or(reason, |known| known.min(reason)));
     }
 
-    /// Aborts the attempt because one of its steps failed with `kind`. Full-disk and overload errors are saved, so that
-    /// they can be reported to the client.
+    /// Records that one of the attempt's steps failed with `kind`, and gives up on the attempt. If a `Decide` was
+    /// already sent, the transaction may still commit. Full-disk and overload errors are saved, so that they can be
+    /// reported to the client.
     pub(super) fn fail(&mut self, kind: ErrorKind) {
         self.mark_aborted(AbortReason::Aborted);
         self.cause = self.cause.take().or(match kind {

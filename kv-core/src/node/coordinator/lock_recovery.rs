@@ -28,7 +28,8 @@ use crate::{
 
 /// The interval between scans for abandoned locks, in microseconds.
 const SCAN_MICROS: u64 = 1_000_000;
-/// Lock recovery sends no steps while the node has this many in flight. The next scan retries the skipped ones.
+/// A scan for abandoned locks sends no `Resolve` or `Finish` steps while the node has at least this many steps in
+/// flight. The next scan retries the skipped ones.
 const PENDING_STEPS_MAX: usize = 16_384;
 
 /// Detects and releases locks that their coordinator abandoned, and removes finished locks from the commit lists.
@@ -57,7 +58,7 @@ struct AbandonedLocks {
 
 impl LockRecovery {
     /// Schedules `locks`, whose writes have been applied, for removal from their commit list. The next tick batches the
-    /// locks of all transactions into one `Forget` step.
+    /// locks of all transactions into shared `Forget` steps.
     pub(super) fn forget_soon(&mut self, primary: Position, locks: impl Iterator<Item = LockId>) {
         self.finished.extend(locks.map(|lock| (primary, lock)));
     }

@@ -51,7 +51,8 @@ struct PendingStep {
     sent_to: Option<(NodeId, ShardId)>,
     /// The time at which the response times out, or at which the retry backoff ends.
     due: Time,
-    /// Whether the step was already resent with a request to relay it to the leader.
+    /// Whether the node that the step was last sent to has been asked to relay it to the leader. Each retry resets this
+    /// flag.
     is_relayed: bool,
 }
 
