@@ -24,8 +24,8 @@ pub(crate) struct Peers {
     contacts: BTreeMap<NodeId, PeerConnection>,
     /// Whether a peer with a lower feature level than this build's has connected since startup.
     has_seen_older_build: bool,
-    /// Unreachable nodes that an operator is removing, and which therefore don't block an increase of the cluster's
-    /// feature level.
+    /// Unreachable nodes whose removal was requested, and which therefore don't block an increase of the cluster's
+    /// feature level. A node leaves this set when it reconnects.
     excluded_from_upgrade: BTreeSet<NodeId>,
 }
 
@@ -72,8 +72,9 @@ impl Peers {
         self.contacts.get(&peer).map(|contact| contact.level)
     }
 
-    /// Returns the highest feature level that all members' builds support. Returns `None` if a member is disconnected,
-    /// or if an older build was seen and some peer has not yet run its current build for `raise_ticks`.
+    /// Returns the highest feature level that all members' builds support, ignoring unreachable members whose removal
+    /// was requested. Returns `None` if any other member is disconnected, or if an older build was seen and some peer
+    /// has not yet run its current build for `raise_ticks`.
     pub(super) fn agreed_level(&self, view: NodeView<'_>) -> Option<Level> {
         debug_assert!(
             self.excluded_from_upgrade.iter().all(|node| !self.contacts.contains_key(node)),

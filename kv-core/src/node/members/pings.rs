@@ -281,7 +281,8 @@ impl Pings {
         let is_ineligible = cx.pressure.is_degraded() || self.slowness.reason().is_some();
         let takes_entries = !cx.pressure.must_transfer_immediately() && !cx.pressure.is_log_full();
 
-        // Divide the space evenly, because any partner may lead one of this node's shards, as may the node itself.
+        // Divide the disk space that is available for delayed messages evenly, because any partner may lead one of this
+        // node's shards, as may the node itself.
         let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
         let timer_bytes = (cx.settings.level >= Level::FAIR_EXPIRY).then_some(share_bytes);
         let unhealthy = self.partners.values().filter(|partner| !partner.is_healthy()).count();
@@ -315,8 +316,8 @@ impl Pings {
     }
 }
 
-/// Checks whether the time of `node` exceeds the lower median of the other nodes' times both by more than `SLOW_FACTOR`
-/// and by more than `margin_micros`.
+/// Checks whether the latency of `node` in `times` is an outlier: more than `SLOW_FACTOR` times the lower median of the
+/// other nodes' latencies, and more than `margin_micros` above that median.
 fn is_outlier(node: NodeId, times: &[(NodeId, u64)], margin_micros: u64) -> bool {
     // Almost all calls return here, which avoids the sort in a large cluster.
     let Some(&(_, own)) = times.iter().find(|(of, micros)| *of == node && *micros > margin_micros) else {

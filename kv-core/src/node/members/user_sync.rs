@@ -70,8 +70,8 @@ impl UserSync {
         }
     }
 
-    /// Periodically gossips the user table's version to the next peer. If this node leads the meta shard and that has
-    /// an older table, also proposes to restore the newer one.
+    /// Periodically gossips the user table's version to the next peer. If this node leads the meta shard and has a
+    /// newer table than the meta shard does, it also proposes to restore its own table there.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         let Some(users) = self.users.clone() else { return };
         self.ticks += 1;

@@ -2,7 +2,8 @@
 //!
 //! The directory gets a new WAL, in which each replica's Raft log starts after its newest intact checkpoint. A
 //! checkpoint only contains committed entries, so the replica is equivalent to one that is lagging. However, the node
-//! has lost its votes and acknowledgements, so it does not count towards any quorum.
+//! has lost its votes and acknowledgements, so the recovery does not count it when it checks whether a quorum of a
+//! shard's voters survived.
 
 use std::collections::BTreeMap;
 

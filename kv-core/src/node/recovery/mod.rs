@@ -386,8 +386,8 @@ impl Recovery {
 
         let changes =
             changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node: survivor.node });
-        // The Raft layer reads a configuration change from the entry's context. The data field is only for builds that
-        // propose a change, so leave it empty.
+        // Replicas read a configuration change from the entry's context. The data field, which raft-rs fills in for a
+        // proposed change, can therefore stay empty.
         let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));
 
         let mut records: Vec<Record> = std::iter::once(commands)

@@ -191,7 +191,7 @@ impl Replicas {
         }
     }
 
-    /// Removes the replica of `shard`, after it has replied to all of its pending requests.
+    /// Fails all pending requests of the replica of `shard`, and then removes the replica.
     pub(super) fn remove(&mut self, shard: ShardId, cx: &mut Context<'_>) {
         self.run(shard, cx, |replica, cx| replica.retire(cx));
         self.memtable_bytes -= self.slots.remove(shard).map_or(0, |replica| replica.table_bytes());
