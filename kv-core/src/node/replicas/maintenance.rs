@@ -17,8 +17,8 @@ use crate::{
 
 /// Number of ticks between scrub steps. Each step reads at most 1 MiB, or a few hundred records.
 const SCRUB_TICKS: u64 = 20;
-/// Maximum session memory that leaders free in one call, in bytes, which bounds the work in an event loop turn. A
-/// single shard's surplus is never split up, so the limit can be exceeded.
+/// Maximum session memory that this node's leaders free in one call to `trim_sessions`, in bytes, which bounds the work
+/// in an event loop turn. A single shard's surplus is never split up, so the limit can be exceeded.
 const TRIMMED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Client sessions may use at most the node's memory budget divided by this number.
 const SESSIONS_BUDGET_DIVISOR: usize = 4;

@@ -73,7 +73,7 @@ pub(super) struct Attempt {
     round_trips: BTreeMap<NodeId, u64>,
     /// The shards that each participating node leads in this cut.
     shards: BTreeMap<NodeId, Vec<ShardId>>,
-    /// The groups of nodes that haven't been sent `Hold` yet. The last group is sent it next.
+    /// The groups of nodes that haven't been sent `Hold` yet, in reverse order of sending.
     waves: Vec<Vec<NodeId>>,
     tickets: BTreeMap<NodeId, u64>,
     reports: BTreeMap<NodeId, PinReport>,

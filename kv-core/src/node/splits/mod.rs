@@ -18,7 +18,7 @@
 //!   |<-- 4 Divide ---------------|                          |   creates its child replica
 //!   |   the child is on the map  |                          |
 //!   |<-- 5 Settle, from the child's leader -----------------|
-//!   |-- the split is done ------>| 6 Drop ----------------->| 7 merges its base
+//!   |-- the split is done ------>| 6 Drop ----------------->| 7 compacts its files
 //! ```
 //!
 //! 1. The meta shard chooses the cut position and all ids, exactly once. Each node copies the upper half in advance
@@ -189,8 +189,8 @@ impl Splits {
         self.make_children(parent, scope);
     }
 
-    /// Handles a checkpoint thread event about a split: the result of a copy, of summing a child's records, or of a
-    /// search for leftover records.
+    /// Handles a checkpoint thread event about a split: a finished or failed copy, the totals of a child's records, or
+    /// the result of a search for leftover records.
     pub(super) fn checkpoint_event(
         &mut self,
         event: CheckpointEvent,

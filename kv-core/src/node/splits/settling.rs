@@ -1,9 +1,9 @@
 //! Makes a parent shard drop a child's half of the data once the child is running independently.
 //!
-//! The checkpoint thread on the leader sums up the records in that half, and the leader proposes a single `Drop` with
-//! the result. The half is frozen, so every confirmed checkpoint that includes the cut gives the same sum, on any node
-//! and in any term. Below cluster level 3, the leader proposes `Settle` instead, which leaves the records for
-//! [`super::leftovers`] to delete.
+//! The checkpoint thread on the leader sums up the records in that half (their count, size and contribution to the
+//! state digest), and the leader proposes a single `Drop` with the result. The half is frozen, so every confirmed
+//! checkpoint that includes the cut gives the same sum, on any node and in any term. Below cluster level 3, the leader
+//! proposes `Settle` instead, which leaves the records for [`super::leftovers`] to delete.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +20,9 @@ use crate::{
     turn::io::Output,
 };
 
-/// Drops finished split children from their parent shards. For each local parent replica, stores the last requested sum
-/// of a child's records, or `None` while the checkpoint thread is still computing it.
+/// Drops finished split children from their parent shards. For each local parent replica, stores the most recently
+/// requested totals of a child's records (count, size and digest contribution), or `None` while the checkpoint thread
+/// is still computing them.
 #[derive(Debug, Default)]
 pub(super) struct ChildSettler(BTreeMap<ReplicaId, Option<DroppedChild>>);
 
@@ -55,8 +56,8 @@ impl ChildSettler {
         scope.replicas.queue(parent, command);
     }
 
-    /// Stores the sum of a child's records that the checkpoint thread computed. If `child` is `None`, the next step
-    /// requests the sum again.
+    /// Stores the totals of a split child's records that the checkpoint thread computed for the parent `replica`. If
+    /// `child` is `None`, the next step requests them again.
     pub(super) fn record_sum(&mut self, replica: ReplicaId, child: Option<DroppedChild>) {
         match child {
             Some(_) => self.0.insert(replica, child),

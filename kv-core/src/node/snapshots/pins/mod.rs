@@ -131,7 +131,8 @@ impl Pins {
         self.unpin(unwanted.into_iter().collect(), scope);
     }
 
-    /// Builds the coordinator's report on a cut's pins: their positions, transaction locks and commit lists.
+    /// Builds the report on a cut's pins that this node sends to the coordinator. It lists each pin's arc, log index,
+    /// transaction locks and commit list.
     pub(super) fn report(&self, cut: CutName, node: NodeId) -> Result<PinReport, CutRefusal> {
         let mut report = PinReport::default();
         for PinnedShard { shard, pin, .. } in self.cuts.get(&cut).ok_or(CutRefusal::NoLeader)?.shards.values() {
