@@ -24,8 +24,8 @@ use crate::{
 /// How long a leader suspends its own checkpoint marks after each backup step, in microseconds. Applies before and
 /// after the write hold.
 const PAUSE_MICROS: u64 = 30_000_000;
-/// How long a backup may suspend checkpoints while the node needs them in order to accept writes, in microseconds.
-/// After that, the backup is aborted.
+/// If the node needs checkpoints in order to accept writes, a backup that suspends them is aborted once its current
+/// stage has lasted this many microseconds.
 const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 
 /// A shard leader's state for the backup that it is taking part in.
@@ -216,8 +216,8 @@ impl Replica {
             (Stage::Confirm, Some(marked)) if is_confirmed => {
                 backup.answer(BackupAnswer::Done, cx);
                 if !machine.is_checkpoint_in_progress() && machine.checkpoint_index() != Some(marked.index) {
-                    // The mark's checkpoint is neither in progress nor the latest one, so the backup would wait for it
-                    // forever.
+                    // The mark's checkpoint is neither in progress nor the latest one, so the backup would wait for a
+                    // checkpoint that never comes.
                     self.end_backup("the leader has skipped the mark", cx);
                 }
             }

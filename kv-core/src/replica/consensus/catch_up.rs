@@ -8,8 +8,9 @@
 //! caught up once an entry of its own term is committed. From then on, the commit index in appends shows whether the
 //! replica falls behind, for example after a pause or a partition.
 //!
-//! Within the core, only the pin of an installed snapshot depends on this. It mainly serves operators, who must wait
-//! for all nodes to catch up before stopping the next one.
+//! This mainly serves operators, who must wait for all nodes to catch up before stopping the next one. The core also
+//! uses it to decide when to unpin an installed snapshot, whether a leader's state is recent enough to tell watches
+//! that nothing changed, and whether a meta shard replica's user table is current.
 
 use crate::model::types::LogIndex;
 

@@ -2,16 +2,17 @@
 //!
 //! A leader transfers leadership to the shard's preferred leader once that replica has been eligible for a while. A
 //! leader that is itself ineligible transfers leadership to any eligible replica. It is ineligible if its state is
-//! unverified, its disk is nearly full, its WAL is over its size limit or stalled, or its node is slow or shutting
-//! down. A transfer to the preferred leader waits for any replica move to finish, unless the leader's node is draining.
+//! unverified, its disk is nearly full, its WAL is over its size limit or stalled, or its node is slow, declines
+//! leadership or is shutting down. A transfer to the preferred leader waits for any replica move to finish, unless the
+//! leader's node is draining.
 //!
 //! While the preferred leader is ineligible, leadership goes to a *substitute*: an eligible replica whose node has a
 //! higher [`Suitability`] than the leader's. This moves leadership off draining nodes and back into the leader zone.
 //!
 //! A transfer has two phases. In the first, the leader only records its successor and stops proposing. The second
-//! phase, the transfer in Raft itself, starts once the leader has responded to everything that it proposed. A leader
-//! that was deposed earlier could only report the outcome of those writes as unknown, and a client without a session
-//! can't safely retry them.
+//! phase, the transfer in Raft itself, starts once the leader has responded to everything that it proposed. If the
+//! leader were deposed before that, it could only report the outcome of those writes as unknown, and a client without a
+//! session can't safely retry them.
 
 use std::cmp::Reverse;
 
@@ -58,8 +59,8 @@ pub(super) struct LeaderTransferState {
     commits: [LogIndex; 2],
     /// Number of ticks for which this replica has been the leader, excluding ticks during a leadership transfer.
     leading_ticks: u64,
-    /// Number of ticks since the last transfer to the preferred leader, or the last transfer attempt by a node that is
-    /// slow or declines leadership. Saturates instead of overflowing.
+    /// Number of ticks that this replica has spent as leader since its last transfer to the preferred leader, or since
+    /// its last transfer attempt while its node was slow or declined leadership. Saturates instead of overflowing.
     since_transfer_ticks: u64,
     has_transferred: bool,
     /// Whether a leadership transfer is in progress.
@@ -325,8 +326,9 @@ impl Consensus {
     /// that leadership eventually settles on an eligible replica.
     fn transfer_to_any(&mut self, has_state: bool, cx: &Context<'_>) {
         let declines_leadership = cx.pressure.declines_leadership() || cx.pressure.is_slow();
-        // A node that is leaving can't wait. A node that is slow or declines leadership only backs off after trying all
-        // voters. Any other node stays leader for a while first, since its successor may be ineligible too.
+        // A node that is shutting down or whose WAL is stalled can't wait. A node that is slow or declines leadership
+        // only backs off after trying all voters. Any other node stays leader for a while first, since its successor
+        // may be ineligible too.
         let waits = match (cx.pressure.must_transfer_immediately(), declines_leadership) {
             (true, _) => false,
             (false, true) => self.is_offer_backing_off(cx.settings.election_ticks),
@@ -460,8 +462,9 @@ impl Consensus {
         let count = choice.len().max(1) as u64;
         choice.rotate_left((self.term().0 % count) as usize);
 
-        // Only sort by suitability if pings report ineligibility. Otherwise two suitable but ineligible replicas would
-        // keep choosing each other. Pings never report a missing state.
+        // Only sort by suitability if pings tell the other replicas that this one is ineligible. Otherwise two suitable
+        // but ineligible replicas would keep choosing each other. Pings need `Level::SLOW_NODES`, and never report a
+        // missing state.
         if has_state && cx.map.map().members.level >= Level::SLOW_NODES {
             choice.sort_by_key(|replica| Reverse(self.suitability(*replica, cx)));
         }
