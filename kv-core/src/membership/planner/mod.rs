@@ -313,7 +313,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// Returns how many replicas a shard should have once the `going` nodes are gone, and how many failures it must
     /// still tolerate unless an operator is removing those nodes. `before` is the shard's current or planned replica
-    /// count, whichever is higher, capped at the replication factor if an administrator set that.
+    /// count, whichever is higher. For a data shard, the caller caps it at the replication factor if an administrator
+    /// set one.
     fn replica_target(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than the replication factor keeps those that add to its fault tolerance.
