@@ -52,7 +52,7 @@ pub struct Worker {
     turn: usize,
     /// The pending scrub job: the replica to read, and the number of slices still to read.
     scrub: Option<(ShardId, ReplicaId, u64)>,
-    /// Number of steps of other work that ran while the scrub job was pending.
+    /// Number of steps of other work that ran while the pending scrub job waited for its next step.
     scrub_waited: u32,
     /// The headroom reported in the most recent [`CheckpointEvent::CompactionHeadroom`].
     compaction_headroom_bytes: Option<u64>,
