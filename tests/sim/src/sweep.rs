@@ -1,14 +1,14 @@
-//! The two sizes of a *sweep*, which is a test that repeats one check over many seeds, inputs or steps.
+//! Selects the size of a *sweep*, a test that repeats one check over many seeds, inputs or steps.
 //!
-//! `cargo test` runs the small size, since its build is not optimized. `KV_SWEEP=full` selects the full size, which
-//! `.ci/run` runs in the profile `sim`.
+//! `cargo test` runs the small size, because its build is not optimized. `KV_SWEEP=full` selects the full size, which
+//! `.ci/run` runs with the `sim` profile.
 
 use std::env;
 
-/// Chooses between the small and the full size.
+/// Returns `full` if the environment variable `KV_SWEEP` is set to `full`, or `small` if it is unset.
 ///
 /// # Panics
-/// If `KV_SWEEP` has an unknown value, so that a typing error can't shrink a sweep.
+/// Panics if `KV_SWEEP` has any other value, so that a typo can't silently shrink a sweep.
 pub fn size<T>(small: T, full: T) -> T {
     match env::var_os("KV_SWEEP") {
         None => small,

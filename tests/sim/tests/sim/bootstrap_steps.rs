@@ -1,4 +1,4 @@
-//! A cluster is founded once, whichever fault strikes at whichever step.
+//! Tests that a cluster bootstraps exactly once, for every kind of fault at every step.
 
 use kv_sim::simulator::{
     scenarios::bootstrap_steps::{Outcome, enumerate},
@@ -32,8 +32,8 @@ fn a_cluster_of_three_bootstraps_whatever_happens_at_each_step() {
     let reached = outcomes.iter().filter(|outcome| outcome.was_reached).count();
     assert!(outcomes.len() > 300, "{reached} of {} reached", outcomes.len());
     assert_eq!(reached, outcomes.len(), "{reached} of {} reached", outcomes.len());
-    // If a disk is lost before the record names it, nothing follows from that. Later its node can't come back,
-    // except for the lowest member while no other has adopted its record.
+    // Losing a disk is harmless until the bootstrap record names it. After that, its node can't rejoin, unless it is
+    // the lowest member and no other member has adopted its record yet.
     let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == BootstrapFault::Cut(Interruption::Disk));
     let away = wiped().filter(|outcome| !outcome.away.is_empty()).count();
     assert!(away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());

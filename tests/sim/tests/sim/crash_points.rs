@@ -1,4 +1,4 @@
-//! Visits a small part of the crash points; `sim --crash-points` visits many more.
+//! Tests a small sample of the crash points. `sim --crash-points` covers many more.
 
 use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 

@@ -1,26 +1,27 @@
-//! The world of one run: machines, network, clients and faults under one clock, one event at a time.
+//! The simulated world of one run: machines, network, clients and faults, driven by a single clock one event at a time.
 //!
-//! An event happens at a certain microsecond. It schedules its consequences and never carries them out on the side, so
-//! that a run is one sequence. A turn takes its inputs when it begins. Its outputs take effect at once, and the node is
-//! busy for the time that the turn costs. A log batch is written and synced at the end of its simulated time, so that a
-//! crash before that finds it unwritten or half written. The steps of the checkpoint thread work in the same way.
+//! Each event occurs at a specific microsecond. An event handler schedules its consequences as further events instead
+//! of executing them directly, so a run is a single sequence of events. A node's event loop turn takes its inputs when
+//! it begins. Its outputs take effect immediately, and the node is then busy for the simulated duration of the turn. A
+//! WAL batch is written and synced at the end of its simulated duration, so an earlier crash leaves it unwritten or
+//! partially written. Steps of the checkpoint thread work the same way.
 //!
-//! This file has the state of the run and the dispatch of its events. Each folder handles the events of one subject, and
-//! imports only the folders above it:
+//! This file holds the state of the run and dispatches its events. Each submodule handles the events of one subject,
+//! and imports only the submodules listed above it:
 //!
-//! | folder | contents |
+//! | module | contents |
 //! |---|---|
-//! | [`cluster`] | machines, processes, turns, disk threads, clocks, the network |
-//! | [`clients`] | clients with their sessions, maps and workload |
-//! | [`data`] | the clients' scans, watches, transactions, counters, topics and keys with deadlines |
+//! | [`cluster`] | machines, processes, turns, disk threads, clocks and the network |
+//! | [`clients`] | clients with their sessions, shard maps and workload |
+//! | [`data`] | the clients' scans, watches, transactions, counters, topics and expiring keys |
 //! | [`backups`] | operators who take backups |
-//! | [`snapshots`] | readers of snapshots |
-//! | [`faults`] | all that goes wrong in a founded cluster, one file for each kind |
-//! | [`founding`] | nodes that found their cluster in the run, and the faults of that time |
-//! | [`members`] | builds of different levels, nodes that join and leave, replicas that move |
-//! | [`observer`] | facts about replicas, taken from the outputs of nodes and given to the checkers |
+//! | [`snapshots`] | snapshot readers |
+//! | [`faults`] | faults in a bootstrapped cluster, one file per kind |
+//! | [`bootstrap`] | nodes that bootstrap their cluster during the run, and faults during bootstrap |
+//! | [`members`] | builds of different levels, nodes that join and leave, and replica moves |
+//! | [`observer`] | facts about replicas, derived from node outputs and passed to the checkers |
 //!
-//! [`quiet_phase`] ends the faults, and checks that the cluster recovers.
+//! [`quiet_phase`] stops the faults and checks that the cluster recovers.
 
 pub(crate) mod backups;
 pub mod bootstrap;
@@ -85,88 +86,89 @@ use super::{
 };
 use crate::invariants::facts::Fact;
 
-/// Free bytes of a disk without a limit.
+/// Free space, in bytes, that is reported for a simulated disk with no size limit.
 const DISK_BYTES: u64 = 1 << 40;
-/// Time between two reports of a node's free bytes and CPU time.
+/// Interval at which a node is notified of its free disk space and CPU usage, in microseconds.
 const REPORT_MICROS: u64 = 500_000;
 
-/// A scheduled event. `start` is the number of the process that it is for; it is ignored if the node has started again
-/// since.
+/// A scheduled simulator event. A `start` field identifies the run of the node's process that the event targets. The
+/// event is ignored if the node has restarted since.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A tick of a node's clock.
+    /// A node's Raft tick timer fires.
     Tick { node: usize, start: u64 },
-    /// A node begins a turn.
+    /// A node begins a turn of its event loop.
     Turn { node: usize, start: u64 },
-    /// The log write has taken its time.
+    /// The simulated duration of a node's WAL write elapses.
     LogWritten { node: usize, start: u64 },
-    /// The step of the checkpoint thread has taken its time.
+    /// The simulated duration of a step on a node's checkpoint thread elapses.
     Step { node: usize, start: u64 },
-    /// A fetch has taken its time.
+    /// The simulated duration of a node's background read from its checkpoint files elapses.
     Fetched { node: usize, start: u64, fetch: Box<kv_core::io::Fetch> },
-    /// The node hears how much room its disk has, and how busy its thread was.
+    /// A node is notified of its free disk space and its thread's CPU usage.
     DiskFree { node: usize, start: u64 },
-    /// Messages of one lane arrive. `build` is that of the receiver when they were sent: another one has other connections.
+    /// A batch of peer messages arrives on one connection lane. `build` is the receiver's build at the time of sending,
+    /// because a different build would have different connections.
     Envelope { from: usize, to: usize, build: Level, messages: Vec<PeerMessage>, connection: Option<Connection> },
-    /// A node hears that an envelope was lost.
+    /// A node is notified that messages it sent to the node `to` were lost.
     Undelivered { node: usize, start: u64, to: usize },
-    /// A node that stood still after its last turn continues with the outputs of that turn.
+    /// A node that was paused in the middle of a turn resumes, and performs that turn's outputs.
     Release { node: usize, start: u64 },
-    /// A burst begins, continues or ends.
+    /// A burst of faults begins, continues or ends.
     Burst { next: BurstEvent },
     /// A node's process starts.
     Start { node: usize, start: u64 },
     /// A client's request arrives at a node.
     Request { client: usize, node: usize, request: Box<Request>, remaining_micros: u64 },
-    /// An answer arrives at its client.
+    /// A node's response arrives at the client that sent the request.
     Reply { client: usize, request: RequestId, result: Box<Result<Answer, Error>> },
-    /// The connection on which a client sent a request breaks, or could not be made.
+    /// The connection for a client's request breaks (`sent` is true), or couldn't be established (`sent` is false).
     Broken { client: usize, request: RequestId, sent: bool },
-    /// A client begins its next operation.
+    /// A client starts its next operation.
     Work { client: usize },
-    /// A client continues with an operation.
+    /// A client wakes up and resumes a waiting operation.
     Wake { client: usize, operation: u64, wake: u64 },
-    /// A client has waited long enough for the answer to a request.
+    /// A client's request times out without a response.
     NoAnswer { client: usize, request: RequestId },
-    /// A client looks whether the node of a request has been silent for too long.
+    /// A client checks whether the node handling its request has been unresponsive for too long.
     Silence { client: usize, request: RequestId },
-    /// A replica's state is altered.
+    /// The simulator corrupts a replica's state, so that it diverges from the other replicas.
     Diverge,
-    /// The whole state of one replica is compared with the model.
+    /// The simulator compares the entire state of one replica with the reference model.
     CompareState,
-    /// An operator's action on a node.
+    /// A step in an operator's planned stop of a node.
     PlannedStop(PlannedStopEvent),
-    /// A leader is lost together with the writes that it has acknowledged.
+    /// A step in the fault that loses a leader together with the writes that it acknowledged.
     LeaderLoss(LeaderLossEvent),
-    /// A leader is kept from hearing that it is deposed.
+    /// A step in the fault that keeps a deposed leader from learning that it was replaced.
     StaleLeader(StaleLeaderEvent),
-    /// Changes of names on a disk fail.
+    /// The simulator makes directory operations fail on a node's disk.
     DirectoryFault,
-    /// A node that receives a stream of files may be cut off.
+    /// The simulator partitions a node that is receiving a Raft snapshot from its peers, if there is such a node.
     StreamCut,
-    /// A fault begins.
+    /// The simulator injects a fault of the given kind.
     Fault { kind: FaultKind },
-    /// A fault ends.
+    /// The simulator clears a fault that it injected earlier.
     Fix { fix: Fix },
-    /// A fault of a disk begins.
+    /// The simulator injects a disk fault.
     DiskFault { kind: DiskFault, name: &'static str },
-    /// An event of the founding.
+    /// An event related to cluster bootstrap.
     Bootstrap(BootstrapEvent),
-    /// A map on its way to a client.
+    /// An event in the delivery of a shard map to a client.
     Map(MapEvent),
-    /// An event about members that change.
+    /// An event related to membership changes.
     Members(MemberEvent),
-    /// An event of scans, watches and transactions.
+    /// An event related to the clients' scans, watches and transactions.
     Data(DataEvent),
-    /// An event of a backup.
+    /// An event related to a backup in progress.
     Backup(BackupEvent),
-    /// An event of a reader of snapshots.
+    /// An event of a simulated client that reads from snapshots.
     Reader(ReaderEvent),
-    /// A fault strikes a node that takes part in a cut.
+    /// The simulator injects a fault on a node that is taking part in a snapshot or backup cut.
     CutFault { node: usize },
 }
 
-/// Everything of one run.
+/// The complete state of one simulation run: machines, network, clients, fault injectors and checkers.
 pub struct World {
     pub(super) plan: Plan,
     pub(super) now: u64,
@@ -178,7 +180,7 @@ pub struct World {
     pub(super) data: DataClients,
     pub(super) backups: Backups,
     pub(super) readers: Readers,
-    /// Draws the faults at the steps of cuts.
+    /// RNG for the faults that are injected at the steps of snapshot and backup cuts.
     pub(super) cut_faults_rng: Rng,
     pub(super) injector: Injector,
     pub(super) bursts: BurstInjector,
@@ -191,61 +193,62 @@ pub struct World {
     pub(super) refetches: Refetches,
     pub(super) directory_faults: DirectoryFaultInjector,
     pub(super) operator: Operator,
-    /// Builds and members that change.
+    /// State of the simulated upgrades and membership changes.
     pub(crate) membership: Membership,
-    /// Nodes that stay away in the quiet phase until the other nodes have served everything.
+    /// Nodes that stay unavailable during the quiet phase, until the other nodes have served all the final operations.
     pub(super) away: BTreeSet<usize>,
     pub(super) observer: Observer,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
-    /// The first violation; it ends the run.
+    /// The first property violation, which ends the run.
     pub(super) failure: Option<Violation>,
-    /// Whether the phase with faults is over.
+    /// Whether the fault phase is over and the quiet phase has begun.
     pub(super) quiet: bool,
-    /// Whether clients no longer begin operations of their own.
+    /// Whether clients have stopped starting new workload operations.
     pub(super) closing: bool,
-    /// The number of requests that the simulator made itself, whose answers are not recorded.
+    /// Number of requests that the simulator issued itself. Their responses are not recorded in the client history.
     pub(super) own_requests: u64,
-    /// Those of them whose answer is kept, with that answer.
+    /// The simulator's internal requests whose responses are retained, each with its response once that arrives.
     pub(super) awaited: BTreeMap<RequestId, Option<Result<Answer, Error>>>,
-    /// The record of one machine's disk, if the run makes one.
+    /// The recording of one machine's disk, if this run makes such a recording.
     pub(super) tape: Option<Tape>,
-    /// Draws how much longer a sync takes that contains an install.
+    /// RNG for the extra latency of WAL syncs that include a Raft snapshot install.
     pub(super) installs_rng: Rng,
-    /// The time at which each shard last acknowledged a write.
+    /// The time at which each shard last acknowledged a write, in simulated microseconds.
     pub(super) written_at: BTreeMap<ShardId, u64>,
     pub(super) facts: Vec<Fact>,
     pub(super) statuses: Vec<ShardStatus>,
     pub(super) outputs: Vec<Output>,
     pub(super) inputs: Vec<Input>,
     pub(super) envelopes: Vec<Vec<PeerMessage>>,
-    /// Empty envelopes for reuse.
+    /// Pool of empty message buffers, kept for reuse.
     pub(super) spare: Vec<Vec<PeerMessage>>,
-    /// The newest map that each process of a node has pushed to each client.
+    /// The newest shard map version that each node process pushed to each client.
     pub(super) maps_pushed: BTreeMap<(usize, usize, u64), MapVersion>,
-    /// Draws the random choices of the founding.
+    /// RNG for the start times and faults during cluster bootstrap.
     pub(super) bootstrap_rng: Rng,
-    /// Draws when disks are copied and put back.
+    /// RNG for the times at which disks are copied and rolled back to the copy.
     pub(super) copies_rng: Rng,
-    /// The cluster whose record was adopted by a member that did not create it.
+    /// The cluster id of the bootstrap record that was adopted by a member other than the record's creator, if any.
     pub(super) adopted: Option<ClusterId>,
-    /// Damaged checkpoint files, by node; each explains one stop.
+    /// Checkpoint files that the simulator corrupted, as node index and path. Each file justifies one fatal stop of its
+    /// node.
     pub(super) damaged_paths: BTreeSet<(usize, String)>,
-    /// The last time at which a node with other settings than the rest was corrected.
+    /// The time at which a misconfigured node's settings were last corrected to match the other nodes.
     pub(super) settings_corrected_at: Option<u64>,
-    /// The step of the founding at which a fault is to happen.
+    /// The bootstrap step at which a fault is to be injected, if any.
     pub(super) fault_placement: Option<FaultPlacement>,
-    /// The messages that a scenario has lost on their arrival.
+    /// Filters by which a scenario drops peer messages on arrival.
     pub(super) mutes: Vec<Mute>,
-    /// The operations that have ended, if a scenario judges their times.
+    /// The completed client operations. Recorded only if a scenario checks their timing.
     pub(super) completed_calls: Option<Vec<CompletedCall>>,
 }
 
 impl World {
-    /// The world at time 0, with the starts of all machines scheduled.
+    /// Creates a simulated world at time 0 and schedules the machines' startup, the workload and the first faults.
     #[must_use]
     pub fn new(plan: Plan, trace: Trace) -> Self {
-        // Drops the counts that an earlier run has left in this thread.
+        // Discard the coverage point counts left over from an earlier run on this thread.
         let _before = kv_core::points::take();
 
         let mut rng = plan.stream("machines");
@@ -346,7 +349,7 @@ impl World {
         world
     }
 
-    /// Processes all events up to a time, or until a property does not hold.
+    /// Processes all events up to the simulated time `until`, stopping early if a property is violated.
     pub fn run_until(&mut self, until: u64) {
         while self.failure.is_none() && self.queue.next_at().is_some_and(|at| at <= until) {
             let (at, event) = self.queue.pop().expect("there is a next event");
@@ -433,7 +436,8 @@ impl World {
         machine.start == start && machine.process.is_some()
     }
 
-    /// Postpones an event that needs the node's threads to the end of their pause; returns whether it did.
+    /// Postpones an event until the node resumes, if the node's threads are currently paused. Returns whether the event
+    /// was postponed.
     pub(super) fn defer_if_paused(&mut self, node: usize, event: Event) -> bool {
         let until = self.machines[node].frozen_until(self.now);
         let paused = until > self.now;
@@ -455,7 +459,7 @@ impl World {
             self.enqueue_input(node, Input::DiskFree { bytes });
         }
 
-        // After a stall the node gets one tick, not all that were missed.
+        // After a stall, deliver a single tick instead of all the missed ones.
         let process = self.machines[node].process.as_ref().expect("the process is current");
         if !process.inbox.own().any(|input| matches!(input, Input::Tick)) {
             self.enqueue_input(node, Input::Tick);
@@ -476,19 +480,20 @@ impl World {
         self.queue.push(self.now + REPORT_MICROS, Event::DiskFree { node, start });
     }
 
-    /// A node that leads a shard, whether or not it still serves; the one with the lowest number, if there are several.
+    /// Returns the index of a node that considers itself the shard's leader, even if it can no longer serve requests.
+    /// If there are several, returns the lowest index.
     pub(super) fn leader_of(&self, shard: ShardId) -> Option<usize> {
         let leads = |machine: &Machine| machine.shard_status(shard).is_some_and(|status| status.role == Role::Leader);
         self.machines.iter().position(leads)
     }
 
-    /// The links between a node and the other nodes, in both directions.
+    /// Returns the network links between a node and all other nodes, in both directions.
     pub(super) fn peer_links_of(&self, node: usize) -> Vec<(Endpoint, Endpoint)> {
         let others = (0..self.machines.len()).filter(|other| *other != node);
         others.flat_map(|other| [(node, other), (other, node)]).collect()
     }
 
-    /// The links between a node and all other nodes and clients, in both directions.
+    /// Returns the network links between a node and all other nodes and clients, in both directions.
     pub(super) fn links_of(&self, node: usize) -> Vec<(Endpoint, Endpoint)> {
         let clients = self.machines.len()..self.machines.len() + self.clients.len();
         let mut links = self.peer_links_of(node);
@@ -496,29 +501,29 @@ impl World {
         links
     }
 
-    /// The time at which a shard last acknowledged a write.
+    /// Returns the time at which a shard last acknowledged a write, or `None` if it never did.
     pub(super) fn written_at(&self, shard: ShardId) -> Option<u64> {
         self.written_at.get(&shard).copied()
     }
 
-    /// Schedules the next fault, if the plan has any.
+    /// Schedules the next fault, if the simulation plan includes faults.
     pub(super) fn schedule_fault(&mut self) {
         if let Some((after, kind)) = self.injector.draw() {
             self.queue.push(self.now + after, Event::Fault { kind });
         }
     }
 
-    /// Schedules the next event of a burst.
+    /// Schedules the next event of a fault burst to occur in `after` microseconds.
     pub(super) fn schedule_burst_event(&mut self, after: u64, next: BurstEvent) {
         self.queue.push(self.now + after, Event::Burst { next });
     }
 
-    /// Schedules the end of a fault.
+    /// Schedules a fault to be cleared in `after` microseconds.
     pub(super) fn schedule_fix(&mut self, after: u64, fix: Fix) {
         self.queue.push(self.now + after, Event::Fix { fix });
     }
 
-    /// Ends the run because a property does not hold. Only the first violation counts.
+    /// Fails the run because `property` was violated. Only the first violation is recorded.
     pub(super) fn fail(&mut self, property: &'static str, what: String) {
         if self.failure.is_none() {
             self.failure = Some(Violation { property, what, at: self.observer.moment() });

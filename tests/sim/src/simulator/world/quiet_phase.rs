@@ -1,10 +1,14 @@
-//! The quiet phase at the end of a run: faults stop, and within a bounded time the cluster must be healthy and hold all
-//! that it promised.
+//! The quiet phase at the end of a run. Faults stop, and within a bounded time the cluster must become healthy and
+//! still hold everything that it acknowledged.
 //!
-//! The checks come in this order. Every shard has one leader that has committed an entry of its term. Every key that
-//! was ever in use is read linearizably, then written and read back; these operations are part of the history, so that
-//! earlier promises are judged by them too. Every replica that may run has applied all that its shard has committed,
-//! and holds the state of the model, by a digest computed from scratch. Then the checkers judge the history.
+//! The checks run in this order:
+//!
+//! 1. Every shard has exactly one leader, which has committed an entry in its term.
+//! 2. Every key that was ever used is read linearizably, and then written and read back. These operations are part of
+//!    the history, so they also verify earlier acknowledgements.
+//! 3. Every replica that is able to run has applied everything that its shard committed, and its state matches the
+//!    model, according to a digest computed from scratch.
+//! 4. The checkers verify the history.
 
 use kv_core::{
     node::Role,
@@ -15,17 +19,19 @@ use kv_judge::history::History;
 use super::{World, cluster::machine::Machine};
 use crate::simulator::report::Report;
 
-/// How often the state of the cluster is examined, in simulated microseconds.
+/// Interval at which the quiet phase polls the cluster's state, in simulated microseconds.
 const POLL_MICROS: u64 = 100_000;
 
-/// How long clients continue their work after the faults, in microseconds, so that the backlog is processed under load.
+/// How long clients keep running their workload after the faults stop, in microseconds. This makes the cluster process
+/// its backlog under load.
 const WORK_AFTER_FAULTS_MICROS: u64 = 2_000_000;
 
-/// The approximate size of a session with the outcomes of a few writes, for [`World::final_writer_count`].
+/// Approximate size in bytes of a session that holds the outcomes of a few writes. Used by
+/// [`World::final_writer_count`].
 const SESSION_BYTES_ESTIMATE: usize = 300;
 
 impl World {
-    /// Ends all faults, and starts all nodes that may start.
+    /// Clears all faults and restarts every node that is able to start.
     pub fn begin_quiet_phase(&mut self) {
         self.quiet = true;
         self.network.heal();
@@ -58,7 +64,8 @@ impl World {
         self.choose_absent_nodes();
     }
 
-    /// Waits for each condition of health in turn. A condition that is not met in time fails the run.
+    /// Waits for each of the quiet phase's health conditions in order, and fails the run if a condition isn't met in
+    /// time.
     pub fn settle(&mut self) {
         let mut limit = self.now + self.plan.quiet_micros_max;
         self.run_until(self.now + WORK_AFTER_FAULTS_MICROS);
@@ -68,7 +75,7 @@ impl World {
         self.wait_until_repaired(limit);
         self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
 
-        // These reads come before any new write: afterwards a loss in all replicas alike would go unnoticed.
+        // Read before writing anything new. Otherwise, data lost on all replicas alike would go unnoticed.
         self.read_all(limit);
 
         let writers = self.final_writer_count();
@@ -99,7 +106,7 @@ impl World {
         }
     }
 
-    /// Ends the faults, waits for health, and judges the whole run.
+    /// Runs the quiet phase: stops the faults, waits for the cluster to become healthy, and checks the whole run.
     #[must_use]
     pub fn end(mut self) -> (Report, History) {
         self.begin_quiet_phase();
@@ -107,7 +114,7 @@ impl World {
         self.finish()
     }
 
-    /// Judges the history, and returns the report.
+    /// Checks the client history, and returns the run's report together with that history.
     #[must_use]
     pub fn finish(mut self) -> (Report, History) {
         if self.failure.is_none() {
@@ -126,15 +133,16 @@ impl World {
         (report, self.observer.history)
     }
 
-    /// How many clients write at the end: as many as a shard certainly remembers sessions of. More clients would evict
-    /// each other's sessions and begin again and again, and no promise says that one of them succeeds.
+    /// Returns the number of clients that perform the final writes, which is limited to the number of sessions that a
+    /// shard is sure to retain. More clients would keep evicting each other's sessions and starting over, with no
+    /// guarantee that any of them succeeds.
     fn final_writer_count(&self) -> usize {
         let bounds = self.plan.settings.session_bounds;
         let remembered = bounds.sessions_max.min(bounds.bytes_max / SESSION_BYTES_ESTIMATE);
         remembered.clamp(1, self.clients.len())
     }
 
-    /// Reads every key that was ever in use, linearizably.
+    /// Performs a linearizable read of every key that was ever used, and waits for the results.
     fn read_all(&mut self, limit: u64) {
         for (number, key) in self.keys.all().into_iter().enumerate() {
             let client = number % self.clients.len();
@@ -161,8 +169,9 @@ impl World {
         }
     }
 
-    /// Waits until every altered state was replaced, before the last operations: the answers of replicas that are known
-    /// to be wrong are lost on the way. Opening a session now and then makes a mark due, and changes no key.
+    /// Waits until every deliberately corrupted replica state has been replaced. This must precede the final
+    /// operations, because responses from replicas known to be wrong are dropped. While waiting, it periodically opens
+    /// a session, which triggers a checkpoint mark without changing any key.
     fn wait_until_repaired(&mut self, limit: u64) {
         while self.failure.is_none() {
             let Some(what) = self.still_diverged() else { return };
@@ -174,13 +183,14 @@ impl World {
         }
     }
 
-    /// Describes a shard that does not have exactly one leader which has applied an entry of its term.
+    /// Describes a shard that doesn't have exactly one leader with an applied entry from its current term. Returns
+    /// `None` if all shards have such a leader.
     fn leaderless(&self) -> Option<String> {
         for shard in self.shards() {
             let mut leaders: Vec<(Term, usize, bool)> = Vec::new();
             for (node, machine) in self.machines.iter().enumerate() {
                 let Some(status) = machine.shard_status(shard) else { continue };
-                // A leader that is cut off may keep its role for a while, without knowing that it serves no client.
+                // A partitioned leader may keep its role for a while, unaware that it can't serve any client.
                 if status.role == Role::Leader && !self.is_away(node) {
                     let verified =
                         status.live && status.applied >= status.last_index && status.last_term == status.term;
@@ -202,7 +212,8 @@ impl World {
         Some(format!("client {client} still waits: {}", self.clients[client].first_open()))
     }
 
-    /// Describes a replica that has not applied all that another has committed, or that does not serve.
+    /// Describes a shard with a replica that is lagging or not serving, or a node that should be running but isn't.
+    /// Returns `None` if all replicas have caught up.
     fn lagging(&self) -> Option<String> {
         for shard in self.shards() {
             let statuses = || self.machines.iter().filter_map(move |machine| machine.shard_status(shard));
@@ -212,7 +223,8 @@ impl World {
             }
         }
 
-        // A founder with an empty disk asks only other founders. If none runs, nobody tells it that it was wiped.
+        // An initial member with an empty disk contacts only the other initial members. If none of them is running, it
+        // never learns that it was wiped.
         let (initial_members, joined) = self.machines.split_at(self.plan.nodes as usize);
         let runs = |machine: &Machine| machine.process.is_some();
         let waits_in_vain = |machine: &Machine| {
@@ -223,7 +235,8 @@ impl World {
             machine.process.is_none()
                 && machine.refused.is_none()
                 && self.is_member(*node)
-                // Such a machine asks to join again, and is rightly refused if it was removed meanwhile.
+                // A machine that lost its join response retries the join, and is correctly rejected if it was removed
+                // in the meantime.
                 && !machine.lost_join_response()
                 && !(*node < initial_members.len() && waits_in_vain(machine))
         };
@@ -244,7 +257,7 @@ impl World {
         }
     }
 
-    /// Each node's view of a shard, for the message of a failure.
+    /// Formats each node's view of a shard, for use in a failure message.
     pub(crate) fn describe_replicas(&self, shard: ShardId) -> String {
         let mut out = String::new();
         for (node, machine) in self.machines.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! The reads by which a backup's files are fetched. A store downloads each range as often as it is asked for it.
+//! Tests the read pattern for a backup's files. Repeated reads matter because a backup store downloads a byte range
+//! again every time it is requested.
 
 use bytes::Bytes;
 use kv_core::{
@@ -8,13 +9,14 @@ use kv_core::{
 
 use crate::checkpoint::{bench::Bench, history::History, install::offer, offers::read_all};
 
-/// Footer and tail lie within so many bytes of the end. They are read once to open the file, and again for its hash.
+/// Upper bound on the combined size of a checkpoint file's footer and tail, in bytes. They are read twice: once to open
+/// the file, and once to hash it.
 const END_BYTES_MAX: usize = 4 * 1024;
 
-/// One file, which answers to any path.
+/// A file source that serves the same file for every path, and counts the reads of each byte.
 struct CountedFile {
     bytes: Bytes,
-    /// How often each byte was read.
+    /// The number of times that each byte of the file was read.
     reads: Vec<u32>,
 }
 
@@ -35,7 +37,7 @@ impl FileSource for CountedFile {
 
 #[test]
 fn a_pass_over_a_backup_reads_no_byte_twice_but_the_end_of_a_file() {
-    // The values are random, so the file stays large if it is compressed. Their lengths vary, so blocks span two reads.
+    // Random values keep the file large even when it is compressed. Their lengths vary, so blocks span read boundaries.
     let history = History::new(21, 1, 600, 9_000);
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);

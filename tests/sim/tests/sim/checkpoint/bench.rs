@@ -1,4 +1,4 @@
-//! The disks of a node, with a checkpoint worker on them.
+//! A test harness that runs a checkpoint worker on a node's simulated disks.
 
 use std::collections::VecDeque;
 
@@ -24,11 +24,11 @@ pub(crate) struct Bench {
     pub(crate) disk: SimDisk,
     pub(crate) store: MemoryStore,
     pub(crate) worker: Worker,
-    /// The newest confirmed checkpoint, according to the last load.
+    /// The log index of the newest confirmed checkpoint, as reported by the last load.
     pub(crate) confirmed: Option<LogIndex>,
 }
 
-/// The result of a load.
+/// The result of loading a replica's state from its checkpoint files.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a test has one at a time")]
 pub(crate) enum LoadOutcome {
@@ -48,23 +48,23 @@ impl Bench {
         Self { disk, store, worker, confirmed: None }
     }
 
-    /// The same disks with a new worker, as after a restart.
+    /// Simulates a restart by creating a new checkpoint worker on the same disks.
     pub(crate) fn restart(self) -> Self {
         Self::on(self.disk, self.store)
     }
 
-    /// Another disk with the same contents, and an empty key index.
+    /// Returns a new harness with a copy of this disk and an empty key index.
     pub(crate) fn fork(&self) -> Self {
         Self::on(self.disk.fork(), MemoryStore::default())
     }
 
-    /// Lets the worker work until it is idle.
+    /// Steps the checkpoint worker until it is idle, and returns the events that it emitted.
     pub(crate) fn run(&mut self) -> Vec<CheckpointEvent> {
         let mut events = Vec::new();
         while !self.worker.is_idle() {
             events.append(&mut self.step().events);
         }
-        // Any scrub may report this, and it says nothing about the replica's state.
+        // Any scrub may emit this event, and it says nothing about the replica's state.
         events.retain(|event| !matches!(event, CheckpointEvent::CompactionHeadroom { .. }));
         events
     }
@@ -94,7 +94,7 @@ impl Bench {
         }
     }
 
-    /// Loads the initial state from an empty disk.
+    /// Creates a harness with an empty disk, and loads the history's initial state.
     pub(crate) fn bootstrap(history: &History) -> Self {
         let mut bench = Self::new();
         let loaded = bench.load(LogIndex(1), None, Some(history.initial()));
@@ -112,8 +112,8 @@ impl Bench {
         });
     }
 
-    /// Writes checkpoints, each to its end, and returns the last that was reported as durable. Ends early if the disk
-    /// fails.
+    /// Writes and confirms the given checkpoints of `history` one after another, and returns the index of the last that
+    /// was reported durable. Stops early if the disk fails.
     pub(crate) fn write(&mut self, history: &History, numbers: impl IntoIterator<Item = usize>) -> WriteOutcome {
         let mut durable = None;
         for number in numbers {
@@ -135,7 +135,7 @@ impl Bench {
                         inserted = true;
                     }
                     CheckpointEvent::DiskFailed { reason } => return WriteOutcome { durable, failed: Some(reason) },
-                    // Without power, reads fail too.
+                    // Reads also fail while the power is off.
                     CheckpointEvent::TreeFailed { reason, .. } if self.disk.is_off() => {
                         return WriteOutcome { durable, failed: Some(reason) };
                     }
@@ -148,19 +148,20 @@ impl Bench {
         WriteOutcome { durable, failed: None }
     }
 
-    /// Tells the worker that a majority agrees with this checkpoint.
+    /// Notifies the worker that a quorum of replicas agrees on this checkpoint's digest.
     pub(crate) fn confirm(&mut self, footer: &Footer) {
         let index = footer.header.index;
         let digest = footer.digest;
         self.worker.submit(CheckpointJob::Confirmed { shard: SHARD, replica: REPLICA, index, digest });
     }
 
-    /// All files except the notes about confirmed checkpoints.
+    /// Returns the paths of all files on the disk, except the marker files for confirmed checkpoints.
     pub(crate) fn checkpoint_files(&self) -> Vec<String> {
         self.disk.paths().into_iter().filter(|path| !path.contains("confirmed-")).collect()
     }
 
-    /// Checks that the loaded state is that of a checkpoint, in the tree too, and returns the checkpoint's index.
+    /// Asserts that the loaded state and the key index match one of the history's checkpoints, and returns that
+    /// checkpoint's log index.
     pub(crate) fn check(&self, history: &History, loaded: LoadOutcome) -> LogIndex {
         let LoadOutcome::Loaded(footer, sessions) = loaded else { panic!("{loaded:?}") };
         let point = history.at(footer.header.index);
@@ -174,23 +175,24 @@ impl Bench {
         footer.header.index
     }
 
-    /// All records in the tree.
+    /// Returns all of the replica's records, read through the key index.
     pub(crate) fn tree(&self) -> Records {
         let records = self.store.range(REPLICA, b"", usize::MAX).expect("the tree is there");
         records.into_iter().collect()
     }
 
-    /// Lets a second pass in which the scrub reads nothing.
+    /// Simulates one second passing without scrubbing the replica, by submitting a scrub job for a nonexistent replica.
     pub(crate) fn pass_second(&mut self) {
         self.submit_scrub(ReplicaId(0), false, u64::MAX);
     }
 
-    /// Asks for a slice of the scrub, which also tells the worker about the disk.
+    /// Submits a job to scrub the next slice of a replica's files. The job also passes the disk's free space to the
+    /// worker.
     pub(crate) fn submit_scrub(&mut self, replica: ReplicaId, is_disk_full: bool, free_bytes: u64) {
         self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica, is_disk_full, free_bytes });
     }
 
-    /// Lets so many seconds pass, with a slice of the scrub in each, and returns the events.
+    /// Simulates `slices` seconds passing, scrubbing one slice per second, and returns the emitted events.
     pub(crate) fn scrub(&mut self, slices: usize) -> Vec<CheckpointEvent> {
         let slice = |_| {
             self.submit_scrub(REPLICA, false, u64::MAX);
@@ -200,7 +202,8 @@ impl Bench {
     }
 }
 
-/// The result of writing checkpoints.
+/// The result of writing a series of checkpoints: the index of the last durable one, and the disk error that stopped
+/// the series, if any.
 pub(crate) struct WriteOutcome {
     pub(crate) durable: Option<LogIndex>,
     pub(crate) failed: Option<String>,

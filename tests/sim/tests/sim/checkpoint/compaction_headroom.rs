@@ -1,4 +1,4 @@
-//! Merges for the sake of a full disk, and the room that the worker asks the node to keep for them.
+//! Tests compactions that a full disk triggers, and the disk headroom that the worker requests for compactions.
 
 use std::ops::Range;
 
@@ -17,7 +17,8 @@ use crate::checkpoint::{
 
 const VALUE_BYTES: usize = 64 * 1024;
 
-/// Asks for a slice of the scrub, and lets the worker go on until it reports the room for merges or is idle.
+/// Submits a scrub job and steps the worker until it reports the required compaction headroom, which is returned in
+/// bytes. Returns `None` if the worker becomes idle first.
 fn scrub(bench: &mut Bench, is_disk_full: bool) -> Option<u64> {
     bench.submit_scrub(REPLICA, is_disk_full, u64::MAX);
     while !bench.worker.is_idle() {
@@ -30,7 +31,8 @@ fn scrub(bench: &mut Bench, is_disk_full: bool) -> Option<u64> {
     None
 }
 
-/// So many large values, and then a checkpoint for each further list of keys to delete.
+/// Returns a history whose first checkpoint writes `values` large values, followed by one checkpoint for each range of
+/// keys to delete.
 fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
     let mut changes = vec![Vec::from_iter((0..values).map(|key| (key, Some(VALUE_BYTES))))];
     changes.extend(deleted.iter().map(|keys| Vec::from_iter(keys.clone().map(|key| (key, None)))));
@@ -40,7 +42,8 @@ fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
 #[test]
 #[ignore = "slow"]
 fn on_a_full_disk_a_major_compaction_is_due_before_it_frees_a_quarter() {
-    // No merge is due for less than 4 MiB. The deletes of both checkpoints free a little more, a fifth of the rest.
+    // No compaction is triggered to free less than 4 MiB. The deletes of both checkpoints together free slightly more
+    // than that, about a fifth of the remaining data.
     let history = values_and_deletes(400, &[0..60, 60..68]);
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=2);
@@ -74,20 +77,21 @@ fn a_compaction_without_space_is_retried_as_soon_as_deletes_shrink_the_state() {
     bench.write(&history, [3]);
     assert_eq!(points::take().of(Point::CompactionHadNoSpace), 0, "one value less is no reason to fill the disk again");
 
-    // A merge takes only confirmed files. An attempt before the deletes are confirmed must not use the retry up.
+    // A compaction uses only confirmed files. An attempt before the deletes are confirmed must not consume the retry.
     bench.write(&history, [4]);
     assert_eq!(bench.checkpoint_files().len(), 1, "three values fit");
     assert_eq!(bench.tree(), history.points[4].records);
 }
 
-/// Lets a second pass in which the scrub reads another replica, and returns the number of merges that found no room.
+/// Simulates one second on a full disk in which the scrub reads a different replica, and returns the number of
+/// compactions that ran out of space.
 fn failures_after_a_second(bench: &mut Bench, free_bytes: u64) -> u64 {
     bench.submit_scrub(ReplicaId(0), true, free_bytes);
     bench.run();
     points::take().of(Point::CompactionHadNoSpace)
 }
 
-/// Lets a merge go on until it has written so many values.
+/// Steps the running compaction until it has written the given number of values.
 fn run_until_written(bench: &mut Bench, values: u64) {
     let used_bytes = bench.disk.bytes_used();
     while bench.disk.bytes_used() < used_bytes + values * VALUE_BYTES as u64 {
@@ -164,12 +168,12 @@ fn free_space_behind_a_quota_brings_no_retry() {
     bench.submit_write(&history, 3);
     bench.run();
 
-    // The disk has room for fifteen values, and the quota for ten.
+    // The disk has space for fifteen values, but the quota allows only ten.
     let free_bytes = 15 * VALUE_BYTES as u64;
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 10 * VALUE_BYTES as u64));
     failures_after_a_second(&mut bench, free_bytes);
 
-    // A scrub sees the disk while the unfinished file is on it.
+    // A scrub job reports the free space while the unfinished file is still on the disk.
     bench.confirm(&history.points[3].footer);
     run_until_written(&mut bench, 8);
     assert_eq!(failures_after_a_second(&mut bench, 7 * VALUE_BYTES as u64), 1, "twenty values do not fit");
@@ -210,7 +214,7 @@ fn a_running_compaction_needs_no_headroom_for_what_it_has_written() {
     bench.run();
     let source_bytes = bench.stored_bytes();
 
-    // The merge takes a step for each record, and the scrub waits for fewer.
+    // The compaction takes one step per record, and the scrub job runs before it finishes.
     bench.confirm(&history.points[2].footer);
     bench.step();
     let told = scrub(&mut bench, false);

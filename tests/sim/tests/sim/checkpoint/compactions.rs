@@ -1,4 +1,5 @@
-//! Small merges beside a large base: under crashes, offers, a base merge, and a flood of checkpoints.
+//! Tests minor compactions on top of a large base, combined with crashes, snapshot offers, a major compaction and a
+//! flood of checkpoints.
 
 use kv_core::{
     checkpoint::{
@@ -15,10 +16,11 @@ use crate::checkpoint::{
     install::offer,
 };
 
-/// The checkpoint after which the first small merge is due.
+/// The number of the checkpoint that triggers the first minor compaction.
 const FIRST_COMPACTION_CHECKPOINT: usize = COMPACTION_WIDTH + 1;
 
-/// A base of so many values, and deltas that each overwrite one of them and delete another.
+/// Returns the changes for a base with `values` values and for `deltas` deltas, each of which overwrites one key and
+/// deletes another.
 fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
     let base = (0..values).map(|key| (key, Some(200))).collect();
     [base].into_iter().chain((0..deltas).map(|number| vec![(number % 3, Some(number)), (10 + number, None)])).collect()

@@ -1,4 +1,4 @@
-//! Compressed files: when they are written, and that they hold the same records as raw ones.
+//! Tests when checkpoint files are compressed, and that compressed files hold the same records as uncompressed ones.
 
 use std::ops::Range;
 
@@ -19,10 +19,11 @@ use crate::checkpoint::{
     levels::{COMPRESSED, Changes, RAW, deletes, history, noise, record_bytes, record_key, texts},
 };
 
-/// A few records fill such a block.
+/// A compression block size, in bytes, that is small enough for a few records to fill a block.
 const SMALL_BLOCK_BYTES: usize = 1_024;
 
-/// Writes one base in blocks of this size. Returns its bench, and the bytes of its keys and values.
+/// Writes one base file with the given compression block size. Returns the test harness and the total size of the keys
+/// and values.
 fn write_base(level: Level, changes: Changes, block_bytes: usize) -> (Bench, u64) {
     let history = history(vec![(level, changes)]);
     let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_compression(block_bytes));
@@ -87,7 +88,8 @@ fn random_values_give_no_compressed_block() {
     assert_eq!(points::take().of(Point::BlockCompressed), 0);
 }
 
-/// A base of so many keys, and enough deltas for a merge. The level rises with the third delta.
+/// Returns a history with a base of `base_keys` keys and enough deltas to trigger a compaction. The level is raised to
+/// enable compression at the third delta.
 fn history_across_level_raise(base_keys: usize) -> History {
     let mut checkpoints = vec![(RAW, texts(0..base_keys, 0))];
     for delta in 1..=COMPACTION_WIDTH {
@@ -98,7 +100,8 @@ fn history_across_level_raise(base_keys: usize) -> History {
     history(checkpoints)
 }
 
-/// Checks that a replica's files give a checkpoint: as they are, after a start, without their indexes, and on a peer.
+/// Asserts that a replica's files yield checkpoint `number` in the running worker, after a restart, without their
+/// stored indexes, and after a transfer to a peer.
 fn assert_intact(bench: &Bench, history: &History, number: usize) {
     let index = history.index(number);
     assert_eq!(bench.tree(), history.points[number].records);
@@ -132,7 +135,7 @@ fn a_chain_of_two_formats_is_read_loaded_and_moved_whole() {
 
 #[test]
 fn a_compaction_of_two_formats_gives_format_2() {
-    // The deltas outweigh the small base, so they are merged with it. The large one stays as it is.
+    // The deltas outweigh the small base, so they are compacted into it. The large base is left unchanged.
     for (base_keys, formats) in [(20, &[2_u8][..]), (1_000, &[1, 2][..])] {
         let history = history_across_level_raise(base_keys);
         let mut bench = Bench::bootstrap(&history);
@@ -143,10 +146,10 @@ fn a_compaction_of_two_formats_gives_format_2() {
     }
 }
 
-/// The keys of [`mixed_history`] are below this number.
+/// Exclusive upper bound on the key numbers in [`mixed_history`].
 const MIXED_KEYS: usize = 600;
 
-/// A base and two deltas, in which runs of texts lie between runs of random values.
+/// Returns a history of a base and two deltas, in which runs of compressible text alternate with runs of random values.
 fn mixed_history() -> History {
     let base = [texts(0..500, 0), noise(100..130, 100), noise(400..410, 100)].concat();
     let first = [texts(50..250, 1), noise(200..220, 100), deletes((0..500).step_by(7))].concat();
@@ -193,7 +196,7 @@ fn lookups_and_scans_equal_a_model_however_little_memory_the_indexes_have() {
         assert_eq!(has_shared, plan != AMPLE_PLAN, "{plan:?}");
         assert_reads_equal(&bench, &history.points[3].records);
 
-        // The next start takes the indexes from their store, if they fit.
+        // After a restart, the stored indexes are reused if they fit the memory budget.
         assert_reads_equal(&start(bench), &history.points[3].records);
     }
 }
@@ -225,7 +228,7 @@ fn a_rotten_compressed_section_is_an_error_and_never_a_wrong_value() {
         bench.write(&history, [1]);
         let path = bench.checkpoint_files().remove(0);
 
-        // The first half of the file lies within its blocks, apart from the eight bytes of its head.
+        // Apart from the 8-byte header, the first half of the file consists entirely of blocks.
         let bits = 8 * bench.stored_bytes();
         for bit in (0..bits).step_by(37) {
             bench.disk.flip_bit(&path, bit);

@@ -1,4 +1,5 @@
-//! Files that rot, are cut, exchanged or lost, and a key index that is lost, altered, fails or lies.
+//! Tests checkpoint files that are corrupt, truncated, swapped or missing, and a key index that is lost, corrupt,
+//! failing or returning wrong results.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,7 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// A disk with a base and two deltas, small enough to damage every place.
+/// Returns a history and a disk with a base and two deltas, small enough to test corruption at every position.
 fn small() -> (History, SimDisk) {
     let history = History::new(6, 3, 3, 12);
     let mut bench = Bench::bootstrap(&history);
@@ -22,8 +23,8 @@ fn small() -> (History, SimDisk) {
     (history, bench.disk.clone())
 }
 
-/// Checks that a damaged disk returns the newest state or none if only the newest is useful, an older one otherwise,
-/// and never a wrong one.
+/// Asserts that loading from a corrupt disk never yields a wrong state. A load that requires the newest checkpoint must
+/// return it or fail. After such a failure, a load that accepts any checkpoint may return an older one.
 fn check_corrupt_disk(history: &History, disk: &SimDisk) {
     let paths = disk.paths();
     let newest = history.index(3);
@@ -55,7 +56,7 @@ fn a_flipped_bit_anywhere_is_found() {
             let mut bench = Bench::on(damaged, MemoryStore::default());
             failed += u32::from(matches!(bench.load(history.index(3), None, None), LoadOutcome::Failed(_)));
         }
-        // The name of this file says which checkpoint is confirmed; its contents mean nothing.
+        // A marker file's name identifies the confirmed checkpoint, and its contents are ignored.
         let counted = if path.contains("confirmed-") { 0 } else { bits.div_ceil(3) };
         assert!(bits > 0);
         assert_eq!(failed, u32::try_from(counted).unwrap(), "{path}: each bit of it counts");
@@ -212,8 +213,8 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
     assert!(failures > 10);
 }
 
-/// The worst case: wrong old records enter a digest, and with it a checkpoint that is reported as durable. The load or
-/// the merge must notice that, and no wrong state may be returned.
+/// Tests the worst case, in which the key index returns wrong old records, so a checkpoint with a wrong digest is
+/// reported as durable. The next load or compaction must detect this, and must never return a wrong state.
 #[test]
 fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
     let history = History::new(10, COMPACTION_WIDTH + 2, 20, 30);
@@ -241,7 +242,8 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
 
         match bench.load(LogIndex(1), None, None) {
             LoadOutcome::Failed(_) => panic!("what was written before the lie is still good"),
-            // A missed delete leaves files that add up. The digest tells the other replicas that this one differs.
+            // A missed delete leaves files that match their digest. The other replicas then detect the divergence by
+            // comparing digests.
             LoadOutcome::Loaded(footer, _) if footer.digest != history.at(footer.header.index).footer.digest => {
                 assert_ne!(bench.tree(), history.at(footer.header.index).records);
                 refused += u32::from(footer.header.index < history.index(COMPACTION_WIDTH + 1));

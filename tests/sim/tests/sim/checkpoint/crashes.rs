@@ -1,4 +1,4 @@
-//! Losses of power and kills at every step of writing, inserting, merging and loading.
+//! Tests power losses and process kills at every step of writing, indexing, compacting and loading checkpoints.
 
 use kv_core::{
     checkpoint::{COMPACTION_WIDTH, newest_footers},
@@ -10,14 +10,15 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// Enough checkpoints for several merges.
+/// Number of checkpoints in the test history, enough to trigger several compactions.
 const CHECKPOINTS: usize = 4 * COMPACTION_WIDTH + 3;
 
 fn history() -> History {
     History::new(1, CHECKPOINTS, 6, 40)
 }
 
-/// Loads the state with all that the log still has, and checks that no durable checkpoint is lost.
+/// Loads the replica's state, assuming that the Raft log still has all entries after `durable`, and asserts that no
+/// durable checkpoint was lost. Returns the loaded log index.
 fn load_and_check(bench: &mut Bench, history: &History, durable: Option<LogIndex>) -> LogIndex {
     let footers = newest_footers(&mut bench.disk.files()).expect("the disk is on");
     let initial = durable.is_none().then(|| history.initial());
@@ -54,7 +55,7 @@ pub(crate) fn a_checkpoint_that_is_durable_outlives_a_crash_at_any_step_after_it
         corrupt_tree(&bench, &mut random);
         let index = load_and_check(&mut bench, &history, written.durable);
 
-        // The worker continues from there: the next checkpoints build on the loaded one.
+        // The worker must be able to continue: the next checkpoints build on the loaded one.
         let number = history.points.iter().position(|point| point.footer.header.index == index).unwrap();
         let last = (number + 2).min(CHECKPOINTS);
         bench.write(&history, number + 1..=last);

@@ -1,4 +1,5 @@
-//! The drop of a split child's records: their sum, the checkpoint that lists them, and the merge that deletes them.
+//! Tests how a parent shard drops a split child's records: computing their hash sum, the checkpoint that lists them as
+//! dropped, and the compaction that deletes them.
 
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
@@ -15,7 +16,7 @@ use crate::checkpoint::{
 
 const SUM: CheckpointJob = CheckpointJob::SumChild { shard: SHARD, replica: REPLICA, child: ShardId(2) };
 
-/// Overwrites, deletes, new keys, a session, and the cut.
+/// Returns commands that overwrite, delete and add keys, open a session, and finally split the shard.
 fn up_to_the_cut() -> Vec<Command> {
     let write = |number: usize| Write {
         key: Key::new(format!("key-{number}")).expect("a key"),
@@ -46,7 +47,8 @@ fn summed(bench: &mut Bench) -> Option<DroppedChild> {
     }
 }
 
-/// The replica has skipped the mark of the cut, so one checkpoint has writes to the child's half and its drop.
+/// Tests crashes while a replica writes a single checkpoint that contains both writes to the child's key range and the
+/// drop of that range. This happens if the replica skipped the checkpoint mark at the split.
 #[test]
 fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_compaction_due() {
     let dropped = summed(&mut leader().bench).unwrap();
@@ -120,7 +122,7 @@ fn files_that_do_not_add_up_to_their_digest_give_no_sum() {
     let mut leader = Parent::new(1);
     leader.bench.store.hide_random_key(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
     let Some(Command::Write(write)) = up_to_the_cut().into_iter().next() else { panic!("no write") };
-    // The checkpoint misses the record that this replaces, so each file is intact and their digest wrong.
+    // The checkpoint doesn't see the record that this write replaces, so each file is intact but their digest is wrong.
     leader.checkpoint(&[Command::Write(Write { key: Key::new("key-0").unwrap(), ..write })]);
     leader.split(split(2, 1));
     leader.bench.worker.submit(SUM);

@@ -1,4 +1,4 @@
-//! Disks that run full: what happens to checkpoints meanwhile, and how a disk that kv has filled is emptied.
+//! Tests how checkpoints behave when the disk fills up, and how space is reclaimed on a disk that kv filled itself.
 
 use kv_core::checkpoint::job::{CheckpointEvent, CheckpointJob};
 

@@ -1,4 +1,4 @@
-//! The state of a shard at each of its checkpoints.
+//! Generates the expected state of a shard at each of a series of checkpoints.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,10 +16,10 @@ use kv_core::{
     types::{Epoch, Key, LogIndex, Revision, SessionId, Term},
 };
 
-/// All records of a state.
+/// All records of a shard's state, by key.
 pub(crate) type Records = BTreeMap<Bytes, Bytes>;
 
-/// One checkpoint: its changes, and the state after them.
+/// One checkpoint of a test history: the memtable with its changes, and the expected state after them.
 #[derive(Clone)]
 pub(crate) struct CheckpointState {
     pub(crate) table: FrozenMemtable,
@@ -27,14 +27,15 @@ pub(crate) struct CheckpointState {
     pub(crate) records: Records,
 }
 
-/// The checkpoints of a shard, beginning with the initial state, which has no table.
+/// A series of checkpoints of one shard. The first element is the initial state, whose memtable is empty.
 #[derive(Clone)]
 pub(crate) struct History {
     pub(crate) points: Vec<CheckpointState>,
 }
 
 impl History {
-    /// `checkpoints` checkpoints after the initial state, each with `changes` changes of a few keys.
+    /// Generates a history with `checkpoints` checkpoints after the initial state. Each makes `changes` random changes
+    /// to a small set of keys.
     pub(crate) fn new(seed: u64, checkpoints: usize, changes: usize, value_bytes_max: usize) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut points = vec![point(Memtable::default(), Records::new(), &header(0))];
@@ -65,8 +66,8 @@ impl History {
         Self { points }
     }
 
-    /// One checkpoint for each list of changes. A change names a key by its number, and gives it a value of so many
-    /// bytes or removes it.
+    /// Builds a history with one checkpoint per list of changes. A change is a key number with either the size of the
+    /// key's new value in bytes, or `None` to delete the key.
     pub(crate) fn of(changes: &[Vec<(usize, Option<usize>)>]) -> Self {
         let mut points = vec![point(Memtable::default(), Records::new(), &header(0))];
         for (changes, number) in changes.iter().zip(1..) {
@@ -86,12 +87,12 @@ impl History {
         Self { points }
     }
 
-    /// The checkpoint at an index.
+    /// Returns the checkpoint at the given log index. Panics if there is none.
     pub(crate) fn at(&self, index: LogIndex) -> &CheckpointState {
         self.points.iter().find(|point| point.footer.header.index == index).expect("an index of no checkpoint")
     }
 
-    /// The index of a checkpoint.
+    /// Returns the log index of checkpoint `number`, where 0 is the initial state.
     pub(crate) fn index(&self, number: usize) -> LogIndex {
         self.points[number].footer.header.index
     }

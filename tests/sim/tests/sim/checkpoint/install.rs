@@ -1,4 +1,5 @@
-//! A checkpoint from a peer is gathered, proven, and replaces the replica's own, with crashes at every step.
+//! Tests Raft snapshot installs, with crashes at every step: a peer's checkpoint is fetched and verified, and then
+//! replaces the replica's own.
 
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob, Manifest},
@@ -45,14 +46,15 @@ pub(crate) fn install_of(manifest: &Manifest) -> Install {
     }
 }
 
-/// The result of gathering, with the number of files sent.
+/// The result of transferring and verifying a peer's checkpoint. `Verified` holds the number of files that were sent.
 pub(crate) enum GatherOutcome {
     Verified(usize),
     Failed(String),
     DiskFailed,
 }
 
-/// Sends the missing files and has them verified; `spoil` may change a piece on its way.
+/// Sends the files that the receiver is missing, and has the receiver verify them. `spoil` can corrupt each chunk in
+/// transit.
 pub(crate) fn gather(
     sender: &mut Bench,
     receiver: &mut Bench,
@@ -80,7 +82,7 @@ pub(crate) fn gather(
     }
 }
 
-/// Sends the missing files, and leaves them unsynced and unproven. Returns how many files were sent.
+/// Sends the files that the receiver is missing, without syncing or verifying them. Returns the number of files sent.
 pub(crate) fn send(
     sender: &mut Bench,
     receiver: &mut Bench,
@@ -118,18 +120,18 @@ pub(crate) fn send(
 }
 
 impl Bench {
-    /// Pins the files up to a checkpoint, as both ends of a stream do.
+    /// Protects the files up to the checkpoint at `index` from compaction, as both ends of a snapshot transfer do.
     fn pin(&mut self, index: LogIndex) {
         self.worker.submit(CheckpointJob::Pin { replica: REPLICA, index: Some(index) });
     }
 
-    /// Gathers the offered checkpoint, and proves it.
+    /// Fetches the checkpoint that `sender` offered, and asserts that it passes verification.
     pub(crate) fn take(&mut self, sender: &mut Bench, manifest: &Manifest) {
         assert!(matches!(gather(sender, self, manifest, |_, _| {}), GatherOutcome::Verified(_)));
     }
 }
 
-/// A sender with 8 checkpoints, and a replica that has the first 3 of them.
+/// Returns a sender with 8 checkpoints, and a receiver that has the first 3 of them.
 fn pair(history: &History) -> (Bench, Bench) {
     let mut sender = Bench::bootstrap(history);
     sender.write(history, 1..=3);
@@ -159,7 +161,7 @@ fn only_what_is_lacking_is_sent_and_the_replica_goes_on_from_there() {
         assert_eq!(receiver.check(&history, loaded), history.index(8));
         receiver.pin(manifest.index);
         receiver.write(&history, 9..=10);
-        // The log still names the install. Checkpoints that were written since then must not be lost to it.
+        // The WAL still records the install. Replaying it must not discard the checkpoints written since then.
         let mut receiver = receiver.restart();
         let loaded = receiver.load(manifest.index, Some(install), None);
         assert_eq!(receiver.check(&history, loaded), history.index(10));
@@ -214,13 +216,14 @@ pub(crate) fn refetched_unverified_files_are_not_mistaken_for_those_that_the_log
     let loaded = receiver.load(manifest.index, Some(install.clone()), None);
     assert_eq!(receiver.check(&history, loaded), manifest.index);
 
-    // A file rots, and the same files are fetched again, under the name that the log's install still has.
+    // Corrupt a file, and then fetch the same files again, under the staging name that the WAL's install record still
+    // refers to.
     receiver.disk.corrupt_any("files/r7/set-1/delta", &mut fastrand::Rng::with_seed(1)).unwrap();
     let mut receiver = receiver.restart();
     assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_)));
     assert!(send(&mut sender, &mut receiver, &manifest, |_, _| {}).is_ok());
 
-    // The process is killed before the files are synced. The page cache still shows them as a whole.
+    // Kill the process before the files are synced. They still appear complete in the page cache.
     receiver.disk.kill();
     let mut receiver = receiver.restart();
     assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_)));
@@ -261,7 +264,7 @@ fn a_file_that_has_rotted_here_is_not_taken_for_the_one_offered() {
     let manifest = offer(&mut sender, STREAM).unwrap();
     let base = receiver.disk.paths().into_iter().find(|path| path.ends_with("base-11")).unwrap();
     let last = receiver.disk.content(&base).unwrap().len() as u64 * 8 - 1;
-    // A bit in a record, and one in the hash at the end.
+    // Flip a bit in a record, and then a bit in the hash at the end of the file.
     for bit in [200, last] {
         receiver.disk.flip_bit(&base, bit);
         assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(6)));
@@ -389,8 +392,8 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
     assert!(receiver.disk.paths().is_empty());
 }
 
-/// Stages the offered checkpoint, and sends the first `whole` of the missing files and all but the last byte of the
-/// next one. Returns the files that were missing, or `None` if the disk failed.
+/// Starts a partial transfer of the offered checkpoint: sends the first `whole` missing files, and all but the last
+/// byte of the next file. Returns the files that were missing, or `None` if the disk failed.
 fn gather_some(sender: &mut Bench, receiver: &mut Bench, manifest: &Manifest, whole: usize) -> Option<Vec<(u32, u64)>> {
     let replica = REPLICA;
     let staging = manifest.staging();

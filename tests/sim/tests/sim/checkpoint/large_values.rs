@@ -1,4 +1,5 @@
-//! Overwrites of long values on a node with memory to spare: the cache of hashes, and base merges that wait.
+//! Tests overwrites of large values on a node with spare memory, covering the record hash cache and deferred major
+//! compactions.
 
 use kv_core::{
     checkpoint::job::CheckpointEvent,

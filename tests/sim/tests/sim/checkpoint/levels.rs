@@ -1,4 +1,4 @@
-//! Histories whose checkpoints have a level and chosen values, for the tests of compression.
+//! Builds checkpoint histories with specific levels and values, for the compression tests.
 
 use std::{ops::Range, sync::Arc};
 
@@ -19,20 +19,20 @@ use crate::checkpoint::{
     history::{History, Records},
 };
 
-/// The last level whose files have format 1.
+/// The highest level that writes checkpoint files in format 1, without compression.
 pub(crate) const RAW: Level = Level::THIRD;
-/// The first level whose files have format 2.
+/// The lowest level that writes checkpoint files in format 2, which supports compression.
 pub(crate) const COMPRESSED: Level = Level::COMPRESSION;
 
-/// The changes of one checkpoint: keys by their numbers, each with its value or with none for a delete.
+/// The changes in one checkpoint. Each is a key number with the new value, or with `None` for a delete.
 pub(crate) type Changes = Vec<(usize, Option<Vec<u8>>)>;
 
-/// The key of a record. Keys sort as their numbers do.
+/// Returns the record key for a key number. The keys sort in the same order as their numbers.
 pub(crate) fn record_key(number: usize) -> Bytes {
     Bytes::copy_from_slice(&entry_key(&Key::new(format!("key{number:05}")).unwrap()))
 }
 
-/// Puts of about 100 bytes that compress as JSON does.
+/// Returns puts of JSON values of about 100 bytes, which compress well.
 pub(crate) fn texts(keys: Range<usize>, version: usize) -> Changes {
     let text = |key: usize| {
         format!(
@@ -42,7 +42,7 @@ pub(crate) fn texts(keys: Range<usize>, version: usize) -> Changes {
     keys.map(|key| (key, Some(text(key).into_bytes()))).collect()
 }
 
-/// Puts of so many random bytes.
+/// Returns puts of incompressible random values of `value_bytes` bytes each.
 pub(crate) fn noise(keys: Range<usize>, value_bytes: usize) -> Changes {
     let mut random = fastrand::Rng::with_seed(keys.start as u64);
     let put = |key: usize| {
@@ -57,7 +57,8 @@ pub(crate) fn deletes(keys: impl Iterator<Item = usize>) -> Changes {
     keys.map(|key| (key, None)).collect()
 }
 
-/// One checkpoint for each list of changes, with its level. Of two changes of a key the later one counts.
+/// Builds a history with one checkpoint for each pair of level and changes. If a checkpoint changes a key twice, the
+/// later change wins.
 pub(crate) fn history(checkpoints: Vec<(Level, Changes)>) -> History {
     let mut history = History::of(&vec![Vec::new(); checkpoints.len()]);
     let mut records = Records::new();
@@ -84,14 +85,14 @@ pub(crate) fn history(checkpoints: Vec<(Level, Changes)>) -> History {
     history
 }
 
-/// The bytes of the keys and values at a checkpoint.
+/// Returns the total size in bytes of the keys and values at checkpoint `number`.
 pub(crate) fn record_bytes(history: &History, number: usize) -> u64 {
     history.points[number].records.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
 }
 
 impl Bench {
-    /// Starts anew on the same disks, with this plan for indexes and with a worker that `adjust` sets up. Loads the
-    /// newest state, or the initial one if there is no file.
+    /// Restarts on the same disks, with the given index plan and a worker configured by `adjust`. Loads the newest
+    /// checkpoint, or the initial state if there are no files.
     pub(crate) fn start_with(self, history: &History, plan: IndexPlan, adjust: impl Fn(Worker) -> Worker) -> Self {
         let mut bench = self.restart();
         bench.store.begin(&bench.disk, plan);
@@ -102,12 +103,12 @@ impl Bench {
         bench
     }
 
-    /// The size of all checkpoint files.
+    /// Returns the total size of all checkpoint files, in bytes.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.disk.checkpoint_files().iter().map(|file| file.bytes).sum()
     }
 
-    /// The formats of the checkpoint files, in the order of their names.
+    /// Returns the format version of each checkpoint file, in file name order.
     pub(crate) fn formats(&self) -> Vec<u8> {
         self.disk.checkpoint_files().iter().map(|file| file.format).collect()
     }

@@ -1,8 +1,9 @@
-//! Checkpoints on a disk that loses, tears and rots data, and with a key index that is lost, wrong, or fails.
+//! Tests checkpoints on a disk that loses, tears and corrupts data, and with a key index that is lost, wrong or
+//! failing.
 //!
-//! A [`history::History`] has the state at each checkpoint, and a [`bench::Bench`] has a worker that writes and loads
-//! them. Whatever happens in between, the loaded state must equal that of some checkpoint, record by record, and not be
-//! older than the last one that was reported as durable.
+//! A [`history::History`] holds the expected state at each checkpoint, and a [`bench::Bench`] runs a worker that writes
+//! and loads the checkpoints. Whatever faults occur, the loaded state must match some checkpoint record for record, and
+//! must not be older than the last checkpoint that was reported as durable.
 
 mod backup_reads;
 mod bench;

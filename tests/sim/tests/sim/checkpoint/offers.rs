@@ -1,4 +1,4 @@
-//! Checkpoints that are read for peers while the replica continues.
+//! Tests reading a checkpoint's files for a peer while the replica keeps writing new checkpoints.
 
 use kv_core::checkpoint::{
     COMPACTION_WIDTH, OFFERS_MAX,
@@ -11,7 +11,7 @@ use crate::checkpoint::{
     install::{offer, piece},
 };
 
-/// The contents of all files of an offer.
+/// Reads and returns the contents of all files in an offered checkpoint.
 pub(crate) fn read_all(bench: &mut Bench, stream: u64, manifest: &Manifest) -> Vec<Vec<u8>> {
     let mut files = Vec::new();
     for (number, file) in (0..).zip(&manifest.files) {
@@ -59,7 +59,7 @@ fn a_release_spares_offered_files_to_which_a_load_has_fallen_back() {
     offer(&mut bench, 1).unwrap();
     let offered = bench.checkpoint_files();
 
-    // So much is obsolete that a base merge runs in spite of the offer. Then the new base is lost.
+    // Enough data is obsolete to trigger a major compaction despite the offer. The new base is then lost.
     bench.write(&history, [2]);
     let compacted = Vec::from_iter(bench.checkpoint_files().into_iter().filter(|path| !offered.contains(path)));
     assert_eq!(compacted.len(), 1, "{compacted:?}");

@@ -1,4 +1,5 @@
-//! A replica that needs one snapshot after another keeps its files, and reads only the new ones.
+//! Tests that a replica that needs several Raft snapshots in a row keeps its existing files and reads only the new
+//! ones.
 
 use kv_core::checkpoint::{
     Worker,
@@ -12,7 +13,7 @@ use crate::checkpoint::{
     install::{GatherOutcome, STREAM, gather, install_of, offer, send},
 };
 
-/// A base of 200 KB, and deltas that replace, delete and add records.
+/// Returns a history with a 200 KB base, and deltas that overwrite, delete and add records.
 fn history() -> History {
     let mut changes = vec![(0..1_000).map(|key| (key, Some(200))).collect::<Vec<_>>()];
     changes.extend((1..4).map(|key| vec![(key, Some(10)), (key + 10, None), (key + 1_000, Some(20))]));
@@ -20,7 +21,8 @@ fn history() -> History {
     History::of(&changes)
 }
 
-/// A receiver that has installed checkpoint 2, and a sender that offers checkpoint 5.
+/// A test fixture for a second round of snapshot transfer: the receiver has installed checkpoint 2, and the sender
+/// offers checkpoint 5.
 struct Round {
     history: History,
     sender: Bench,
@@ -93,7 +95,7 @@ fn a_crash_at_any_step_of_a_further_round_leaves_the_state_that_the_log_names() 
     for (step, image) in round.receiver.disk.take_images().iter().enumerate() {
         let unsynced = image.unsynced();
         let named = if step < logged { &round.first } else { &round.second };
-        // Every subset of the changes that are at risk.
+        // Try every subset of the unsynced changes.
         for kept in 0..1_u32 << unsynced.count() {
             let disk = image.after_power_loss(&unsynced, |change| kept >> change & 1 == 1);
             let store = if kept.count_ones() % 2 == 0 { round.receiver.store.fork() } else { MemoryStore::default() };
@@ -120,7 +122,7 @@ fn a_new_delta_that_was_spoiled_is_refused() {
 #[test]
 fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
     let mut round = Round::second(Bench::new());
-    // A flipped bit in the sender's memory, after the digest and before the checksums.
+    // Simulate a bit flip in the sender's memory, after the digest was computed but before the checksums were.
     let path = "files/r7/set-1/delta-51";
     let mut bytes = round.sender.disk.content(path).unwrap();
     bytes[30] ^= 1;

@@ -1,4 +1,4 @@
-//! The scrub finds data that rots under a running worker, and takes nothing else for rot.
+//! Tests that the scrub detects corruption while the worker is running, and reports no false positives.
 
 use kv_core::{
     checkpoint::{COMPACTION_TRIGGER_FILES, job::CheckpointEvent},
@@ -11,7 +11,7 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// More slices than one pass over these checkpoints needs.
+/// Number of scrub slices to run, which is more than a full pass over the test checkpoints needs.
 const SLICES: usize = 40;
 
 #[test]

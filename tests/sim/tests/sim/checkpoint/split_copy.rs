@@ -1,4 +1,5 @@
-//! The first checkpoint of a shard that is split off, at a node that copies early, late, or while checkpoints go on.
+//! Tests the creation of a split child's first checkpoint, on a node that copies the records early, late, or
+//! concurrently with other checkpoints.
 
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
@@ -18,7 +19,7 @@ use crate::checkpoint::bench::{Bench, REPLICA, SHARD};
 
 const NEW: ReplicaId = ReplicaId(8);
 
-/// A replica of a shard with the whole ring.
+/// A replica of a shard that initially owns the whole hash ring, used as the parent in split tests.
 pub(super) struct Parent {
     pub(super) bench: Bench,
     pub(super) state: ShardState,
@@ -66,7 +67,8 @@ impl Parent {
         self.keys.extend(keys);
     }
 
-    /// Applies an entry and confirms a checkpoint of it, while other jobs go on.
+    /// Applies `commands` as one log entry, and then writes and confirms a checkpoint. Other queued jobs run
+    /// concurrently.
     pub(super) fn checkpoint(&mut self, commands: &[Command]) {
         let tree = Tree::new(&self.bench.store, REPLICA);
         let index = self.state.applied().0.next();
@@ -88,7 +90,8 @@ impl Parent {
         self.state.header().offshoots.last().expect("the shard is split").clone()
     }
 
-    /// Makes the new replica, loads it and checks its keys. Gives the number of records that the worker has handled.
+    /// Creates the split child's replica, loads it and checks its keys. Returns the number of records that the worker
+    /// processed.
     fn split_copy_and_load(&mut self, split_child: &SplitChild) -> usize {
         let split_copy =
             CheckpointJob::SplitCopy { from: REPLICA, to: NEW, split_child: Box::new(split_child.clone()) };

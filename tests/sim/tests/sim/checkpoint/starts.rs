@@ -1,4 +1,5 @@
-//! Starts from stored indexes: what they read, and that rot is never served, given to a peer or merged before the proof.
+//! Tests startup from stored key indexes: how much it reads, and that corrupt data is never served, sent to a peer or
+//! compacted before the files are verified.
 
 use kv_core::{
     checkpoint::{COMPACTION_WIDTH, job::CheckpointEvent},
@@ -13,7 +14,8 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// The bytes of files that a start reads.
+/// Restarts the worker and loads the newest checkpoint. Returns the new harness and the number of file bytes that the
+/// load read.
 fn start(bench: Bench, history: &History) -> (Bench, u64) {
     let mut bench = bench.restart();
     bench.disk.take_counters();
@@ -79,7 +81,8 @@ fn corruption_missed_at_startup_is_never_served_or_compacted_and_verification_fi
             }
 
             let events = if bit % 2 == 0 {
-                // The scrub is at another replica, so only the proof can find it.
+                // The scrub is working on another replica, so only the verification after startup can find the
+                // corruption.
                 (0..5).for_each(|_| bench.pass_second());
                 bench.run()
             } else {

@@ -1,5 +1,5 @@
-//! The state of a shard passes through checkpoints: it is applied, frozen, written and loaded again at any moment, and
-//! equals a state that was never interrupted.
+//! Tests that a shard state that is checkpointed and reloaded at arbitrary points ends up equal to a state that was
+//! never interrupted.
 
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},

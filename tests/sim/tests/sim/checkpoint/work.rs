@@ -1,4 +1,4 @@
-//! The amount of work in one step, and the effects of disks that fail or are full.
+//! Tests the amount of work that the checkpoint worker does per step, and its behaviour on failing and full disks.
 
 use std::sync::Arc;
 
@@ -89,7 +89,7 @@ fn a_full_disk_defers_a_checkpoint_but_not_for_a_compaction() {
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=COMPACTION_WIDTH);
 
-    // There is room for the next delta, but not for a new base.
+    // Leave enough space for the next delta, but not for a new base.
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 3_500));
     let written = bench.write(&history, [COMPACTION_WIDTH + 1]);
     assert_eq!(written.durable, Some(history.index(COMPACTION_WIDTH + 1)), "{:?}", written.failed);
@@ -157,7 +157,7 @@ fn a_load_has_its_turn_however_many_checkpoints_are_made() {
     let mut inserted = 0;
     let mut inserted_before_the_load = None;
     while inserted < 30 {
-        // There is always another checkpoint that waits.
+        // Keep another checkpoint queued at all times.
         if submitted < 30 && submitted < inserted + 2 {
             submitted += 1;
             bench.submit_write(&history, submitted);
@@ -205,7 +205,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
     assert_eq!(restarted.check(&history, loaded), history.index(FILES_MAX + 1));
     assert_eq!(given(&mut restarted), Some(history.index(4)), "and after a start too");
 
-    // Checkpoints that were merged into the one delta no longer exist, except for the newest of them.
+    // Of the checkpoints that were compacted into a single delta, only the newest still exists.
     bench.confirm(&history.points[FILES_MAX - 1].footer);
     assert!(bench.run().is_empty());
     bench.confirm(&history.points[FILES_MAX].footer);
@@ -221,7 +221,7 @@ fn a_checkpoint_confirmed_while_it_is_compacted_is_not_removed() {
         bench.write(&history, 1..=2);
         for number in 3..=FILES_MAX {
             bench.submit_write(&history, number);
-            // The last write begins a merge.
+            // The last write triggers a compaction.
             while number < FILES_MAX && !bench.worker.is_idle() {
                 bench.step();
             }

@@ -1,9 +1,10 @@
-//! Maps on disks. A node stores the newest map that it has, and begins with it. A machine that joins stores its first map,
-//! and only then its identity.
+//! Persistence of the shard map on simulated nodes. A node stores the newest map it has received and loads it at
+//! startup. A joining machine stores its first map before it stores its identity.
 //!
-//! The release 0.1.0 stores no map, and does not look for one.
+//! Release 0.1.0 neither stores nor loads a map.
 //!
-//! *Never produced*: a map file that is damaged (a node without one asks its peers), and one of another cluster.
+//! *Never produced*: a corrupt map file (a node without a map requests one from its peers), and a map file from another
+//! cluster.
 
 use kv_core::{
     disk::{DiskError, DiskErrorKind},
@@ -18,13 +19,14 @@ use crate::simulator::{
     world::{World, cluster::machine::Machine},
 };
 
-/// The zone of a founder, in runs that have zones. Each has its own, so no replica moves for the sake of zones.
+/// Returns the zone name of an initial member, in runs that use zones. Each has its own zone, so no replica has to move
+/// to satisfy zone placement.
 pub(crate) fn zone_of(node: NodeId) -> String {
     format!("zone-{node}")
 }
 
 impl Machine {
-    /// The node's addresses and attributes, as it announces them to the cluster.
+    /// Returns the addresses and attributes that this node announces to the cluster.
     #[must_use]
     pub fn description(&self, plan: &Plan) -> NodeDescription {
         if let Some(newcomer) = &self.join_response {
@@ -45,10 +47,11 @@ impl Machine {
         }
     }
 
-    /// The map that the node has stored last.
+    /// Loads the shard map that the node last stored on its disk. Returns `None` if there is none, or if the node's
+    /// build is too old to store maps.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on a disk error.
     pub(crate) fn stored_map(&self) -> Result<Option<ShardMap>, DiskError> {
         if self.build < Level::MEMBERS {
             return Ok(None);
@@ -56,7 +59,7 @@ impl Machine {
         load_map(&mut self.disk.files(), self.record().cluster_id())
     }
 
-    /// Stores the map that the machine was told when it joined, if it has just joined.
+    /// Stores the shard map from the machine's join response. Does nothing unless the machine just joined the cluster.
     pub(crate) fn store_first_map(&mut self) -> Result<(), DiskError> {
         let first = self.join_response.as_mut().and_then(|newcomer| newcomer.map.take());
         first.map_or(Ok(()), |map| self.store_map(&map))
@@ -68,8 +71,8 @@ impl Machine {
 }
 
 impl World {
-    /// Takes a node's new map, and stores it. Without room on the disk the node goes on with the map that it has stored
-    /// before.
+    /// Records that a node received a new shard map, and stores the map on the node's disk. If the disk is full, the
+    /// node keeps running and the previously stored map stays on disk.
     pub(crate) fn take_map(&mut self, node: usize, map: &ShardMap) {
         self.trace.log(self.now, || {
             format!("n{} has map {} of {} shards, {:?}", node + 1, map.version, map.shards.len(), map.members)
@@ -85,7 +88,7 @@ impl World {
     }
 }
 
-/// The address of a node for clients.
+/// Returns the address at which clients connect to a node.
 pub(crate) fn client_address(node: NodeId) -> String {
     format!("node-{node}:7101")
 }

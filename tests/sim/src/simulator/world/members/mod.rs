@@ -1,14 +1,20 @@
-//! Members that change: builds of different levels, nodes that join and leave, and replicas that move.
+//! Simulates membership changes: builds of different levels, nodes that join and leave, and replicas that move.
 //!
-//! [`connections`] has what a shell tells the core about its peers, and what it keeps away from them. [`builds`] upgrades
-//! nodes one by one, and sometimes back. [`joins`] has machines that join, [`splits`] shards that are split, [`operator`] an operator who asks for replicas and
-//! standings, and [`maps`] the maps on disks. [`groups`] says which replicas have to stay whole meanwhile, and [`convergence`]
-//! judges the end. [`users`] has users that come and go.
+//! - [`connections`] reports peer connection state to the core and withholds messages from peers, as the server does.
+//! - [`builds`] performs rolling upgrades, and sometimes downgrades.
+//! - [`joins`] adds machines to the cluster.
+//! - [`splits`] requests shard splits.
+//! - [`operator`] simulates an operator who moves replicas and changes member states.
+//! - [`maps`] stores shard maps on disk.
+//! - [`groups`] tracks which replicas must stay intact during these changes.
+//! - [`convergence`] checks the final state of the cluster.
+//! - [`users`] adds and revokes users.
 //!
-//! All choices come from random streams of their own, so that a seed has the same other faults with and without them.
+//! All choices come from dedicated random streams, so a seed produces the same other faults with or without membership
+//! changes.
 //!
-//! *Never produced*: two directories with one incarnation, a machine that joins a second cluster, a removed node that is
-//! started with an empty directory (it would be a machine that joins).
+//! *Never produced*: two data directories with the same incarnation, a machine that joins a second cluster, and a
+//! removed node that restarts with an empty directory (which is equivalent to a new machine joining).
 
 pub(crate) mod builds;
 pub(crate) mod connections;
@@ -40,41 +46,42 @@ use self::{
 use super::{Event, World};
 use crate::simulator::plan::Plan;
 
-/// An event about members.
+/// A simulator event related to membership changes, upgrades or administrative operations.
 #[derive(Debug)]
 pub(crate) enum MemberEvent {
-    /// A node looks at its connections.
+    /// A node polls the state of its peer connections.
     Connections { node: usize, start: u64 },
-    /// A node hears that the process of a peer has ended.
+    /// A node detects that its connection to `peer` closed because the peer's process exited.
     Closed { node: usize, peer: usize, start: u64 },
-    /// Some node gets another build.
+    /// A random node is upgraded or downgraded to a different build.
     Build,
-    /// A machine asks a member to join.
+    /// A new machine sends a join request to a cluster member.
     Join { joiner: usize },
-    /// A machine hears that it has joined.
+    /// A joining machine receives the response that its join request was accepted.
     JoinAccepted(Box<JoinAccepted>),
-    /// The operator has a shard split.
+    /// The operator requests a shard split.
     Split,
-    /// The operator lets an upgraded cluster change by itself.
+    /// The operator checks whether an upgraded cluster is waiting for permission to make automatic changes, and grants
+    /// it.
     Accept,
-    /// The operator changes the users.
+    /// The operator sends a user management operation, such as adding or revoking a user.
     Users,
-    /// A node tries again to store a table of users.
+    /// A node retries storing the user table after its disk was full.
     StoreUsers { node: usize, start: u64, users: Arc<Users> },
-    /// An event about the operator's operations.
+    /// The operator issues an administrative operation, or such an operation arrives at a node.
     Operator(OperatorEvent),
 }
 
-/// All that is known about members and their changes.
+/// The simulator's state for cluster membership and for the operations that change it.
 #[derive(Debug)]
 pub(crate) struct Membership {
-    /// The newest map that any node has had.
+    /// The newest shard map observed on any node.
     pub(crate) map: ShardMap,
-    /// The plans of each shard that a leader may still carry out, by their number.
+    /// For each shard, the replica placement plans that a leader may still execute, ordered by plan number.
     plans: BTreeMap<ShardId, Vec<Replicas>>,
     contacts: Contacts,
     joiners: Vec<Joiner>,
-    /// Operations without an answer.
+    /// Administrative operations that are awaiting a response or whose outcome is unknown, by request id.
     operations: BTreeMap<RequestId, AdminOperation>,
     operations_rng: Rng,
     builds_rng: Rng,
@@ -100,7 +107,8 @@ impl Membership {
         }
     }
 
-    /// Looks at a node's new map.
+    /// Records a node's new shard map and its replica placement plans, unless the map is no newer than the newest one
+    /// observed.
     fn observe_map(&mut self, map: &ShardMap) {
         if map.version <= self.map.version {
             return;
@@ -116,7 +124,7 @@ impl Membership {
 }
 
 impl World {
-    /// Schedules the first of these events.
+    /// Schedules the initial events for upgrades, joins, splits, operator actions and user changes.
     pub(crate) fn schedule_members(&mut self) {
         self.schedule_build();
         self.schedule_joins();
@@ -141,12 +149,12 @@ impl World {
         }
     }
 
-    /// Schedules an event about members.
+    /// Schedules a membership event to occur in `after` microseconds.
     fn push_member_event(&mut self, after: u64, event: MemberEvent) {
         self.queue.push(self.now + after, Event::Members(event));
     }
 
-    /// Whether a machine belongs to the cluster: a founding member, or one that has joined.
+    /// Returns whether a machine belongs to the cluster, either as an initial member or because it joined later.
     pub(crate) fn is_member(&self, node: usize) -> bool {
         (node as u64) < self.plan.nodes || self.machines[node].join_response.is_some()
     }

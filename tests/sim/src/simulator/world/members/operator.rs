@@ -1,15 +1,16 @@
-//! An operator who asks for other replicas for shards, drains and removes nodes or takes them back, and changes settings.
+//! Simulates an operator who moves replicas, drains, removes and reactivates nodes, and changes cluster settings.
 //!
-//! The cluster plans replicas by itself too, for nodes that join, drain or leave, and for shards that have too few. The
-//! operator comes in its way.
+//! The cluster also plans replica moves automatically, for nodes that join, drain or leave, and for under-replicated
+//! shards. The operator's requests deliberately interfere with those plans.
 //!
-//! An operation goes to any node, which passes it on once to the leader of the meta shard. Half of the plans move replicas away
-//! from nodes that are to have none, or replace a plan that is under way: by another one, or by what the shard had before.
-//! All others are drawn: any number of replicas on any nodes, the meta shard's included.
+//! An operation is sent to a random node, which forwards it at most once to the meta shard's leader. Half of the
+//! replica plans either move replicas off nodes that should have none, or replace a plan in progress with another plan
+//! or with the shard's previous placement. The rest are random: any number of replicas on any nodes, for any shard
+//! including the meta shard.
 //!
-//! The atlas bounds the operations: a majority of the new voters is whole.
+//! The fault atlas restricts the operations so that a quorum of the new voters is intact.
 //!
-//! *Never produced*: an operation for nodes that are down for good.
+//! *Never produced*: operations that target permanently failed nodes.
 
 use std::collections::BTreeSet;
 
@@ -28,37 +29,38 @@ use kv_core::{
 use super::{MemberEvent, World, maps::zone_of};
 use crate::simulator::world::{cluster::network::Delivery, random};
 
-/// The most replicas that the operator requests for a shard.
+/// Maximum number of replicas that the operator requests for a shard.
 const REPLICAS_MAX: usize = 5;
-/// The operator leaves at least so many hosts active, if there are as many.
+/// Minimum number of hosts that the operator leaves active when draining or removing nodes, if the cluster has that
+/// many.
 const ACTIVE_MIN: usize = 3;
 
-/// An operation to the cluster.
+/// An administrative command that the simulator sends to the cluster, such as a replica move or a join request.
 #[derive(Clone, Debug)]
 pub(crate) struct AdminOperation {
     command: ClusterCommand,
-    /// The machine that asks to join by it.
+    /// The index of the joining machine that sent this operation, if it is a join request.
     joiner: Option<usize>,
     is_forwarded: bool,
 }
 
-/// The kinds of operation that are drawn.
+/// The kinds of administrative operation that the simulated operator generates at random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AdminOperationKind {
-    /// Other replicas for a shard.
+    /// Changes the placement of a shard's replicas.
     Replicas,
-    /// Another standing for a node.
+    /// Changes a node's member state, for example to drain or remove the node.
     MemberState,
-    /// Another value for a setting of the cluster.
+    /// Changes a cluster setting.
     Setting,
 }
 
-/// An event about operations.
+/// A simulator event in the life of an administrative operation.
 #[derive(Debug)]
 pub(crate) enum OperatorEvent {
-    /// The operator sends an operation.
+    /// The operator generates and sends a random operation of the given kind.
     Drawn(AdminOperationKind),
-    /// An operation arrives at a node.
+    /// An administrative operation arrives at a node.
     Arrives { node: usize, operation: Box<AdminOperation> },
 }
 
@@ -71,7 +73,8 @@ impl AdminOperation {
         Self { joiner: Some(joiner), ..self }
     }
 
-    /// The nodes that are to have the shard's replicas, if it is an operation for replicas.
+    /// Returns the shard and the indexes of the nodes that should hold its replicas, or `None` if this operation is not
+    /// a replica placement plan.
     pub(super) fn voters(&self) -> Option<(ShardId, BTreeSet<usize>)> {
         match &self.command {
             ClusterCommand::Plan { shard, nodes, .. } => Some((*shard, node_indexes(nodes))),
@@ -80,7 +83,8 @@ impl AdminOperation {
     }
 }
 
-/// Draws a change of a setting, mostly of the number of replicas or of the placement of leaders. No check could excuse the faults of a single replica.
+/// Generates a random change of a cluster setting, usually of the replication factor or of leader placement. It never
+/// sets the replication factor to 1, because the checks can't allow for faults of a shard's only replica.
 fn draw_setting(rng: &mut Rng) -> ClusterCommand {
     let (setting, values) = match rng.u32(..12) {
         0 => (Setting::MoveBytesPerSecond, [0, 64 << 10]),
@@ -99,7 +103,7 @@ fn node_indexes(nodes: &[NodeId]) -> BTreeSet<usize> {
 }
 
 impl World {
-    /// Schedules the operator's next operation, if the plan has any.
+    /// Schedules the operator's next operation, if the simulation plan includes operator actions.
     pub(super) fn schedule_operations(&mut self) {
         let members = &self.plan.members;
         let kinds = [
@@ -119,7 +123,8 @@ impl World {
             OperatorEvent::Drawn(_) if self.quiet => {}
             OperatorEvent::Drawn(kind) => {
                 self.counts.operations_drawn += 1;
-                // A generator of its own for each operation, so that the next one is the same whatever becomes of this one.
+                // Each operation gets its own RNG, so that the next operation is the same regardless of what happens to
+                // this one.
                 let rng = Rng::with_seed(self.membership.operations_rng.u64(..));
                 if self.plan.members.kept.keeps(self.counts.operations_drawn) {
                     self.issue_operation(kind, rng);
@@ -146,7 +151,8 @@ impl World {
         }
     }
 
-    /// Draws other replicas for a shard.
+    /// Generates a random replica placement plan for a shard. Returns `None` if no shard or node qualifies, or if a
+    /// quorum of the new voters would not be intact.
     fn draw_replicas(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
         let map = self.membership.map.clone();
         let is_to_go = |node: NodeId| !map.members.standing(node).takes_replicas();
@@ -168,7 +174,7 @@ impl World {
         is_eligible.then_some(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes })
     }
 
-    /// Draws nodes for a shard's replicas, the preferred leader first.
+    /// Chooses random nodes for a shard's replicas. The first node is the preferred leader.
     fn draw_nodes(&self, rng: &mut Rng, map: &ShardMap, row: &ShardRow) -> Vec<NodeId> {
         let mut fit = self.eligible_nodes(map);
         rng.shuffle(&mut fit);
@@ -178,7 +184,7 @@ impl World {
             1 => row.replicas.len(),
             _ => usual,
         };
-        // Most replicas stay where they are.
+        // Keep most replicas on their current nodes.
         let stays = |node: &NodeId| row.replicas.iter().any(|place| place.node == *node);
         fit.sort_by_key(|node| !stays(node) || rng.u32(..3) == 0);
         fit.truncate(count);
@@ -186,7 +192,7 @@ impl World {
         fit
     }
 
-    /// The nodes that may get replicas: those that are active, and not down for good.
+    /// Returns the nodes that can receive replicas, that is, those that are active and not permanently down.
     fn eligible_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
         let is_eligible = |node: &NodeId| {
             let machine = self.machines.get(node.0 as usize - 1);
@@ -195,7 +201,8 @@ impl World {
         map.nodes.iter().map(|node| node.node).filter(is_eligible).collect()
     }
 
-    /// Draws another standing for a node.
+    /// Generates a command that drains, removes or reactivates a random node. Returns `None` if too few hosts would
+    /// stay active.
     fn draw_member_state(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
         let map = &self.membership.map;
         let node = map.nodes[rng.usize(..map.nodes.len())].node;
@@ -217,9 +224,10 @@ impl World {
         );
     }
 
-    /// Asks a node to carry an operation out. A node of release 0.1.0 knows no such request.
+    /// Submits an administrative operation to a node. Nodes that are down or run release 0.1.0, which doesn't support
+    /// these requests, never receive it.
     fn ask_cluster(&mut self, node: usize, operation: AdminOperation) {
-        // The request of a machine that has ended is gone with its connection.
+        // If the joining machine exited, its request was lost along with its connection.
         if operation.joiner.is_some_and(|joiner| self.membership.joiners[joiner].was_removed) {
             return;
         }
@@ -239,13 +247,14 @@ impl World {
         if is_up {
             let command = Box::new(operation.command.clone());
             let request = self.next_own_request();
-            // Before the node is asked: it may answer at once.
+            // Register the operation first, because the node may respond immediately.
             self.membership.operations.insert(request, operation);
             self.ask_as(request, node, META_SHARD, Operation::ChangeCluster(command));
         }
     }
 
-    /// Takes the answer to a request of the simulator's own.
+    /// Handles a node's response to an administrative operation. Responses to the simulator's other internal requests
+    /// are ignored.
     pub(crate) fn operation_answered(&mut self, node: usize, request: RequestId, result: Result<Answer, Error>) {
         let Some(operation) = self.membership.operations.remove(&request) else { return };
         self.trace.log(self.now, || format!("n{} answers the operation {:?}: {result:?}", node + 1, operation.command));
@@ -257,7 +266,8 @@ impl World {
             }
             Err(error) => {
                 let leader = error.leader().map(|leader| leader.0 as usize - 1).filter(|leader| *leader != node);
-                // As a server does: a refusal of the second attempt would hide that the first may have split the shard.
+                // Like the server, don't forward a split whose outcome is unknown. If the second attempt were rejected,
+                // that would hide that the first may have split the shard.
                 let may_be_split =
                     matches!(operation.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
                 if let Some(leader) = leader.filter(|_| !operation.is_forwarded && !may_be_split)
@@ -274,7 +284,7 @@ impl World {
                     return self.split_refused();
                 }
                 if error.outcome() == Outcome::Unknown {
-                    // It may still be carried out, and counts for the atlas.
+                    // The operation may still take effect, so the fault atlas must keep accounting for it.
                     self.membership.operations.insert(request, operation);
                 }
             }
@@ -297,12 +307,13 @@ impl World {
         }
     }
 
-    /// In the quiet phase: has nodes removed that are down for good, as a person would. The cluster then makes their replicas
-    /// anew elsewhere.
+    /// Requests the removal of permanently failed nodes during the quiet phase, as a human operator would. The cluster
+    /// then rebuilds their replicas on other nodes.
     pub(crate) fn remove_dead_nodes(&mut self) {
         let Some(leader) = self.leader_of(META_SHARD) else { return };
         let initial_members = &self.machines[..self.plan.nodes as usize];
-        // A founder with a wiped disk knows only the other founders. If none of them is left to refuse it, it waits for ever.
+        // An initial member with a wiped disk knows only the other initial members. If none of them is left to reject
+        // it, it waits forever.
         let none_is_left = initial_members
             .iter()
             .all(|founder| founder.refused.is_some() || founder.on_disk().is_none_or(|file| file.record.is_none()));

@@ -1,7 +1,7 @@
-//! Shards that are split, at the operator's request, at random moments of the phase with faults.
+//! Simulates an operator who requests shard splits at random times during the fault phase.
 //!
-//! Each operation is sent again until the cluster takes it. One of unknown outcome may have been carried out, and is sent no
-//! more.
+//! Each request is retried until the cluster accepts it. A request with an unknown outcome may have taken effect, so it
+//! is not retried.
 
 use kv_core::{
     command::ClusterCommand,
@@ -12,13 +12,13 @@ use kv_core::{
 use super::{MemberEvent, World, operator::AdminOperation};
 use crate::invariants::shards::splits_bounded;
 
-/// An operation that was not taken is sent again after so many microseconds.
+/// Delay before a rejected split request is retried, in microseconds.
 const RETRY_DELAY_MICROS: u64 = 500_000;
-/// The operator looks so often whether the cluster waits for acceptance, in microseconds.
+/// Interval at which the operator checks whether an upgraded cluster is waiting for acceptance, in microseconds.
 const ACCEPT_MICROS: u64 = 4_000_000;
 
 impl World {
-    /// Schedules all splits of the plan.
+    /// Schedules all shard splits of the simulation plan, at random times during the fault phase.
     pub(super) fn schedule_splits(&mut self) {
         for _ in 0..self.plan.members.splits {
             let after = self.membership.splits_rng.u64(..=self.plan.faults_micros);
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    /// Has some shard split.
+    /// Sends a request to split a random data shard, or retries later if the cluster can't split shards yet.
     pub(super) fn request_split(&mut self) {
         if self.quiet {
             return;
@@ -44,7 +44,8 @@ impl World {
         self.push_operation(0, node, AdminOperation::new(command));
     }
 
-    /// Looks now and then whether the cluster waits for a person's acceptance, and gives it.
+    /// Sends `ClusterCommand::Accept` if the upgraded cluster is waiting for an operator's acceptance, and schedules
+    /// the next check while that can still happen.
     pub(super) fn accept_plan(&mut self) {
         let members = &self.membership.map.members;
         let is_open = members.level < self.plan.members.newest() || members.awaits_acceptance;
@@ -59,7 +60,8 @@ impl World {
         self.push_member_event(ACCEPT_MICROS, MemberEvent::Accept);
     }
 
-    /// Judges that each split was requested, or was due by the number of nodes or by the size of its shard.
+    /// Checks that every split was either requested by the operator or justified by the number of nodes or the shard's
+    /// size.
     pub(super) fn check_splits(&mut self) {
         let plan = &self.plan;
         let wanted = if plan.members.joins > 0 { plan.machines() * plan.settings.shards_per_node as u64 } else { 0 };
@@ -69,12 +71,12 @@ impl World {
         }
     }
 
-    /// An operation to split a shard was not taken.
+    /// Schedules a retry after a split request was rejected or couldn't be delivered.
     pub(super) fn split_refused(&mut self) {
         self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Split);
     }
 
-    /// All shards that there are.
+    /// Returns the ids of all shards that currently exist.
     pub(crate) fn shards(&self) -> Vec<ShardId> {
         self.observer.groups.shards().collect()
     }

@@ -1,4 +1,4 @@
-//! Clusters whose members change, without other faults.
+//! Tests of membership changes in simulated clusters, with no other faults.
 
 use kv_core::{
     configuration::Configuration,
@@ -120,7 +120,8 @@ fn a_piece_of_a_file_that_an_older_build_cannot_read_is_found() {
     assert!(world.failure.is_some());
 }
 
-/// The number of shards after a run in which the cluster may split by itself. It begins with four on three nodes.
+/// Returns the number of data shards after a run in which the cluster may split shards automatically. The cluster
+/// starts with four shards on three nodes.
 fn shards_after(joins: u64, split_bytes: u64) -> usize {
     let mut plan = plan(Members { joins, own_splits: 20, ..Members::default() });
     plan.settings.split_bytes = split_bytes;
@@ -147,7 +148,7 @@ fn only_an_upgraded_cluster_waits_for_acceptance() {
     for older in [0, 3] {
         let mut world = World::new(plan(Members { older, ..Members::default() }), Trace::new(None));
         world.run_until(5_000_000);
-        // All nodes are upgraded, and the operator goes away.
+        // The quiet phase upgrades all nodes and stops the operator.
         world.begin_quiet_phase();
         world.run_until(60_000_000);
         assert_eq!(world.membership.map.members.awaits_acceptance, older > 0);

@@ -1,8 +1,10 @@
-//! An operator who switches authentication on, and adds and revokes administrators. Revoked ones try to go on.
+//! Simulates an operator who enables authentication and then adds and revokes administrators. Revoked administrators
+//! keep trying to make changes.
 //!
-//! From then on each client is a user of its own, unless the run has older builds. Its earlier sessions are another's.
+//! Once authentication is enabled, each client acts as a separate user, unless the run includes older builds. The
+//! sessions that a client opened earlier then belong to a different user.
 //!
-//! *Never produced*: a call that is denied at a port, and a damaged file of users. The server's tests have both.
+//! *Never produced*: requests denied at a network port, and a corrupt user file. The server's tests cover both.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,18 +28,18 @@ use crate::{
     },
 };
 
-/// A node without room for the table tries again after so many microseconds.
+/// Delay before a node retries storing the user table on a full disk, in microseconds.
 const DISK_FULL_RETRY_MICROS: u64 = 1_000_000;
 
-/// The operator's knowledge, and the judge.
+/// The simulated operator's view of the cluster's users, together with the checker for the nodes' user tables.
 #[derive(Debug)]
 pub(crate) struct UserChanges {
     rng: Rng,
     is_on: bool,
-    /// The number of the last user that was requested. Each name is used once.
+    /// The number of the most recently generated user. Each user name is used only once.
     last: u64,
     added: Vec<String>,
-    /// Users whose revocation was acknowledged.
+    /// Names of the users whose revocation the cluster acknowledged.
     revoked: BTreeSet<String>,
     pub(crate) checker: PermissionChecker,
 }
@@ -54,7 +56,8 @@ impl UserChanges {
         }
     }
 
-    /// The cluster goes on from the disks of these nodes. Changes that none of them has may be lost.
+    /// Records that the cluster was recovered from the disks of the nodes in `left`. User changes that none of those
+    /// nodes stored may be lost.
     pub(crate) fn recovered(&mut self, left: &[usize]) {
         self.checker.recovered(left);
         self.revoked.clear();
@@ -70,7 +73,7 @@ impl UserChanges {
         let change = match self.added.pop_if(|_| kind < 2 && self.is_on) {
             Some(name) => UserChange::Revoke(name),
             None if self.is_on => UserChange::Add(user(&format!("u{}", self.last))),
-            // The answer to an earlier operation may have been lost.
+            // Authentication may already be enabled, if the response to an earlier operation was lost.
             None if kind < 2 => UserChange::NewAdministrator(user("admin")),
             None => UserChange::Enable(user("admin"), Vec::new()),
         };
@@ -80,7 +83,8 @@ impl UserChanges {
 }
 
 impl Machine {
-    /// The table that the node has stored last.
+    /// Loads the user table that the node last stored on its disk. Returns `None` if the run has no users or the node's
+    /// build doesn't support them.
     pub(crate) fn stored_users(&self, plan: &Plan) -> Result<Option<Arc<Users>>, DiskError> {
         let looks = plan.members.users > 0.0 && self.build >= Level::MEMBERS;
         Ok(if looks { load_users(&mut self.disk.files())?.map(Arc::new) } else { None })
@@ -88,7 +92,7 @@ impl Machine {
 }
 
 impl World {
-    /// Sends an operation, and schedules the next one.
+    /// Sends a random user management operation to a random node, and schedules the next operation.
     pub(super) fn request_users(&mut self) {
         if self.quiet || self.plan.members.users == 0.0 {
             return;
@@ -102,7 +106,8 @@ impl World {
         self.push_operation(0, node, AdminOperation::new(ClusterCommand::UserStore(Box::new(command))));
     }
 
-    /// The cluster has carried out an operation.
+    /// Records that the cluster applied a user management command. Fails the run if the command came from a revoked
+    /// user.
     pub(super) fn users_changed(&mut self, command: &UserStoreCommand) {
         let UserStoreCommand::Record(Credential::Certificate(by), _, Some(change)) = command else { return };
         let operations = &mut self.membership.users;
@@ -116,13 +121,13 @@ impl World {
         }
     }
 
-    /// The user for whom a client opens and uses sessions now.
+    /// Returns the user as whom a client currently opens and uses sessions.
     pub(crate) fn user_of(&self, client: usize) -> UserId {
         let has_users = self.membership.users.is_on && self.plan.members.older == 0;
         if has_users { UserId(client as u64 + 1) } else { UserId::NOBODY }
     }
 
-    /// Judges the table of a node that has started, or has got another one.
+    /// Checks a node's user table after the node starts or receives a new table.
     pub(crate) fn check_users(&mut self, node: usize) {
         let Some(process) = &self.machines[node].process else { return };
         if let Err(what) = self.membership.users.checker.decides_by(node, process.node.users()) {
@@ -130,7 +135,7 @@ impl World {
         }
     }
 
-    /// A node has started with the table on its disk.
+    /// Checks and persists the user table of a node that just started with the table from its disk.
     pub(crate) fn begin_with_users(&mut self, node: usize) {
         self.check_users(node);
         if let Some(users) = self.machines[node].process.as_ref().and_then(|process| process.node.users()) {
@@ -138,7 +143,7 @@ impl World {
         }
     }
 
-    /// Stores a table, as the shell does.
+    /// Writes a user table to a node's disk, as the server does. Retries later if the disk is full.
     pub(crate) fn store_users(&mut self, node: usize, start: u64, users: Arc<Users>) {
         if !self.is_current(node, start) || users.version() <= self.membership.users.checker.version_of(node) {
             return;
@@ -152,7 +157,8 @@ impl World {
         }
     }
 
-    /// Describes a running member that has not confirmed the newest table, or whose meta shard lacks it.
+    /// Describes a running member that hasn't confirmed the newest user table, or whose meta shard replica doesn't have
+    /// that table. Returns `None` if all members are up to date.
     pub(super) fn member_missing_users(&self) -> Option<String> {
         let judge = &self.membership.users.checker;
         self.membership.map.nodes.iter().find_map(|member| {

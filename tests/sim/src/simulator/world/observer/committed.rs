@@ -1,4 +1,4 @@
-//! The committed entries that a scenario keeps, to replay them on a model after a recovery.
+//! Committed Raft entries that a scenario retains, so that it can replay them on a model after a recovery.
 
 use kv_core::{
     command::Command,
@@ -8,7 +8,7 @@ use kv_core::{
 
 use crate::invariants::facts::Fact;
 
-/// A committed entry.
+/// A committed Raft entry, with its decoded commands or configuration change.
 #[derive(Clone, Debug)]
 pub(crate) struct CommittedEntry {
     pub(crate) index: LogIndex,
@@ -18,7 +18,7 @@ pub(crate) struct CommittedEntry {
 }
 
 impl CommittedEntry {
-    /// The entry that a fact tells of.
+    /// Extracts the shard and the committed entry from a `Fact::FirstApplied`. Returns `None` for any other fact.
     pub(crate) fn of(fact: &Fact) -> Option<(ShardId, Self)> {
         let Fact::FirstApplied { shard, index, term, commands, change } = fact else { return None };
         Some((*shard, Self { index: *index, term: *term, commands: commands.clone(), change: change.clone() }))

@@ -1,4 +1,4 @@
-//! The times and states by which snapshots and backups are judged.
+//! Collects the timestamps and expected states against which snapshots and backups are checked.
 
 use kv_core::{
     io::{Consistency, Operation, Output},
@@ -13,7 +13,8 @@ use crate::invariants::{
 };
 
 impl Observer {
-    /// The entries of a range that a cut with these indexes must have.
+    /// Returns the entries in `range` that a snapshot or backup must contain if its cut is at the given log index in
+    /// each shard.
     pub(crate) fn contents_at(
         &self,
         indexes: &[(ShardId, LogIndex)],
@@ -30,7 +31,8 @@ impl Observer {
 }
 
 impl World {
-    /// Reports the times of a turn's entries and linearizable reads, in runs that have cuts.
+    /// Reports the timing of the log entries and linearizable reads in a node's turn to the cut order checker. Does
+    /// nothing in runs without snapshots or backups.
     pub(super) fn observe_times(&mut self, node: usize, facts: &[Fact], outputs: &[Output]) {
         if self.plan.snapshots.readers + self.plan.backups.operators == 0 {
             return;
@@ -40,7 +42,7 @@ impl World {
         let moments = &mut self.observer.moments;
         for fact in facts {
             match fact {
-                // The node may have stood still since its turn.
+                // Use the time of the turn, because the node may have been paused since then.
                 Fact::View(view) if view.role == Role::Leader => {
                     moments.proposed(view.place.shard, view.term, view.last_index, machine.last_turn.0);
                 }

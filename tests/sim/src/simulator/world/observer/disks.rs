@@ -1,4 +1,5 @@
-//! Facts about disks: the records that a log was given and has synced, and the contents that a start found.
+//! Derives facts for the checkers from disk activity: the records that were submitted to the WAL, those that were
+//! synced, and those recovered at startup.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,8 @@ use super::{ObservedReplica, Observer, World};
 use crate::invariants::facts::{EntryFingerprint, Fact, ReplicaLocation, SyncedRecord, hash_entry};
 
 impl World {
-    /// Reports the records of a batch that the log is given, except those of groups with a single replica, and those with
-    /// which a single voter begins its term. They count once they are synced.
+    /// Reports the records of a batch that is submitted to a node's WAL. Records of single-replica groups, and records
+    /// with which a sole voter starts its term, are deferred until they are synced.
     pub(crate) fn observe_batch(&mut self, node: usize, batch: &LogBatch, facts: &mut Vec<Fact>) {
         let mut unreported = std::mem::take(&mut self.observer.unreported[node]);
         unreported.clear();
@@ -29,7 +30,7 @@ impl World {
         self.observer.unreported[node] = unreported;
     }
 
-    /// Reports that the node has synced a batch, and first those of its records that were not reported before.
+    /// Reports that a node synced a WAL batch, after first reporting any of its records that were deferred.
     pub(crate) fn observe_synced(&mut self, node: usize, batch: &LogBatch) {
         if self.is_rolled_back(node) {
             return;
@@ -59,7 +60,7 @@ impl World {
         self.facts = facts;
     }
 
-    /// Reports the contents that a start of a node found on its disk.
+    /// Reports the WAL contents that a node recovered from its disk at startup.
     pub(crate) fn observe_start(&mut self, node: usize, recovered: &Recovered) {
         if self.is_rolled_back(node) {
             return;
@@ -74,7 +75,8 @@ impl World {
             let found = recovered.shards.get(&shard).map(|found| found.replica);
             if place != ReplicaLocation::default() && found != Some(place.replica) {
                 *self.observer.known(node, shard) = ObservedReplica::default();
-                // The records were those of the replica that is lost. All of an earlier one have been told.
+                // The unreported records belonged to the lost replica. All records of any earlier replica were already
+                // reported.
                 unreported.retain(|other| *other != shard);
                 is_back.push(shard);
                 let is_removed = recovered.tombstones.contains_key(&place.replica);
@@ -85,10 +87,11 @@ impl World {
         for (shard, found) in &recovered.shards {
             let last_index = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
             let place = place_of(node, *shard, found.replica);
-            // In a group that has grown, entries beyond those told are old ones, whose overwriting the crash has undone.
+            // In a group that has grown, any entries beyond the reported ones are old entries whose overwrite was
+            // undone by the crash.
             let has_grown = self.observer.groups.newest(*shard).is_some_and(|group| group.nodes.len() > 1);
             if unreported.contains(shard) || (self.plan.nodes == 1 && !has_grown && !is_back.contains(shard)) {
-                // A write that the crash cut short may be complete on the disk, though its records were never reported.
+                // A write interrupted by the crash may be complete on disk even though its records were never reported.
                 if self.observer.logged(node, *shard).0 != found.replica {
                     let replica = found.replica;
                     let boundary = found.boundary.clone();
@@ -141,7 +144,7 @@ impl World {
         let logged = *logged;
         let known = self.observer.known(node, record.shard());
         if known.view.place.replica != logged && !matches!(record, Record::Create { .. }) {
-            // The replica was removed, and another one is there already.
+            // The replica was removed, and another replica of the shard already replaced it.
             return;
         }
 
@@ -183,8 +186,8 @@ impl World {
 }
 
 impl Observer {
-    /// Whether the only voter of a group begins a term with this batch. It says nothing to its learners before the sync, so
-    /// after a crash it may begin the same term with other entries.
+    /// Returns whether this batch starts a new term of a group's only voter. Such a voter sends nothing to its learners
+    /// before the sync, so after a crash it may start the same term again with different entries.
     fn elects_itself(&mut self, node: usize, shard: ShardId, batch: &LogBatch) -> bool {
         let own = self.place(node, shard).replica;
         let records = || batch.records.iter().filter(|record| record.shard() == shard);
@@ -194,7 +197,7 @@ impl Observer {
             && records().any(|record| matches!(record, Record::Entry { entry, .. } if is_first(entry)))
     }
 
-    /// Remembers the change of a configuration that an entry asks for.
+    /// Records the configuration change that a log entry proposes, if any.
     fn record_change(&mut self, shard: ShardId, entry: &LogEntry) {
         if entry.kind == EntryKind::ConfigurationV2
             && let Ok(change) = ConfigurationChange::decode(entry.context.clone())
@@ -212,7 +215,7 @@ fn voted(vote: ReplicaId) -> Option<ReplicaId> {
     (vote != ReplicaId(0)).then_some(vote)
 }
 
-/// The facts that a synced record establishes for other replicas: two at most.
+/// Returns the durable state, at most two items, that other replicas can rely on once this WAL record is synced.
 fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
     let hard = |state: &HardState| SyncedRecord::HardState { term: state.term, vote: voted(state.vote) };
     match record {
@@ -222,13 +225,13 @@ fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
         Record::Entry { entry, .. } => [Some(SyncedRecord::Entry { index: entry.index, term: entry.term }), None],
         Record::HardState { hard_state, .. } => [Some(hard(hard_state)), None],
         Record::Install { install, .. } => [Some(SyncedRecord::Boundary { index: install.index }), None],
-        // The entries that these records remove were on the disk; the log's last index stays.
+        // These records only remove entries that were already on disk. The log's last index doesn't change.
         Record::Boundary { .. } | Record::Tombstone { .. } => [None, None],
     }
 }
 
 fn mark(entry: &LogEntry) -> EntryFingerprint {
-    // A change of a configuration stands in the context, in the core's own form.
+    // A configuration change is stored in the entry's context, in the core's own encoding.
     let hash = hash_entry(entry.kind as u8, &entry.data)
         ^ hash_entry(0, &entry.context).wrapping_mul(u64::from(!entry.context.is_empty()));
     EntryFingerprint { index: entry.index, term: entry.term, hash }

@@ -1,10 +1,10 @@
-//! The observer reports facts about replicas to the checkers of [`crate::invariants`], and records the clients'
+//! The observer reports facts about replicas to the checkers in [`crate::invariants`], and records the clients'
 //! history.
 //!
-//! It does not trust a node's own account. The contents of a log are taken from the batches that the node hands to its
-//! disk ([`disks`]), and its promises from the messages that it sends. Only the applied entries come from the node's
-//! report ([`outputs`]), and the checkers compare these with all other replicas and with a model. [`states`] reports
-//! the digests of whole states.
+//! It doesn't trust a node's own status reports. Log contents are derived from the batches that the node submits to its
+//! disk ([`disks`]), and the node's Raft promises from the messages that it sends. Only the applied entries are taken
+//! from the node's own report ([`outputs`]), and the checkers compare those with all other replicas and with a
+//! reference model. [`states`] reports the digests of entire replica states.
 
 pub(crate) mod committed;
 mod cuts;
@@ -40,40 +40,42 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// The checkers, with the knowledge about replicas that their facts need.
+/// Observes a simulated cluster. Holds the invariant checkers, and the per-replica state needed to derive facts for
+/// them.
 pub struct Observer {
     checkers: Checkers,
-    /// The calls and answers of all clients.
+    /// The requests and responses of all clients.
     pub history: History,
-    /// The event from which on clients read every key for the last time.
+    /// The event number at which the clients begin their final read of every key.
     pub final_reads_from: u64,
     now: Moment,
-    /// The configurations that the shards' groups have had.
+    /// The history of each shard's Raft group configurations.
     pub(crate) groups: ConfigurationHistory,
-    /// The bases that were sent to replicas.
+    /// Checker that tracks which base files were sent to which replicas.
     pub(crate) bases: BaseSentOnce,
-    /// The times of entries, reads and cuts.
+    /// Checker for the real-time order of log entries, reads, and snapshot and backup cuts.
     pub(crate) moments: CutOrderChecker,
-    /// The pace at which files were sent.
+    /// Checker for the rate at which checkpoint files are sent between nodes.
     pub(crate) repair_rate: RepairRate,
-    /// Changes of configurations that stand in some log and are not known to be committed.
+    /// Configuration changes that appear in some replica's Raft log but aren't yet known to be committed.
     changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
-    /// The last reported state of the replica of each node and shard. Another replica of the shard may come to the node
-    /// later; then nothing of the earlier one is left here.
+    /// The last reported state of each node's replica of each shard. If a node later gets a different replica of the
+    /// same shard, the earlier replica's state is discarded.
     replicas: Vec<ObservedReplica>,
-    /// The replica of each node and shard whose records the log was given last, and the one whose records it has synced
-    /// last. Records of a removed replica may wait for the disk while the next one is there already.
+    /// For each node and shard, the replica whose records were last submitted to the WAL, and the replica whose records
+    /// were last synced. Records of a removed replica may still be waiting for the disk after its successor was
+    /// created.
     logged: Vec<(ReplicaId, ReplicaId)>,
-    /// For each node: the shards whose records in the batch that is being written were not reported.
+    /// For each node, the shards whose records in the in-flight WAL batch haven't been reported to the checkers yet.
     unreported: Vec<Vec<ShardId>>,
     shards: usize,
-    /// The last entry of each shard that was reported as committed.
+    /// For each shard, the index of the last entry that was reported as committed.
     committed: Vec<LogIndex>,
-    /// The replica whose whole state was compared last.
+    /// The round-robin position of the replica whose entire state was most recently compared with the model.
     last_compared: usize,
-    /// The level that a recovery has given the cluster, if there was one.
+    /// The cluster level that a disaster recovery set, or `Level::FIRST` if there was no recovery.
     recovered_level: Level,
-    /// All committed entries, if they are kept.
+    /// All committed entries of each shard, or `None` if the scenario doesn't retain them.
     kept: Option<BTreeMap<ShardId, Vec<CommittedEntry>>>,
 }
 
@@ -86,11 +88,11 @@ struct ObservedReplica {
 }
 
 impl Observer {
-    /// An observer at the beginning of a run.
+    /// Creates an observer for the start of a run.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let shards = plan.shards_max() as usize + 1;
-        // The limit in simulated time, for the slowest clock of the plan.
+        // Convert the limit to simulated time, assuming the slowest clock that the plan allows.
         let uncommitted_micros_max =
             (plan.settings.async_micros_max * 1_000_000).div_ceil(1_000_000 - plan.slow_ppm_max()) + 1;
         let bounds = Bounds {
@@ -124,25 +126,25 @@ impl Observer {
         }
     }
 
-    /// Moves on to the next event.
+    /// Advances the observer to the next event, which occurs at the simulated time `micros`.
     pub fn advance(&mut self, micros: u64) {
         self.now.event += 1;
         self.now.micros = micros;
     }
 
-    /// The present moment.
+    /// Returns the current event number and simulated time.
     #[must_use]
     pub fn moment(&self) -> Moment {
         self.now
     }
 
-    /// A new moment for a call or an answer, so that no two happen at once.
+    /// Returns a new, unique moment for a client request or response, so that no two of them are simultaneous.
     pub fn own_moment(&mut self) -> Moment {
         self.now.event += 1;
         self.now
     }
 
-    /// The digests of all states that were committed so far.
+    /// Returns the model's digest of every shard state committed so far, by shard and log index.
     #[must_use]
     pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
         self.checkers.model().digests()
@@ -160,7 +162,8 @@ impl Observer {
         &mut self.logged[node * self.shards + shard.0 as usize]
     }
 
-    /// The known facts about a replica. They are reset if the node had another replica of the shard before.
+    /// Returns the observed state of a replica, resetting it first if it belonged to an earlier replica of the same
+    /// shard on that node.
     fn known_as(&mut self, place: ReplicaLocation) -> &mut ObservedReplica {
         let known = self.known(place.node.0 as usize - 1, place.shard);
         if known.view.place != place {
@@ -170,119 +173,124 @@ impl Observer {
         known
     }
 
-    /// The highest index that a replica is known to hold for committed.
+    /// Returns the highest log index that a replica is known to consider committed, or 0 if it isn't the node's current
+    /// replica of the shard.
     #[must_use]
     pub fn committed(&self, node: usize, shard: ShardId, replica: ReplicaId) -> LogIndex {
         let known = &self.replicas[node * self.shards + shard.0 as usize];
         if known.view.place.replica == replica { known.committed } else { LogIndex(0) }
     }
 
-    /// Whether the shard's group has a single replica. Its log counts only once it is synced: such a replica may lead before
-    /// its vote is synced, lose both in a crash, and lead again in the same term. No other node has seen anything of it.
+    /// Returns whether the shard's Raft group has only one replica. Such a replica's log is reported only after it is
+    /// synced, because the replica may lead before its vote is synced, lose both log and vote in a crash, and lead
+    /// again in the same term. No other node has seen any of that.
     fn has_single_replica(&self, shard: ShardId) -> bool {
         self.groups.newest(shard).is_some_and(|configuration| configuration.nodes.len() == 1)
     }
 
-    /// The map of the cluster, as the meta shard's entries have made it; `None` while the cluster's level is the first.
+    /// Returns the shard map according to the meta shard's committed entries, or `None` while the cluster is at the
+    /// first level.
     #[must_use]
     pub fn map(&self) -> Option<ShardMap> {
         self.checkers.model().map()
     }
 
-    /// Whether a shard has records that are left of one that was split off.
+    /// Returns whether a shard still stores leftover records of a child that was split off from it.
     #[must_use]
     pub fn has_leftovers(&self, shard: ShardId) -> bool {
         self.checkers.model().has_leftovers(shard)
     }
 
-    /// The header of a shard of users' keys, by its committed entries.
+    /// Returns the state header of a data shard according to its committed entries.
     pub fn header(&self, shard: ShardId) -> Option<&StateHeader> {
         self.checkers.model().header(shard)
     }
 
-    /// For each split, the greatest size that its shard had with the arc that was cut.
+    /// Returns, for each split, the peak size in bytes that the parent shard reached with the hash range that was then
+    /// split.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
         self.checkers.model().sizes_at_splits()
     }
 
-    /// Takes the effects of the commands that were committed since the last call.
+    /// Removes and returns the effects of the commands committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
         self.checkers.take_effects()
     }
 
-    /// A key that still waits for its deadline.
+    /// Returns a key that has an expiry deadline and hasn't expired yet, considering only keys accepted by `is_judged`.
     #[must_use]
     pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
         self.checkers.model().key_with_deadline(is_judged)
     }
 
-    /// All deadlines that no shard has expired yet.
+    /// Returns the deadlines of all keys that their shards haven't expired yet.
     #[must_use]
     pub fn deadlines(&self) -> Vec<crate::invariants::model::Deadline<'_>> {
         self.checkers.model().deadlines()
     }
 
-    /// Describes a lock that is held or listed.
+    /// Describes a transaction lock that is still held or still on a commit list, or returns `None` if there is none.
     #[must_use]
     pub fn leftover_lock(&self) -> Option<String> {
         self.checkers.model().leftover_lock()
     }
 
-    /// The level of a shard's state.
+    /// Returns the feature level of a shard's committed state.
     #[must_use]
     pub fn level(&self, shard: ShardId) -> Option<Level> {
         self.checkers.model().level(shard)
     }
 
-    /// The level of the cluster, by the meta shard's committed entries or by a recovery.
+    /// Returns the cluster's feature level, as set by the meta shard's committed entries or by a disaster recovery,
+    /// whichever is higher.
     pub(crate) fn cluster_level(&self) -> Level {
         self.level(META_SHARD).unwrap_or_default().max(self.recovered_level)
     }
 
-    /// Judges the properties that concern the whole run.
+    /// Checks the properties that apply to the run as a whole.
     ///
     /// # Errors
-    /// The first property that does not hold.
+    /// Returns the first violated property.
     pub fn finish(&self, shards: &BTreeMap<Name, ShardId>) -> Result<(), Violation> {
         self.moments.finish().map_err(|what| Violation { property: moment::NAME, what, at: self.now })?;
         let shard_of = |key: &Name| shards.get(key).copied().unwrap_or_default();
         self.checkers.finish(&self.history, self.final_reads_from, shard_of)
     }
 
-    /// The digest that the model has for a shard at an index, if the index is committed.
+    /// Returns the model's state digest for a shard at a log index, or `None` if the index isn't committed.
     #[must_use]
     pub fn digest_at(&self, shard: ShardId, index: LogIndex) -> Option<Digest> {
         self.checkers.model().digest_at(shard, index)
     }
 
-    /// The outcomes that the model has for the commands at an index, if the index is committed.
+    /// Returns the model's outcomes for the commands at a log index, or `None` if the index isn't committed.
     #[must_use]
     pub fn outcomes_at(&self, shard: ShardId, index: LogIndex) -> Option<&[CommandOutcome]> {
         self.checkers.model().outcomes_at(shard, index)
     }
 
-    /// Notes that a replica's state now stands at this index.
+    /// Records that a replica's state was reset to the given applied index, and returns the replica's location.
     pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) -> ReplicaLocation {
         let known = self.known(node, shard);
         known.view.applied = index;
         known.view.place
     }
 
-    /// Keeps all entries that are committed from now on.
+    /// Starts retaining all entries that are committed from now on.
     pub(crate) fn keep_committed(&mut self) {
         self.kept.get_or_insert_default();
     }
 
-    /// The committed entries of a shard, if they are kept.
+    /// Returns the retained committed entries of a shard. The result is empty unless `keep_committed` was called.
     pub(crate) fn kept_entries(&self, shard: ShardId) -> &[CommittedEntry] {
         self.kept.as_ref().and_then(|kept| kept.get(&shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// The cluster goes on after a loss of committed entries, with one replica of each shard. Replicas are compared with this
-    /// model from now on.
+    /// Resets the observer after a recovery that lost committed entries and left one replica of each shard. From now
+    /// on, replicas are compared with `model`.
     pub(crate) fn begin_incarnation(&mut self, map: &ShardMap, model: Model) {
-        // The map has the result of all changes in the kept logs, so these must not count again.
+        // The map already reflects all configuration changes in the surviving logs, so they must not be applied again.
         let last = |shard| LogIndex(model.next(shard).0 - 1);
         self.groups = ConfigurationHistory::beginning_at(map, last);
         self.recovered_level = map.members.level;
@@ -304,7 +312,7 @@ impl Observer {
 }
 
 impl World {
-    /// Reports one fact, and ends the run if a property does not hold.
+    /// Reports one fact to the checkers, and fails the run if it violates a property.
     pub(crate) fn report_fact(&mut self, fact: &Fact) {
         if let Err(violation) = self.observer.report(fact) {
             self.failure.get_or_insert(violation);

@@ -1,4 +1,5 @@
-//! Facts about turns: roles, promises, applied entries, answers, and the state of replicas afterwards.
+//! Derives facts for the checkers from a node's event loop turn: roles, Raft promises, applied entries, responses, and
+//! the resulting replica states.
 
 use kv_core::{
     bootstrap,
@@ -23,8 +24,8 @@ use crate::{
 };
 
 impl World {
-    /// Reports what a node does in a turn. Roles come before messages, applied entries before answers, and the new
-    /// state of replicas last.
+    /// Reports a node's event loop turn to the checkers. Roles are reported before messages, applied entries before
+    /// responses, and the new replica states last.
     pub(crate) fn observe_turn(&mut self, node: usize, outputs: &[Output]) {
         if self.is_rolled_back(node) {
             return;
@@ -39,7 +40,7 @@ impl World {
         for output in outputs {
             match output {
                 Output::LogBatch(batch) => self.observe_batch(node, batch, &mut facts),
-                // The message of a snapshot waits for the snapshot's files and may be sent after its term has ended; it
+                // A Raft snapshot message waits for the snapshot's files and may be sent after its term is over, so it
                 // promises nothing.
                 Output::Send { message: PeerMessage::Raft { shard, message }, .. } => {
                     self.observe_promises(node, *shard, message, &mut facts);
@@ -109,8 +110,7 @@ impl World {
         self.trace.record([message.kind as u64, message.term.0, message.index.0, message.commit.0]);
         let known = self.observer.known(node, shard);
         let vote = match message.kind {
-            // The answer to a heartbeat promises nothing that a leader counts, and may be sent before its term is
-            // synced.
+            // A heartbeat response promises nothing that a leader relies on, and may be sent before its term is synced.
             K::RequestPreVote | K::RequestPreVoteResponse | K::HeartbeatResponse => return,
             K::RequestVote => Some(message.from),
             K::RequestVoteResponse if !message.reject => Some(message.to),
@@ -144,7 +144,7 @@ impl World {
                     };
                     let reported_age_micros = *age_micros;
                     let at = *revision;
-                    // An age of 0 claims a linearizable answer, which is current as of the call.
+                    // An age of 0 claims a linearizable response, which must be current as of the request's arrival.
                     let current_at_micros = match *age_micros {
                         Some(0) => Some(*arrived_at),
                         age_micros => age_micros.map(|age| self.machines[node].micros_before_turn(age)),
@@ -197,7 +197,7 @@ impl World {
             let index = entry.index;
             let term = entry.term;
 
-            // Only the first replica to apply an entry reports it as the shard's next one.
+            // Only the first replica that applies an entry reports it as the shard's next committed entry.
             let committed = &mut self.observer.committed[shard.0 as usize];
             if index == committed.next() {
                 *committed = index;
@@ -218,8 +218,8 @@ impl World {
         }
     }
 
-    /// Reports that entries are committed, but only those that the node has handed to its disk: the checkers know no
-    /// others.
+    /// Reports that a replica committed the entries up to `index`. The index is capped at the last entry submitted to
+    /// the node's WAL, because the checkers don't know of later entries.
     fn observe_commit(&mut self, node: usize, shard: ShardId, index: LogIndex, term: Term, facts: &mut Vec<Fact>) {
         let known = self.observer.known(node, shard);
         let index = index.min(known.appended);
@@ -231,20 +231,21 @@ impl World {
         }
     }
 
-    /// Reports the changes of a configuration that are committed with an index, as the node's own log has them.
+    /// Reports the configuration changes that are committed up to `index`, according to the node's own Raft log.
     fn observe_configurations(&mut self, node: usize, shard: ShardId, index: LogIndex, facts: &mut Vec<Fact>) {
         let first = (shard, LogIndex(0), Term(0));
         while let Some((at, _)) = self.observer.changes.range(first..=(shard, index, Term(u64::MAX))).next() {
             let (_, at, _) = *at;
             let process = self.machines[node].process.as_ref().expect("it just took a turn");
-            // The log may have given the entry up: then another replica has reported it, or it counts once it is applied.
+            // The entry may have been truncated from the log. In that case another replica already reported it, or it
+            // will be reported when it is applied.
             let Some(entry) = process.node.entry(shard, at) else { return };
             let change = self.observer.changes.get(&(shard, at, entry.term)).cloned();
             self.decide_change(shard, at, change.as_ref(), facts);
         }
     }
 
-    /// Reports the configuration that follows from a committed entry, if it changes any.
+    /// Reports the Raft configuration that results from a committed entry, if the entry changes the configuration.
     fn decide_change(
         &mut self,
         shard: ShardId,
@@ -267,7 +268,7 @@ impl World {
         }
     }
 
-    /// Reports the first configuration of a shard that was split off, unless that was done before.
+    /// Reports the initial Raft configuration of a split's child shard, unless it was already reported.
     fn observe_split(&mut self, split: &Split, at: LogIndex, facts: &mut Vec<Fact>) {
         let shard = split.child;
         let groups = &mut self.observer.groups;
@@ -284,8 +285,9 @@ impl World {
     fn observe_replica_views(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
         for status in statuses {
             let shard = status.shard;
-            // Clients and other replicas may each have so many requests waiting, and the node adds its own commands.
-            // Four of those pass its limit, each once: a generation, a mark, an expiry, and the time of that expiry.
+            // Clients and other replicas may each have `waiting_requests_max` requests queued, and the node adds its
+            // internal commands. Four of those bypass the internal limit, once each: a generation, a checkpoint mark,
+            // an expiry, and that expiry's time command.
             let waiting_max = 2 * self.plan.settings.waiting_requests_max + node::INTERNAL_COMMANDS_MAX + 4;
             if status.waiting > waiting_max {
                 let what = format!("{} requests wait for shard {shard} on node {}", status.waiting, node + 1);
@@ -294,10 +296,10 @@ impl World {
 
             let mut view = view(node, status);
             if !status.live {
-                // While a replica loads its state, its applied index is unknown.
+                // A replica's applied index is unknown while it loads its state.
                 view.applied = self.observer.known(node, shard).view.applied;
             }
-            // Behind the persisted entries the log may hold some that are about to be overwritten.
+            // Beyond the persisted index, the log may hold entries that are about to be overwritten.
             self.observe_commit(node, shard, view.commit.min(status.persisted), status.term, facts);
 
             let known = self.observer.known(node, shard);
@@ -326,7 +328,7 @@ fn split_of(command: &Command) -> Option<&Split> {
     }
 }
 
-/// Describes a replica in the form that the checkers use.
+/// Converts a replica's status to the view that the checkers use.
 fn view(node: usize, status: &ShardStatus) -> ReplicaView {
     ReplicaView {
         place: ReplicaLocation { node: NodeId(node as u64 + 1), shard: status.shard, replica: status.replica },
@@ -348,7 +350,7 @@ fn view(node: usize, status: &ShardStatus) -> ReplicaView {
     }
 }
 
-/// The commands of an applied entry, or the change of a configuration that it asks for.
+/// Decodes an applied entry into its commands or its configuration change.
 fn contents(entry: &AppliedEntry) -> Result<(Vec<Command>, Option<ConfigurationChange>), String> {
     if entry.kind != EntryKind::Commands {
         let change = ConfigurationChange::decode(entry.data.clone()).map_err(|error| error.to_string())?;

@@ -1,5 +1,5 @@
-//! Facts about whole states: their digests at checkpoints and loads, at regular comparisons of running replicas, and at
-//! the end.
+//! Reports the digests of entire replica states to the checkers: when a checkpoint is written or loaded, periodically
+//! for running replicas, and at the end of the run.
 
 use kv_core::{
     checkpoint::job::CheckpointEvent,
@@ -12,11 +12,13 @@ use crate::{
     simulator::world::Event,
 };
 
-/// How often the whole state of one replica is compared, each time another's, in simulated microseconds.
+/// Interval between comparisons of a replica's entire state with the model, in simulated microseconds. Each comparison
+/// picks the next replica.
 const COMPARE_INTERVAL_MICROS: u64 = 1_000_000;
 
 impl World {
-    /// Reports an event of the checkpoint thread. A state has one digest, whichever node computes it.
+    /// Reports an event from a node's checkpoint thread to the checkers. All nodes must compute the same digest for the
+    /// same state.
     pub(crate) fn observe_checkpoint(&mut self, node: usize, event: &CheckpointEvent) {
         if self.is_rolled_back(node) {
             return;
@@ -27,7 +29,7 @@ impl World {
             status.is_some_and(|status| status.replica == replica)
         };
         let (shard, footer) = match event {
-            // The replica was removed meanwhile.
+            // The replica was removed in the meantime.
             CheckpointEvent::Durable { shard, replica, .. }
             | CheckpointEvent::Loaded { shard, replica, .. }
             | CheckpointEvent::LoadFailed { shard, replica, .. }
@@ -52,7 +54,8 @@ impl World {
                 (*shard, footer)
             }
             CheckpointEvent::LoadFailed { shard, replica, reason } => {
-                // Crashes, full disks and installs never cost a replica its state; only damage does.
+                // Only corruption may make a replica lose its state. Crashes, full disks and snapshot installs never
+                // may.
                 let atlas = &self.injector.atlas;
                 if !atlas.has_corrupt_files(node, *shard) && !atlas.was_removed_corrupt(*replica) {
                     let what = format!("node {} finds none of shard {shard}: {reason}", node + 1);
@@ -86,14 +89,15 @@ impl World {
         }
 
         self.check_repaired(node, shard, footer.header.index, footer.digest, loaded);
-        // A checkpoint of such a replica may be wrong, and the marks have to find that. The replica's running state is
-        // compared as ever.
+        // A suspect replica's checkpoint may be wrong, and the digest comparison at checkpoint marks has to detect
+        // that. The replica's live state is still compared as usual.
         if !self.divergence.is_suspect(node, shard) {
             self.observe_digest(node, shard, footer.header.index, footer.digest);
         }
     }
 
-    /// Reports the digest of a state, unless the state was altered.
+    /// Reports the digest of a replica's state to the checkers, unless the simulator corrupted that state or rolled
+    /// back the node's disk.
     pub(crate) fn observe_digest(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
         if self.divergence.is_altered(node, shard) || self.is_rolled_back(node) {
             return;
@@ -103,7 +107,7 @@ impl World {
         self.report_fact(&Fact::ReportedDigest { place, index, digest });
     }
 
-    /// Reports the digests of all states that a turn has changed.
+    /// Reports the digests of all replica states that the node's last turn changed.
     pub(crate) fn observe_digests(&mut self, node: usize) {
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         let shards: Vec<_> = process.node.changed_shards().to_vec();
@@ -114,12 +118,13 @@ impl World {
         }
     }
 
-    /// Schedules the next comparison of a replica's whole state.
+    /// Schedules the next comparison of a replica's entire state with the model.
     pub(crate) fn schedule_state_comparison(&mut self) {
         self.queue.push(self.now + COMPARE_INTERVAL_MICROS, Event::CompareState);
     }
 
-    /// Reports the digest of one replica's whole state, each time of another replica. Also judges one node's files.
+    /// Reports the state digest of the next replica in round-robin order, checks one node's file formats, and schedules
+    /// the next comparison.
     pub(crate) fn compare_next_state(&mut self) {
         self.check_file_formats((self.now / COMPARE_INTERVAL_MICROS) as usize % self.machines.len());
 
@@ -127,7 +132,7 @@ impl World {
         self.observer.last_compared = (self.observer.last_compared + 1) % (self.machines.len() * shards.len());
         let node = self.observer.last_compared / shards.len();
         let shard = shards[self.observer.last_compared % shards.len()];
-        // A read that is about to fail must fail for the node, not for the observer.
+        // An injected read failure must hit the node, so the observer must not consume it.
         if !self.machines[node].store.is_about_to_fail()
             && let Some((index, digest)) = self.machines[node].state_digest(shard)
         {

@@ -1,4 +1,4 @@
-//! Judges the time and the memory that snapshots take from writers, and that each loss of a snapshot has a cause.
+//! Checks how much time and memory snapshots take away from writers, and that every lost snapshot has a valid cause.
 
 use std::collections::BTreeMap;
 
@@ -13,29 +13,33 @@ use kv_core::{
 use super::reading::OpenSnapshot;
 use crate::simulator::world::{DISK_BYTES, World};
 
-/// Writers have so many times as much time as readers take.
+/// Minimum ratio of the time that is left to writers to the time for which snapshot readers pause writes.
 const WRITERS_SHARE: u64 = 19;
-/// The longest hold for readers, in microseconds. A node may notice its end a tick late.
+/// Maximum time for which a node may pause writes for snapshot readers, in microseconds. A node may detect the timeout
+/// one tick late.
 const HOLD_MICROS_MAX: u64 = 1_000_000;
-/// More bytes than the memtables and pins of a run gain between two ticks.
+/// Upper bound on the number of bytes by which a node's memtables and snapshot pins grow between two ticks.
 const TICK_BYTES_MAX: usize = 128 << 10;
-/// No timeout of a snapshot passes within so many simulated microseconds, even on a clock that is fast and jumps.
+/// Lower bound on the time until any snapshot timeout fires, in simulated microseconds. It holds even on a clock that
+/// runs fast and jumps.
 const TIMEOUT_MICROS_MIN: u64 = IDLE_MICROS_MAX / 6;
 
-/// The holds and the causes of losses that the judges have seen.
+/// Tracks the write pauses that snapshots cause, and the events that can justify losing a snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Costs {
     holds: BTreeMap<usize, Holds>,
-    /// The last time at which any node had a cause for each kind of loss.
+    /// For each kind of snapshot loss, the last time at which any node had a valid cause for it.
     causes: BTreeMap<Loss, u64>,
 }
 
-/// The holds of one process, on its own clock without the jumps.
+/// Tracks how long one process pauses writes for snapshot readers, measured on the process's own clock with jumps
+/// removed.
 #[derive(Debug, Default)]
 struct Holds {
     last_turn: Time,
     now: u64,
-    /// By this time writers have had their share for the last hold.
+    /// The earliest time at which the next write pause may begin. By then, writers have had their share of time for the
+    /// previous pause.
     repaid_at: u64,
 }
 
@@ -52,7 +56,8 @@ impl Holds {
         self.last_turn = time;
     }
 
-    /// A hold for readers ends in this turn.
+    /// Records a write pause of `micros` for snapshot readers that ends in this turn. Fails if the pause began too
+    /// early or lasted too long.
     fn held(&mut self, micros: u64, tick_micros: u64) -> Result<(), String> {
         let early_micros = (self.repaid_at + micros).saturating_sub(self.now);
         if early_micros > 0 || micros > HOLD_MICROS_MAX + tick_micros {
@@ -64,7 +69,8 @@ impl Holds {
 }
 
 impl World {
-    /// Looks at a node before its turn with these inputs.
+    /// Inspects a node before it processes `inputs`. Records possible causes of snapshot loss, and checks that snapshot
+    /// pins stay within the memory budget.
     pub(crate) fn watch_pins(&mut self, node: usize, inputs: &[Input]) {
         if self.plan.snapshots.readers == 0 {
             return;
@@ -93,15 +99,16 @@ impl World {
             causes.insert(Loss::Memory, self.now);
         }
 
-        // Followers apply whatever is committed, so memtables alone may exceed the budget. Pins may keep half of it
-        // even then, and more only for the turns in which they narrow.
+        // Followers must apply whatever is committed, so memtables alone may exceed the budget. Even then, pins may
+        // retain half of the budget. They may retain more only while they are narrowing, that is, copying their key
+        // ranges out of the memtables.
         if bytes > budget && pins.memory_bytes as usize > budget / 2 && !pins.is_narrowing {
             let what = format!("node {} has {table_bytes} bytes of memtables and {pins:?}", node + 1);
             self.fail("pins stay within the memtables' budget", what);
         }
     }
 
-    /// Looks at an output of a node.
+    /// Inspects a node's output. Checks the duration of write pauses, and records possible causes of snapshot loss.
     pub(crate) fn watch_cuts(&mut self, node: usize, output: &Output) {
         let Costs { holds, causes } = &mut self.readers.costs;
         match output {
@@ -123,7 +130,8 @@ impl World {
         }
     }
 
-    /// Whether anything explains this loss. The last snapshot of a run meets no fault.
+    /// Returns whether the loss of a snapshot has a valid cause. `is_last` marks the run's final snapshot, which
+    /// encounters no faults.
     pub(super) fn has_cause(&self, loss: Loss, reading: &OpenSnapshot, is_last: bool) -> bool {
         let has_happened = self.readers.costs.causes.get(&loss).is_some_and(|at| *at >= reading.called);
         match loss {

@@ -1,12 +1,14 @@
-//! Readers who open snapshots, get, scan and count keys from them over time, renew them, and close or abandon them.
+//! Simulates readers that open snapshots, get, scan and count keys in them over time, renew them, and finally close or
+//! abandon them.
 //!
-//! Each opening is judged as a [moment], and each answer by the [model's state](snapshot). [`costs`] judges what
-//! snapshots take from writers, and why they are lost.
+//! Each opened snapshot must correspond to a single [moment], and each response is checked against the [model's
+//! state](snapshot). [`costs`] checks the snapshots' impact on writers, and the reasons why snapshots are lost.
 //!
-//! Requests reach a node across any partition, so they also meet deposed leaders.
+//! Requests reach a node regardless of network partitions, so they also reach deposed leaders.
 //!
-//! *Never produced*: a snapshot of six hours, a coordinator's limits of snapshots, a denied call, a restore that closes
-//! a pinned shard. The pins of a replica whose state was ever altered are read, but not judged.
+//! *Never produced*: a snapshot that stays open for six hours, a coordinator's snapshot limits, a denied request, and a
+//! restore that closes a pinned shard. Pins of a replica whose state was ever deliberately corrupted are read, but the
+//! results are not checked.
 
 mod costs;
 mod reading;
@@ -34,33 +36,33 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// A request may wait in its node for so many microseconds. Its reader waits twice as long.
+/// Deadline of a snapshot request on its node, in microseconds. The reader's own timeout is twice as long.
 const DEADLINE_MICROS: u64 = 2_000_000;
-/// The longest pause after an error, in microseconds.
+/// Maximum delay before a snapshot reader retries after an error, in microseconds.
 const RETRY_MICROS_MAX: u64 = 500_000;
 
-/// An event of a reader.
+/// A simulator event for a client that reads from a snapshot.
 #[derive(Debug)]
 pub(crate) enum ReaderEvent {
-    /// It sends its next request.
+    /// The snapshot reader sends its next request.
     Act(Box<Reader>),
-    /// It gives a request up, unless that is answered.
+    /// A snapshot reader's request times out, unless it was already answered.
     TimeOut(RequestId),
 }
 
-/// One use of a snapshot, from its opening on.
+/// A simulated client that opens one snapshot, reads from it, and then closes or abandons it.
 #[derive(Debug)]
 pub(crate) struct Reader {
     user: UserId,
     range: KeyRange,
     needs_cut: bool,
     keep_micros: u64,
-    /// Whether this is the snapshot that must succeed in the quiet phase.
+    /// Whether this reader takes the run's final snapshot, which must succeed during the quiet phase.
     is_last: bool,
     reading: Option<OpenSnapshot>,
 }
 
-/// A request under way.
+/// A snapshot reader's request that is in flight.
 #[derive(Debug)]
 struct PendingRequest {
     node: usize,
@@ -69,13 +71,13 @@ struct PendingRequest {
     at: u64,
 }
 
-/// The readers that wait for answers.
+/// The shared state of all simulated snapshot readers, including their in-flight requests.
 #[derive(Debug)]
 pub(crate) struct Readers {
     rng: Rng,
     pending: BTreeMap<RequestId, (Box<Reader>, PendingRequest)>,
     pub(crate) costs: Costs,
-    /// Why the last snapshot has not succeeded yet.
+    /// The reason why the run's final snapshot hasn't succeeded yet, or `None` once it has.
     last_obstacle: Option<String>,
 }
 
@@ -84,20 +86,20 @@ impl Readers {
         Self { rng: plan.stream("readers"), pending: BTreeMap::new(), costs: Costs::default(), last_obstacle: None }
     }
 
-    /// Whether a reader waits for this request.
+    /// Returns whether a snapshot reader is waiting for the response to this request.
     pub(crate) fn awaits(&self, request: RequestId) -> bool {
         self.pending.contains_key(&request)
     }
 }
 
 impl World {
-    /// Schedules the next snapshot of a reader.
+    /// Creates a reader with a random key range and user, and schedules it to open a snapshot.
     pub(super) fn schedule_reader(&mut self) {
         let plan = self.plan.snapshots;
         let rng = &mut self.readers.rng;
         let range = draw_range(rng);
         let reader = Reader {
-            // The first user has the most snapshots, so the others may take its place.
+            // The first user gets the most snapshots, so that other users' snapshots can evict them.
             user: UserId(if rng.bool() { 1 } else { rng.u64(1..=plan.users) }),
             needs_cut: range.arc().first != range.arc().last,
             range,
@@ -153,7 +155,8 @@ impl World {
         self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
-    /// Any replica that believes that it may open the reader's snapshot.
+    /// Chooses a random replica that considers itself the leader responsible for opening the reader's snapshot. Returns
+    /// its node index and shard.
     fn draw_leader(&mut self, reader: &Reader) -> Option<(usize, ShardId)> {
         let position = reader.range.arc().first;
         let fits = |status: ShardStatus| {
@@ -167,7 +170,7 @@ impl World {
         self.readers.rng.choice(leaders)
     }
 
-    /// A reader's request has its result.
+    /// Handles the response to a snapshot reader's request, or its timeout, and schedules the reader's next action.
     pub(crate) fn reader_answered(&mut self, id: RequestId, result: Result<Answer, Error>) {
         let Some((mut reader, asked)) = self.readers.pending.remove(&id) else { return };
         self.trace.log(self.now, || format!("a reader's {id} is answered: {result:?}"));
@@ -181,7 +184,7 @@ impl World {
 
         let pause_micros_max = match result {
             Ok(answer) => self.take_readers_answer(&mut reader, &asked, answer),
-            // An opening is invalid below level 5.
+            // Below level 5, a request to open a snapshot is legitimately rejected as invalid.
             Err(error) if error.kind() == ErrorKind::Invalid && reader.reading.is_some() => {
                 Err(("who keeps to the rules is not told otherwise", error.to_string()))
             }
@@ -196,7 +199,8 @@ impl World {
         }
     }
 
-    /// Judges an answer, and returns the longest pause before the reader's next request.
+    /// Checks the response to a snapshot reader's request, and returns the maximum delay before the reader's next
+    /// request, in microseconds.
     fn take_readers_answer(
         &mut self,
         reader: &mut Reader,
@@ -255,14 +259,15 @@ impl World {
         *self.counts.operations.entry(("snapshot", what)).or_default() += 1;
     }
 
-    /// In the quiet phase: a snapshot of all keys is read to its end, and then no pin is left.
+    /// Checks, during the quiet phase, that a snapshot of all keys can be read to the end, and that no pins remain
+    /// afterwards.
     pub(super) fn end_snapshots(&mut self) {
         if self.plan.snapshots.readers == 0 || self.plan.members.newest() < Level::SNAPSHOTS {
             return;
         }
 
-        // While abandoned snapshots run out, one that is renewed must last. But merges go on in the quiet phase, and
-        // rightly end a snapshot that may keep only a few files.
+        // A renewed snapshot must survive while the abandoned ones expire. However, compactions continue during the
+        // quiet phase, and they legitimately invalidate a snapshot that may retain only a few files.
         let plan = self.plan.snapshots;
         let must_last = plan.abandoned_percent > 0 && plan.replaced_files_max == u64::MAX;
         let keep_micros = if must_last { IDLE_MICROS_MAX * 11 / 10 } else { 0 };

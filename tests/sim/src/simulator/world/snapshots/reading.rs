@@ -1,4 +1,5 @@
-//! The reads of one open snapshot: gets, scans and counts at random, and at last a scan of its whole range.
+//! Generates and checks the reads from one open snapshot: random gets, scans and counts, followed by a final scan of
+//! its whole range.
 
 use fastrand::Rng;
 use kv_core::{
@@ -17,23 +18,25 @@ use crate::{
     simulator::world::data::{KEYS, draw_range, key},
 };
 
-/// A reader renews its snapshot after so many microseconds, and pauses for no longer.
+/// Interval at which a reader renews its snapshot, in microseconds. It also caps the delay between the reader's
+/// requests.
 const RENEW_MICROS: u64 = 5_000_000;
-/// A reader gives up so many microseconds after it has meant to end, since a node may be gone for good.
+/// How long past its planned end a reader keeps trying to read its snapshot, in microseconds. The limit is needed
+/// because a node may be permanently down.
 const OVERTIME_MICROS: u64 = 10_000_000;
 
-/// An open snapshot.
+/// A reader's state for an open snapshot, including the contents that the snapshot must have.
 #[derive(Debug)]
 pub(super) struct OpenSnapshot {
     pub(super) table: SnapshotTable,
     contents: ExpectedContents,
-    /// The time of the call that has opened it.
+    /// The time at which the request that opened the snapshot was sent.
     pub(super) called: u64,
-    /// The time of the last call that has opened or renewed it.
+    /// The time at which the last successful request to open or renew the snapshot was sent.
     pub(super) renewed: u64,
-    /// The time of the last scan.
+    /// The time after which the reader starts its final scan of the whole snapshot.
     until: u64,
-    /// The requests that the present scan or count still has to make, the next one last.
+    /// Stack of the page requests that remain in the current scan or count. The next request is at the end.
     pages: Vec<PageRequest>,
     is_in_last_scan: bool,
 }
@@ -55,7 +58,7 @@ impl OpenSnapshot {
         now >= self.until + OVERTIME_MICROS
     }
 
-    /// The longest pause before the next request.
+    /// Returns the maximum delay before the reader's next request, in microseconds.
     pub(super) fn pause_micros_max(&self) -> u64 {
         if self.pages.is_empty() && !self.is_in_last_scan {
             ((self.until - self.called) / 2).min(RENEW_MICROS)
@@ -64,14 +67,15 @@ impl OpenSnapshot {
         }
     }
 
-    /// The next request, with its node and shard.
+    /// Returns the reader's next request, with the node index and shard to send it to.
     pub(super) fn next_request(&mut self, now: u64, rng: &mut Rng) -> (usize, ShardId, SnapshotRequest) {
         let id = self.table.id;
         if now >= self.renewed + RENEW_MICROS {
             return (self.coordinator(), META_SHARD, SnapshotRequest::Renew(id));
         }
 
-        // A key of the data clients may be absent, or may have been written since.
+        // A random key of the data workload may be absent from the snapshot, or may have been written after it was
+        // taken.
         let key = match rng.choice(self.contents.keys()) {
             Some(present) if rng.bool() => present.clone(),
             _ => key(rng.usize(..KEYS.0), rng.usize(..KEYS.1)),
@@ -109,7 +113,8 @@ impl OpenSnapshot {
         }
     }
 
-    /// Takes the answer to a get or a page, and judges it.
+    /// Checks the response to a get or page request against the snapshot's expected contents, and advances the current
+    /// scan.
     pub(super) fn take(&mut self, request: &SnapshotRequest, answer: &Answer) -> Result<(), String> {
         match (request, answer) {
             (SnapshotRequest::Get(_, key), Answer::Got { entry, .. }) => self.contents.check_get(key, entry.as_ref()),

@@ -1,6 +1,7 @@
-//! Any records in a checkpoint file whose hashes are right, as a start, a restore and an undo read them.
+//! Fuzzes the records in a checkpoint file with valid hashes, as they are read by a node's startup, a restore and an
+//! undo.
 //!
-//! An input is a byte that chooses the shard, and then keys and values, each behind its length.
+//! An input is a byte that selects the shard, followed by length-prefixed keys and values.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +57,7 @@ fn the_records_of_a_backup() {
     });
 }
 
-/// Verifies the file as a shard of a backup, reads its entries, and compares it with itself.
+/// Verifies the file as one shard of a backup, reads its entries, and checks that it doesn't differ from itself.
 fn restore(file: &[u8]) -> Result<String, String> {
     let (_, Footer { header, digest }) = footer(file).unwrap();
     let shard = BackupShard { arc: header.arc, time: LogTime(5), digest, files: vec!["f".to_owned()] };
@@ -69,7 +70,7 @@ fn restore(file: &[u8]) -> Result<String, String> {
     reader.entries(&mut files, &shard, |found| keys.push(found.key))?;
     assert!(keys.is_sorted_by(|one, next| one < next), "a restore would write {keys:?}");
 
-    // The second comparison knows the locks that the first one has met.
+    // The second comparison runs with the transaction locks that the first one found.
     let mut diff = BackupDiff::new(Bytes::new());
     for _ in 0..2 {
         let mut differs = |difference| panic!("a backup differs from itself: {difference:?}");
@@ -83,7 +84,7 @@ fn header(mode: u8) -> StateHeader {
     StateHeader { arc: ARCS[usize::from(mode) % ARCS.len()], ..seeds::header(10, Level::NEWEST) }
 }
 
-/// A whole base with these records in one block.
+/// Builds a valid base file that holds the given records in a single block.
 fn base(header: &StateHeader, records: &Records) -> Vec<u8> {
     let mut block = Vec::new();
     for (key, value) in records {
@@ -99,7 +100,7 @@ fn base(header: &StateHeader, records: &Records) -> Vec<u8> {
         file.extend(block);
     }
 
-    // After the footer: no predecessor, the number of records, and no bytes saved by compression.
+    // The footer is followed by the predecessor (none), the record count, and the bytes saved by compression (zero).
     let footer_start = file.len();
     encode_footer(&Footer { header: header.clone(), digest: Digest(0) }, &mut file);
     file.push(0);
@@ -116,7 +117,7 @@ fn base(header: &StateHeader, records: &Records) -> Vec<u8> {
     file
 }
 
-/// The input with the records that these commands leave.
+/// Returns a seed input with the records that result from applying `commands`.
 fn seed(mode: u8, commands: &[Command]) -> Vec<u8> {
     let store = MemoryStore::default();
     store.reset(REPLICA).unwrap();

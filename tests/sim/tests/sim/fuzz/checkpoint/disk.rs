@@ -1,4 +1,5 @@
-//! A worker on files in memory, whose key index takes no memory that a decoder would be blamed for.
+//! A checkpoint worker on in-memory files, for fuzzing. The key index's allocations are excluded from the decoders'
+//! memory accounting.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -11,7 +12,7 @@ use kv_core::{
 };
 use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk};
 
-/// Files in memory; all clones are the same disk.
+/// An in-memory file system. All clones share the same files.
 #[derive(Clone, Debug, Default)]
 pub(in crate::fuzz) struct Files(pub(super) Rc<RefCell<BTreeMap<String, Vec<u8>>>>);
 
@@ -75,7 +76,8 @@ impl FileDisk for Files {
     }
 }
 
-/// A key index that reads copies of the files and stores nothing. The copies stand for a disk, and are not counted.
+/// A key index that reads from copies of the files and persists nothing. The copies stand in for a disk, so they don't
+/// count towards the memory limit.
 #[derive(Clone)]
 pub(super) struct UncountedStore(MemoryStore, Files);
 

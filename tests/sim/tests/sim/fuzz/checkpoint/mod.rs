@@ -1,10 +1,11 @@
-//! Made-up checkpoint files: some are found at a start and loaded, others are gathered from a peer and verified.
+//! Fuzzes checkpoint files, both as a replica's own files that are loaded at startup, and as files that are fetched
+//! from a peer and verified.
 //!
-//! An input is a byte with flags, then files, each behind its length (two bytes). Bit 1 of the first byte asks for
-//! right checksums and hashes, and bit 2 for right digests too, so that the input reaches the code behind these checks.
-//! Without bit 4 the files are a replica's own, with it a peer's.
+//! An input is a flags byte followed by files, each prefixed with a two-byte length. Flag 1 fixes up the checksums and
+//! hashes, and flag 2 fixes up the digests, so that the input reaches the code behind those checks. With flag 4 the
+//! files come from a peer, and without it they are the replica's own.
 //!
-//! [`stored_index`] has the target for the indexes of such files, and [`backup`] that for the records in them.
+//! [`stored_index`] fuzzes the files' stored indexes, and [`backup`] fuzzes the records in them.
 
 mod backup;
 pub(super) mod disk;
@@ -33,15 +34,16 @@ use crate::fuzz::{bounded, mode, sized};
 const SHARD: ShardId = ShardId(1);
 const REPLICA: ReplicaId = ReplicaId(7);
 const SET: &str = "r7/set-1";
-/// The memory limit as a multiple of the input. It is more than 2 because blocks are read ahead into a buffer, a block
-/// that crosses the buffer's end is joined in a new one beside its parts, and the records of a slice are held while
-/// they are put into the tree. For files of many MiB the worker never holds more than a block (at most 8 MiB), a slice
-/// of the records (256) and the footer.
+/// Memory limit for loading checkpoint files, as a multiple of the input size. It exceeds 2 because blocks are read
+/// ahead into a buffer, a block that crosses the end of the buffer is copied into a new buffer while its parts still
+/// exist, and a slice of records is held while it is inserted into the key index. For files of many MiB, the worker
+/// never holds more than one block (at most 8 MiB), one slice of 256 records, and the footer.
 ///
-/// A compressed block counts with the size of its records, as far as [`logical_bytes`] admits that.
+/// A compressed block counts with its uncompressed size, to the extent that [`logical_bytes`] allows.
 const MEMORY_FACTOR: u64 = 4;
 
-/// The files of an input, with matching names.
+/// Splits a fuzz input into checkpoint files, applies the fix-ups selected by its flags, and names each file to match
+/// its contents.
 fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
     let (what, mut rest) = mode(input);
     let mut files = Vec::new();
@@ -76,7 +78,7 @@ fn load_from(disk: &Files) -> Vec<CheckpointEvent> {
     run(&mut worker)
 }
 
-/// Changes one byte of the newest file, and checks that the result is not loaded as before.
+/// Flips one bit in the newest file, and asserts that loading no longer returns the same checkpoint.
 fn check_corruption_detected(disk: &Files, loaded: &Footer) {
     let newest = format!("-{}", loaded.header.index.0);
     let damaged = disk.0.borrow_mut().iter_mut().find(|(name, _)| name.ends_with(&newest)).map(|(_, file)| {
@@ -90,7 +92,7 @@ fn check_corruption_detected(disk: &Files, loaded: &Footer) {
     assert!(!same, "a file is taken for whole whose byte {at} was changed");
 }
 
-/// Loads the files as a replica's own, as at its start.
+/// Loads the files as a replica's own checkpoint, as at startup, and describes the outcome.
 fn load(files: Vec<(String, Vec<u8>)>) -> String {
     let bytes: usize = files.iter().map(|(_, file)| logical_bytes(file)).sum();
     let disk = Files::default();
@@ -111,7 +113,7 @@ fn load(files: Vec<(String, Vec<u8>)>) -> String {
     }
 }
 
-/// Gathers the files as a peer's, piece by piece.
+/// Receives and verifies the files as a checkpoint from a peer, and describes the outcome.
 fn gather(files: Vec<(String, Vec<u8>)>) -> String {
     let bytes: usize = files.iter().map(|(_, file)| logical_bytes(file)).sum();
     let described = |(name, file): &(String, Vec<u8>)| FileDescription {
@@ -138,7 +140,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
 
     let mut is_damaged = false;
     for (file, (_, bytes)) in (0..).zip(files) {
-        // In one input of four, one bit is changed on the way.
+        // Flip one bit in transit in about one of every four files.
         let bytes = match xxh3_128(&bytes) as usize {
             hash if hash % 4 == 0 && !bytes.is_empty() => {
                 let mut bytes = bytes;
@@ -171,7 +173,7 @@ fn checkpoint_files() {
     target.run(|input| {
         let files = files(input);
         let said = if mode(input).0 & 4 == 0 { load(files) } else { gather(files) };
-        // Every file and every candidate has a reason of its own; the last one is the result.
+        // The message contains a reason for every file and every candidate checkpoint. Use the last one as the result.
         let last = said.rsplit("; ").nth(usize::from(said.contains("can be read"))).unwrap_or_default();
         last.rsplit(": ").next().unwrap_or_default().to_owned()
     });

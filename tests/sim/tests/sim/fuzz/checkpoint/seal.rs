@@ -1,4 +1,4 @@
-//! Reads made-up files leniently, and corrects their checksums and digests as a forger would.
+//! Parses fuzzed checkpoint files leniently, and fixes up their checksums and digests so that they pass validation.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -13,28 +13,29 @@ use kv_core::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The bit of a block's length that marks it as compressed.
+/// The bit in a block's length field that marks the block as compressed.
 pub(super) const COMPRESSED_FLAG: u32 = 1 << 31;
-/// A block may have so many bytes of records.
+/// Maximum size of the records in one block of a checkpoint file, in bytes.
 pub(super) const BLOCK_BYTES_MAX: u32 = 8 * 1024 * 1024;
-/// The digest of a file is not corrected if a block has more bytes of records. No seed comes near that.
+/// Maximum uncompressed block size, in bytes, for which a file's digest is still fixed up. All seeds are far below
+/// this.
 const SEALED_RECORD_BYTES_MAX: usize = 64 * 1024;
 
-/// A block, whatever its checksum.
+/// The location of a block in a checkpoint file, parsed without verifying its checksum.
 struct Block {
     offset: usize,
     is_compressed: bool,
-    /// It ends at the footer, if its length reaches further.
+    /// The byte range of the block's payload. It is cut off at the footer if the length field points beyond it.
     payload: Range<usize>,
 }
 
 impl Block {
-    /// The place of its checksum in the file.
+    /// Returns the byte range of this block's checksum in the file.
     fn checksum_place(&self) -> Range<usize> {
         self.offset + 4..self.offset + 8
     }
 
-    /// The checksum that it should have.
+    /// Computes the correct checksum for this block.
     fn checksum(&self, file: &[u8]) -> [u8; 4] {
         let flag = u64::from(self.is_compressed) << 63;
         checksum(self.offset as u64 + flag, &file[self.payload.clone()])
@@ -49,7 +50,7 @@ fn first_u32(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_le_bytes)
 }
 
-/// The blocks of a file whose footer begins at `end`.
+/// Returns the blocks of a checkpoint file whose footer starts at offset `end`.
 fn blocks(file: &[u8], end: usize) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut offset = 8;
@@ -62,8 +63,8 @@ fn blocks(file: &[u8], end: usize) -> Vec<Block> {
     blocks
 }
 
-/// The bytes of a file, and those that its compressed blocks may claim. A reader believes such a claim only behind a
-/// right checksum, and only up to the size of a block.
+/// Returns the file's size plus the uncompressed sizes that its compressed blocks declare. Like the real reader, it
+/// trusts a declared size only if the block's checksum is valid and the size is within the block limit.
 pub(super) fn logical_bytes(file: &[u8]) -> usize {
     let blocks = blocks(file, footer_start(file).unwrap_or(0));
     let believed =
@@ -73,7 +74,7 @@ pub(super) fn logical_bytes(file: &[u8]) -> usize {
     file.len() + claimed
 }
 
-/// The offset of the footer, according to the tail.
+/// Returns the offset of a checkpoint file's footer, according to the footer length in the file's tail.
 pub(super) fn footer_start(file: &[u8]) -> Option<usize> {
     let tail = file.len().checked_sub(32)?;
     let length = u32::from_le_bytes(file[tail + 8..tail + 12].try_into().ok()?) as usize;
@@ -86,7 +87,7 @@ pub(super) fn footer(file: &[u8]) -> Option<(usize, Footer)> {
     Some((start, footer))
 }
 
-/// The records of a file, whatever its checksums.
+/// Decodes the records of a checkpoint file, ignoring its checksums.
 fn records(file: &[u8], end: usize) -> Option<Vec<(Bytes, Option<Bytes>)>> {
     let mut records = Vec::new();
     for block in blocks(file, end) {
@@ -107,7 +108,8 @@ fn records(file: &[u8], end: usize) -> Option<Vec<(Bytes, Option<Bytes>)>> {
     Some(records)
 }
 
-/// Corrects the digests, each together with those of the files before it.
+/// Fixes up the digests in a chain of checkpoint files. Each file's digest also covers the records of the files before
+/// it.
 pub(super) fn seal_digests(files: &mut [Vec<u8>]) -> Option<()> {
     let mut state = BTreeMap::new();
     let mut before: Option<Footer> = None;
@@ -139,7 +141,7 @@ pub(super) fn seal_digests(files: &mut [Vec<u8>]) -> Option<()> {
     Some(())
 }
 
-/// Corrects the checksums and the hash of a file.
+/// Fixes up the checksums and the trailing hash of a checkpoint file.
 pub(super) fn seal(file: &mut [u8]) -> Option<()> {
     let start = footer_start(file)?;
     for block in blocks(file, start) {

@@ -1,4 +1,5 @@
-//! The inputs to begin with: files as a worker writes them, and forged files with one compressed block.
+//! Seed inputs for fuzzing checkpoint files: files written by a real worker, and forged files with a single compressed
+//! block.
 
 use std::sync::Arc;
 
@@ -23,13 +24,13 @@ use super::{
     seal::{BLOCK_BYTES_MAX, COMPRESSED_FLAG},
 };
 
-/// So small that a file of a few records has several blocks.
+/// Compression block size in bytes, small enough that a file with a few records has several blocks.
 pub(super) const BLOCK_BYTES: usize = 256;
-/// The first byte of an input whose files are sealed, and a replica's own.
+/// Flags byte for a fuzz input whose files get valid checksums and digests, and are loaded as a replica's own.
 pub(super) const OWN_FILES: u8 = 3;
-/// The same for a peer's files.
+/// Flags byte for a fuzz input whose files get valid checksums and digests, and are received from a peer.
 const FILES_OF_A_PEER: u8 = 7;
-/// The number of records in a forged block.
+/// Number of records in the compressed block of a forged base file.
 const FORGED_RECORDS: u64 = 4;
 
 pub(super) fn header(index: u64, level: Level) -> StateHeader {
@@ -67,7 +68,8 @@ pub(super) fn input(mode: u8, files: &[Vec<u8>]) -> Vec<u8> {
     input
 }
 
-/// The files of a replica after each of three checkpoints of these levels. Its values grow by so many bytes each time.
+/// Writes three checkpoints with the given levels, and returns the replica's files after each. Values grow by
+/// `value_bytes` with each checkpoint.
 fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
     let files = Files::default();
     let mut worker = worker(&files).with_compression(BLOCK_BYTES);
@@ -92,15 +94,15 @@ fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
         worker.submit(CheckpointJob::Write { shard, replica, table: Arc::new(table), header });
         assert!(matches!(run(&mut worker)[..], [CheckpointEvent::Durable { .. }, CheckpointEvent::Inserted { .. }]));
 
-        // The names sort the base before the deltas.
+        // Sorting by name puts the base before the deltas.
         chains.push(files.0.borrow().values().cloned().collect());
     }
     chains
 }
 
-/// Forged bases, each with words that its load has to give.
+/// Returns forged base files, each paired with a substring that the result of loading it must contain.
 ///
-/// Their frames have no content checksum, so that changes of their bytes reach the reader of records.
+/// Their zstd frames have no content checksum, so mutations of a frame reach the record decoder.
 pub(super) fn forged_bases() -> Vec<(Vec<u8>, &'static str)> {
     const IMPOSSIBLE: &str = "a compressed block with a possible length";
     const OTHER_LENGTH: &str = "a frame that decompresses to the length of its block";
@@ -131,8 +133,8 @@ pub(super) fn forged_bases() -> Vec<(Vec<u8>, &'static str)> {
     ]
 }
 
-/// A base with one compressed block that claims so many bytes of records. A footer of format 2 agrees with the claim.
-/// Checksums and digest are left to the seal.
+/// Builds a base file with one compressed block that declares `length` uncompressed bytes. In format 2, the footer is
+/// consistent with that length. The checksums and the digest are left blank, to be fixed up later.
 fn forged_base(level: Level, length: u32, frame: &[u8]) -> Vec<u8> {
     let has_format_2 = level >= Level::COMPRESSION;
     let mut file = if has_format_2 { b"kvckpt\x02b".to_vec() } else { b"kvckpt\x01b".to_vec() };

@@ -1,10 +1,11 @@
-//! Made-up stored indexes, which a start finds beside whole files.
+//! Fuzzes the stored key indexes that a node loads at startup together with intact checkpoint files.
 //!
-//! An input is a byte with flags, then an index without its checksum. That is always made right, so the start believes
-//! the index. With bit 1 of the first byte the files are compressed. With bit 2 the index is the delta's, otherwise the
-//! base's.
+//! An input is a flags byte followed by an index without its checksum. A valid checksum is always added, so that
+//! startup trusts the index. With flag 1 the files are compressed. With flag 2 the index belongs to the delta, and
+//! otherwise to the base.
 //!
-//! Such an index may hide records. But it must not make the load fail, or a read give a record that no file has.
+//! A forged index may hide records, but it must not make the load fail or make a read return a record that is in no
+//! file.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -31,19 +32,19 @@ use super::{
 };
 use crate::fuzz::{bounded, mode, sized, with_mode};
 
-/// Raw sections have two records, or one that is longer.
+/// Index plan with sections so small that an uncompressed section holds two records, or one large record.
 const PLAN: IndexPlan = IndexPlan { section_bytes: 160, ..AMPLE_PLAN };
 const KEYS: u64 = 16;
-/// Bytes of the hash at the end of a file, and of the checksum at the end of an index.
+/// Size in bytes of the hash at the end of a checkpoint file, and of the checksum at the end of a stored index.
 const HASH_BYTES: usize = 16;
 
-/// A base and a delta, with their stored indexes.
+/// A test fixture with a base file, a delta file and their stored key indexes.
 struct Chain {
     disk: SimDisk,
     store: MemoryStore,
-    /// The hashes of the two files.
+    /// The hashes of the base file and the delta file, in that order.
     hashes: Vec<u128>,
-    /// The records of both.
+    /// All key-value records that appear in the base file or the delta file.
     records: BTreeSet<(Bytes, Bytes)>,
 }
 
@@ -78,13 +79,14 @@ impl Chain {
         Self { disk, store, hashes, records }
     }
 
-    /// The true index of a file, without its checksum.
+    /// Returns the genuine stored index of a file, without its checksum.
     fn index(&self, file: usize) -> Bytes {
         let stored = self.store.stored_index(REPLICA, self.hashes[file]).unwrap();
         stored.slice(..stored.len() - HASH_BYTES)
     }
 
-    /// Starts with this index for a file, reads the records, and says what came of it.
+    /// Starts a worker with `index` as the stored index of the given file, reads the records, and describes the
+    /// outcome.
     fn start_with(&self, file: usize, index: &[u8]) -> String {
         let disk = self.disk.fork();
         let store = self.store.fork();
@@ -117,7 +119,8 @@ impl Chain {
     }
 }
 
-/// Runs of values that compress and of values that do not, and a session, which a start reads.
+/// Returns the memtable for the base file. It has runs of compressible and incompressible values, and a session record,
+/// which startup reads.
 fn base_table() -> Memtable {
     let mut random = fastrand::Rng::with_seed(1);
     let mut table = Memtable::default();
@@ -132,7 +135,7 @@ fn base_table() -> Memtable {
     table
 }
 
-/// Overwrites a third of the keys, and deletes another.
+/// Returns the memtable for the delta file, which overwrites a third of the keys and deletes another third.
 fn delta_table() -> Memtable {
     let mut table = Memtable::default();
     for number in (0..KEYS - 1).step_by(3) {
@@ -142,7 +145,7 @@ fn delta_table() -> Memtable {
     table
 }
 
-/// Looks each key up, alone and together with the others.
+/// Looks up all keys both individually and in one batch, asserts that the results agree, and returns the records found.
 fn look_up(store: &MemoryStore) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     let keys: Vec<Bytes> = (0..KEYS).map(|number| Bytes::copy_from_slice(&record_key(number))).collect();
     let names: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
@@ -157,7 +160,7 @@ fn look_up(store: &MemoryStore) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
 }
 
 fn scan(store: &MemoryStore, reverse: bool) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-    // An index may name one section many times, so the count needs a bound.
+    // A forged index may list the same section many times, so limit the number of results.
     let span = Span { from: b"", to: &[u8::MAX], reverse, count_max: 40, bytes_max: usize::MAX, shares_buffers: false };
     let scanned = store.scan_in_turn(REPLICA, &span)?;
     Ok(scanned.records.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())

@@ -1,10 +1,13 @@
-//! The clients' writes and reads, and the checks of the answers.
+//! Tracks the clients' writes and reads, and checks the responses.
 //!
-//! Each shard has one key, and each write has a unique value, so that a value identifies its write. Whatever the liar
-//! said, a read returns only values that a client asked to be written to that key. The answers of a *judged* shard,
-//! which no lie may have touched, must meet more conditions. A revision belongs to only one value. A linearizable read
-//! is no older than anything that was acknowledged, or returned by such a read, before its call. A read of bounded age
-//! is as new as it says, and as was asked for.
+//! Each shard has one key, and each write has a unique value, so a value identifies its write. Whatever the lying node
+//! sent, a read may only return a value that a client tried to write to that key. Responses from a *judged* shard,
+//! which no lie should have affected, must meet further conditions:
+//!
+//! - Each revision corresponds to only one value.
+//! - A linearizable read is at least as new as anything that was acknowledged, or returned by another linearizable
+//!   read, before it was sent.
+//! - A bounded-staleness read is as fresh as its response claims, and as the client requested.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,13 +17,13 @@ use kv_core::{
     types::{Entry, Key, RequestId, Revision, ShardId, Time, Value},
 };
 
-/// A request for a shard's key.
+/// An in-flight client request that reads or writes a shard's key.
 #[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     shard: ShardId,
-    /// `None` for a write.
+    /// The requested consistency if the request is a read, or `None` if it is a write.
     read: Option<Consistency>,
-    /// The newest revision that was known when the request was made.
+    /// The newest revision that any client knew of when the request was sent.
     known: Revision,
 }
 
@@ -28,24 +31,24 @@ struct PendingRequest {
 pub(super) struct Clients {
     last: u64,
     pending: BTreeMap<RequestId, PendingRequest>,
-    /// All writes, by their number, which is also their value.
+    /// The target shard of every write, by request id. The request id is also the value that was written.
     writes: BTreeMap<RequestId, ShardId>,
-    /// The acknowledged writes.
+    /// The revision of each acknowledged write, by request id.
     pub(super) written: BTreeMap<RequestId, Revision>,
-    /// The answered reads, with the revisions that they returned.
+    /// The revision that each successful read returned, by request id.
     pub(super) read: BTreeMap<RequestId, Revision>,
     registers: BTreeMap<ShardId, Register>,
     judged: BTreeSet<ShardId>,
-    /// The number of answers to reads of judged shards; each was found to be right.
+    /// Number of read responses that passed the full consistency checks.
     pub(super) reads_judged: u64,
 }
 
-/// The key of a shard.
+/// What the clients know about the history of one shard's key.
 #[derive(Default)]
 struct Register {
-    /// The write of each revision, as far as answers have told.
+    /// The write that produced each revision, as far as responses have revealed it.
     written_by: BTreeMap<Revision, RequestId>,
-    /// The newest revision that was acknowledged or read, over time.
+    /// Each increase of the newest acknowledged or linearizably read revision, with the time at which it occurred.
     known: Vec<(Time, Revision)>,
 }
 
@@ -54,7 +57,7 @@ impl Register {
         self.known.last().map_or(Revision(0), |(_, revision)| *revision)
     }
 
-    /// The newest revision that was known before this time.
+    /// Returns the newest revision that clients knew of before `time`.
     fn known_before(&self, time: Time) -> Revision {
         let known = self.known.iter().rev().find(|(since, _)| *since < time);
         known.map_or(Revision(0), |(_, revision)| *revision)
@@ -73,10 +76,10 @@ impl Register {
 }
 
 impl Clients {
-    /// Judges the answers of this shard from now on.
+    /// Enables the full consistency checks for this shard's responses from now on.
     pub(super) fn judge(&mut self, shard: ShardId) {
         self.judged.insert(shard);
-        // Earlier answers may have been lies.
+        // Earlier responses may have been affected by lies.
         self.registers.remove(&shard);
         self.pending.retain(|_, asked| asked.shard != shard);
     }
@@ -86,7 +89,8 @@ impl Clients {
         RequestId(self.last)
     }
 
-    /// Makes a new operation, and returns it with its number.
+    /// Registers a new read or write, and returns its request id together with the operation that `operation` builds
+    /// for that id.
     pub(super) fn ask(
         &mut self,
         shard: ShardId,
@@ -102,7 +106,7 @@ impl Clients {
         (id, operation(id))
     }
 
-    /// A value of at least so many bytes that identifies its write.
+    /// Returns a value of at least `bytes` bytes that encodes the id of the request that writes it.
     pub(super) fn value(by: RequestId, bytes: usize) -> Value {
         let mut value = by.0.to_le_bytes().to_vec();
         value.resize(bytes.max(8), 1);
@@ -116,7 +120,7 @@ impl Clients {
         })
     }
 
-    /// Handles the answer to a request.
+    /// Records and checks the response to a client request.
     pub(super) fn answered(&mut self, id: RequestId, result: &Result<Answer, Error>, now: Time) {
         let Some(asked) = self.pending.remove(&id) else { return };
         let judged = self.judged.contains(&asked.shard);
@@ -138,7 +142,7 @@ impl Clients {
                 }
                 self.read.insert(id, revision);
             }
-            // An error says nothing about the value.
+            // An error reveals nothing about the key's value.
             (Err(_), _) => {}
             (Ok(answer), _) => panic!("{asked:?} was answered with {answer:?}"),
         }
@@ -173,13 +177,14 @@ impl Clients {
         }
     }
 
-    /// The number of the shard's requests without an answer.
+    /// Returns the number of requests to the shard that are still awaiting a response.
     pub(super) fn pending_count(&self, shard: ShardId) -> usize {
         self.pending.values().filter(|asked| asked.shard == shard).count()
     }
 }
 
-/// The first of a series of names that lies in a shard.
+/// Returns the first key in the series `key0`, `key1`, ... that `contains` accepts. Used to find a key in a given
+/// shard.
 pub(super) fn key_in(contains: impl Fn(&[u8]) -> bool) -> Key {
     let mut names = (0_u32..).map(|number| format!("key{number}"));
     Key::new(names.find(|name| contains(name.as_bytes())).expect("names without end")).unwrap()

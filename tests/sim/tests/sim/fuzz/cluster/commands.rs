@@ -1,7 +1,8 @@
-//! Any commands that decode, on three running nodes of the newest level. No assertion of the core may fail.
+//! Fuzzes three running nodes at the newest level with arbitrary commands that decode successfully. No assertion in the
+//! core may fail.
 //!
-//! An input is a byte with flags and an encoded batch. The commands arrive as the requests of clients and the steps of a
-//! lying coordinator, or as committed entries of a lying leader, which no admission has seen.
+//! An input is a flags byte followed by an encoded batch. The commands arrive either as client requests and two-phase
+//! commit steps from a lying coordinator, or as committed entries from a lying leader, which bypass admission checks.
 
 use bytes::Bytes;
 use kv_core::{
@@ -28,9 +29,10 @@ use super::{
 };
 use crate::fuzz::{mode, samples, sized, topics, with_mode};
 
-/// The flag for committed entries. The two bits below it choose their shard, or else the liar's answer to steps.
+/// Input flag that delivers the commands as committed log entries. If it is set, the two lower bits select the shard.
+/// Otherwise they select the lying node's response to two-phase commit steps.
 const COMMITTED: u8 = 4;
-/// The flag for async writes.
+/// Input flag that sends writes with async durability.
 const ASYNC: u8 = 8;
 
 #[test]
@@ -50,7 +52,8 @@ fn requests_and_entries() {
 
     Target { name: "cluster_commands", runs: sized(10_000), bytes_max: 2_048, seeds: seeds.collect() }.run(|input| {
         let (flags, batch) = mode(input);
-        // With one sentence for all errors, the fuzzer keeps hardly any input that never reaches the nodes.
+        // All decoding errors share one description, so that the fuzzer keeps hardly any inputs that never reach the
+        // nodes.
         let Ok(commands) = decode_batch(&Bytes::copy_from_slice(batch)) else { return "no batch".to_owned() };
 
         let mut cluster = start();
@@ -60,7 +63,7 @@ fn requests_and_entries() {
             commit(&mut cluster, ShardId(u64::from(flags % 4 % 3)), &commands);
         }
 
-        // Time for an election, for keys to expire, and for abandoned locks to be resolved.
+        // Allow time for an election, for keys to expire, and for abandoned locks to be resolved.
         cluster.tick(40);
         format!("out of service: {:?}", cluster.driver.hooks.quarantined)
     });
@@ -68,7 +71,8 @@ fn requests_and_entries() {
 
 fn start() -> Cluster {
     let mut cluster = Cluster::start(&EVERYWHERE);
-    // After a split or a join, true messages would be lies by the map of the founding.
+    // Disable lie detection. After a split or a join, valid messages would look like lies according to the bootstrap
+    // map.
     cluster.driver.hooks.map = None;
 
     for node in NODES {
@@ -81,7 +85,8 @@ fn start() -> Cluster {
     cluster
 }
 
-/// Sends a command in the way in which it can reach a leader, if there is one.
+/// Sends a command as the kind of request that would carry it to a leader. Commands that no request can carry are
+/// skipped.
 fn request(cluster: &mut Cluster, command: Command, flags: u8) {
     match command {
         Command::Write(write) => {
@@ -91,7 +96,7 @@ fn request(cluster: &mut Cluster, command: Command, flags: u8) {
             cluster.ask_leader(shard, Operation::Write { write, durability });
             cluster.ask_leader(shard, Operation::Get { key, consistency: Consistency::Linearizable });
         }
-        // The server makes this check when it decodes the request.
+        // The server performs this check when it decodes the request.
         Command::Transact(transaction) if transaction.check().is_ok() => {
             cluster.ask_leader(shard_at(transaction.position()), Operation::Transact(transaction));
         }
@@ -111,7 +116,7 @@ fn request(cluster: &mut Cluster, command: Command, flags: u8) {
     }
 }
 
-/// Lets the liar answer the steps of honest coordinators, ahead of the shards that were asked.
+/// Makes the lying node respond to honest coordinators' two-phase commit steps before the addressed shards can.
 fn answer_steps(cluster: &mut Cluster, flags: u8) {
     for (_, message) in std::mem::take(&mut cluster.driver.hooks.sent) {
         let PeerMessage::Step { number, step, .. } = message else { continue };
@@ -127,7 +132,8 @@ fn answer_steps(cluster: &mut Cluster, flags: u8) {
     }
 }
 
-/// Lets the liar claim the next term, and commit an entry for each command and then a mark.
+/// Makes the lying node claim leadership in the next term and commit one entry per command, followed by a checkpoint
+/// mark.
 fn commit(cluster: &mut Cluster, shard: ShardId, commands: &[Command]) {
     for node in HONEST {
         let (_, _, log_term, last, _) = cluster.true_values(node, shard);
@@ -168,8 +174,8 @@ fn grant(key: &Key) -> GrantedLock {
     GrantedLock { key: key.clone(), revision: Revision(1), is_written: true, entry: None }
 }
 
-/// The steps of a transaction with a key in each shard, a write that meets its lock, and the whole transaction in both
-/// orders of its keys.
+/// Returns sample commands: the two-phase commit steps of a transaction with a key in each shard, a write that
+/// conflicts with its lock, and the whole transaction with its keys in both orders.
 pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
     let put = |key: &Key| Mutation { key: key.clone(), put: Some((Value::default(), Lifetime::Forever)) };
     let transaction = Transaction { mutations: EVERYWHERE.keys.values().map(put).collect(), ..Transaction::default() };

@@ -1,6 +1,6 @@
-//! The messages of the liar: everything that the protocol can express, with numbers that are small, near the true ones,
-//! or near the largest. Every choice is read from the input's bytes, so that an input gives the same messages in every
-//! run.
+//! Generates the lying node's messages. They cover everything that the protocol can express, with numbers that are
+//! small, close to the true values, or close to the maximum. Every choice is read from the fuzz input, so an input
+//! produces the same messages in every run.
 
 use bytes::Bytes;
 use kv_core::{
@@ -18,7 +18,7 @@ use kv_core::{
 
 use super::{HONEST, LIAR, NODES, spared::SparedShard, world::Cluster};
 
-/// The bytes of a script, followed by endless zeros.
+/// A fuzz input that is consumed as a script, one byte at a time. It yields zeros once it is exhausted.
 pub(super) struct Script<'a>(pub(super) &'a [u8]);
 
 impl Script<'_> {
@@ -32,7 +32,7 @@ impl Script<'_> {
         usize::from(self.byte()) % count
     }
 
-    /// Reads a number that is small, near a true one, or near the largest.
+    /// Reads a number from the script that is small, close to `near`, a power of 256, or close to an integer limit.
     pub(super) fn number(&mut self, near: u64) -> u64 {
         let byte = self.byte();
         let by = u64::from(byte & 7);
@@ -49,21 +49,22 @@ impl Script<'_> {
 }
 
 impl Cluster {
-    /// Runs one step of the script. The liar leaves a spared shard alone.
+    /// Runs one step of the fuzz script. The lying node sends nothing that could harm the `spared` shard.
     pub(super) fn step(&mut self, script: &mut Script, spared: Option<&SparedShard>) {
         let node = HONEST[script.below(2)];
         let shard = ShardId(script.below(self.map().shards.len()) as u64);
-        // If the liar leaves a shard alone, its leader may be the node in whose name the liar speaks.
+        // A spared shard's leader may be the node that the liar impersonates, so send requests to that node too.
         let asked = if spared.is_some_and(|spared| spared.shard == shard) { &NODES[..] } else { &HONEST[..] };
         let step = script.byte();
 
-        // These lies come on top of a step and read a copy of the script, so they shift no script of the corpus.
+        // These lies are sent in addition to the step and read from a copy of the script, so they don't shift the bytes
+        // of the scripts in the corpus.
         if step % 8 == 7 {
             let message = ping_or_pong(self.driver.now, &mut Script(script.0));
             self.send_lie(node, LIAR, message, 1, spared);
         }
 
-        // Steps that were added later took over only a few numbers, so that the scripts in the corpus keep their
+        // Step kinds that were added later use only a few byte values, so that the scripts in the corpus keep their
         // meaning.
         match step % 20 {
             _ if step >= 250 => self.read_at_lagging_follower(shard, asked, script, spared),
@@ -78,7 +79,7 @@ impl Cluster {
             }
             3 => drop(self.driver.round()),
             4 | 5 => {
-                // Repeats a true message in the liar's name, altered and perhaps to another node.
+                // Replay an altered copy of a real message as the liar, possibly to a different node.
                 let Some((to, message)) = self.driver.hooks.sent.get(script.below(64)).cloned() else { return };
                 let to = if script.byte() & 1 == 0 { to } else { node };
                 let mut message = message;
@@ -103,8 +104,9 @@ impl Cluster {
             _ => {
                 let from = if script.byte() < 240 { LIAR } else { NodeId(script.number(1)) };
                 let message = self.lie(node, shard, script);
-                // A connection identifies its node. Two nodes that contradict each other at an index that no log has
-                // would be two liars of three. Such a dispute ends only with a mark above that index.
+                // A connection identifies its sender. Two nodes that contradict each other at an index that no log has
+                // would amount to two liars out of three, and only a checkpoint mark above that index could resolve the
+                // dispute.
                 let from = if matches!(message, PeerMessage::Marks { .. }) { LIAR } else { from };
                 let times = if script.byte() < 250 { 1 } else { 40 };
                 self.send_lie(node, from, message, times, spared);
@@ -112,10 +114,11 @@ impl Cluster {
         }
     }
 
-    /// Writes to a shard, and reads at a follower that does not know yet that the write is committed. The liar may speak
-    /// between the follower's question and the leader's answer. A script can do all of these steps one by one, but
-    /// seldom does them in this order. This reveals bugs that let a replica which is behind, or which hears that it is,
-    /// pass for an up-to-date one.
+    /// Writes to a shard, and then reads from a follower that doesn't know yet that the write is committed. The lying
+    /// node may send a message between the follower's ReadIndex request and the leader's response.
+    ///
+    /// A script could perform these steps individually, but rarely does so in this order. The sequence exposes bugs
+    /// that let a replica which is lagging, or is notified that it is, serve reads as if it were up to date.
     fn read_at_lagging_follower(
         &mut self,
         shard: ShardId,
@@ -236,7 +239,8 @@ impl Cluster {
         }
     }
 
-    /// A report about states that the liar never had, at true indexes and at others.
+    /// Generates a forged report of checkpoint digests that the lying node never had, at both real and arbitrary log
+    /// indexes.
     fn marks_lie(&self, node: NodeId, shard: ShardId, script: &mut Script) -> MarkReport {
         let status = self.driver.nodes[&node].shard_status(shard);
         let near = status.as_ref().map_or(0, |status| status.checkpoint.unwrap_or(status.applied).0);
@@ -333,7 +337,8 @@ const KINDS: [RaftMessageKind; 13] = [
     RaftMessageKind::TimeoutNow,
 ];
 
-/// A ping with any verdict, or the answer to a ping that nobody sent. Their times may lie in the future.
+/// Generates a ping with arbitrary health flags, or a response to a ping that was never sent. The timestamp may be in
+/// the future.
 fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
     let flags = script.byte();
     let sent = Time(script.number(now.0));
@@ -368,7 +373,7 @@ fn manifest(index: u64, script: &mut Script) -> Manifest {
     }
 }
 
-/// Changes one field of a true message.
+/// Changes one field of a real Raft message, as directed by the script. Other messages are left unchanged.
 pub(super) fn alter(message: &mut PeerMessage, script: &mut Script) {
     let PeerMessage::Raft { shard, message } = message else { return };
     match script.below(14) {
