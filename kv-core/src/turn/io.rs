@@ -375,7 +375,8 @@ pub enum Answer {
         /// if unknown, for example for a stale read on a replica that has had no contact with a leader.
         age_micros: Option<u64>,
     },
-    /// The response to a `Write` with sync durability, sent after the write was committed.
+    /// The response to a `Write` that was committed and applied. An async write also gets this response if the leader
+    /// could not acknowledge it early.
     Written {
         /// The revision assigned to the write, or 0 if it changed nothing (a delete of an absent key).
         revision: Revision,
@@ -385,7 +386,8 @@ pub enum Answer {
         /// the latest retry.
         token: Option<Token>,
     },
-    /// The response to a `Write` with async durability. The leader accepted the write, but it is not committed yet.
+    /// The response to an async `Write` that the leader acknowledged early. The write is accepted, but not committed
+    /// yet.
     Accepted {
         /// A token that identifies the write in a later `WaitDurable` request.
         token: Token,
@@ -425,7 +427,7 @@ pub enum Answer {
     /// The response to `WaitDurable` if the write did not take effect and never will.
     Lost,
     /// The response to `WaitDurable` if the write's outcome can't be determined, because it predates the oldest term
-    /// that the shard retains.
+    /// that the shard retains, or its token does not belong to the shard's last restore.
     Forgotten,
     /// The response to a `Backup` request.
     Backup(Box<BackupAnswer>),
@@ -560,12 +562,12 @@ pub enum Notice {
     Slow(SlowReason),
     /// The node is no longer considered slow: it has kept up with its peers for long enough to lead again.
     Recovered,
-    /// The disk is nearly full, so client writes are being rejected.
+    /// The disk is nearly full, so puts are being rejected.
     DiskLow {
         /// The free disk space, in bytes.
         free_bytes: u64,
     },
-    /// The disk has enough free space again, so client writes are being accepted.
+    /// The disk has enough free space again, so puts are being accepted.
     DiskEnough {
         /// The free disk space, in bytes.
         free_bytes: u64,

@@ -41,8 +41,8 @@ pub(crate) struct WritePressure {
     /// `None` while they are within it.
     overdrawn_bytes: Cell<Option<usize>>,
     is_stopping: bool,
-    /// Whether clients are unable to connect to the node. It then transfers its leaderships away, but accepts writes
-    /// until it has done so.
+    /// Whether the node can't serve clients properly, for example due to an expired certificate or lost files. It then
+    /// transfers its leaderships away, but accepts writes until it has done so.
     declines_leadership: bool,
     /// Whether the node's peers consider it slow. It then transfers its leaderships away, but accepts writes until it
     /// has done so.
@@ -279,7 +279,7 @@ impl WritePressure {
         self.sessions_bytes = bytes;
     }
 
-    /// Sets whether the node avoids leadership because clients are unable to connect to it.
+    /// Sets whether the node avoids leadership because it can't serve clients properly.
     pub(crate) fn set_declines_leadership(&mut self, declines_leadership: bool) {
         self.declines_leadership = declines_leadership;
     }

@@ -42,8 +42,9 @@ pub struct Settings {
     /// Maximum total size of all shards' active and frozen memtables, in bytes. Above it, writes are rejected and
     /// appends are delayed.
     pub tables_bytes_max: usize,
-    /// Maximum size in bytes of the already checkpointed log entries that a shard retains in memory for lagging
-    /// followers.
+    /// Size in bytes to which a shard's in-memory Raft log is truncated. Entries that a checkpoint covers are retained
+    /// for lagging followers as long as the whole log fits in this size. Entries after the last confirmed checkpoint
+    /// are always retained.
     pub kept_bytes_max: usize,
     /// Maximum total size in bytes of the log entries that all of the node's shards retain in memory.
     pub kept_node_bytes_max: usize,
@@ -122,8 +123,8 @@ impl Settings {
         self.kept_bytes_max.saturating_add(self.active_bytes_max.saturating_sub(SHARD_BYTES_DEFAULT))
     }
 
-    /// Returns the maximum total size in bytes of the sessions of all shards on a node: 16 times the per-shard limit,
-    /// which is 256 MiB.
+    /// Returns the maximum total size in bytes of the sessions of all shards on a node. This is 256 MiB, or 16 times
+    /// the per-shard limit.
     pub(crate) fn node_sessions_bytes_max(&self) -> usize {
         self.session_bounds.bytes_max.saturating_mul(16)
     }
