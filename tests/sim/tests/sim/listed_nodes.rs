@@ -1,6 +1,8 @@
-//! Three nodes with one list of peers, and a fourth that is not listed, under partitions, restarts and wiped disks.
+//! Tests three nodes that share a peer list, plus a fourth node that isn't on the list, under partitions, restarts and
+//! wiped disks.
 //!
-//! The founding and the greetings are the core's. A join is one step here; the scenarios of `sim --changes` have the rest.
+//! Bootstrap and handshakes use the core's real implementation. A join is modelled as a single step, and the
+//! `sim --changes` scenarios cover the details.
 
 use fastrand::Rng;
 use kv_core::{
@@ -19,10 +21,10 @@ const TICK_MICROS: u64 = 50_000;
 #[derive(Default)]
 struct Host {
     file: Option<IdentityFile>,
-    /// `None` for a node that joins.
+    /// The node's bootstrap state machine, or `None` if the node joins an existing cluster instead.
     bootstrapper: Option<Bootstrapper>,
     member_of: Option<BootstrapRecord>,
-    /// The cluster that this process was told of first, by its command line or by a greeting.
+    /// The first cluster id that this process learned of, from its command line or from a peer handshake.
     known_cluster: Option<ClusterId>,
     is_partitioned: bool,
 }
@@ -32,7 +34,7 @@ struct Run {
     hosts: [Host; LISTED + 1],
     in_flight: Vec<(usize, usize, BootstrapMessage)>,
     cluster_id: Option<ClusterId>,
-    /// The planted bug.
+    /// Whether to inject a bug that makes nodes ignore the cluster id in peer handshakes, to test the checker.
     ignores_handshakes: bool,
     second_clusters: u32,
     replacements: u32,
@@ -100,7 +102,7 @@ impl Run {
         self.hosts[from].is_partitioned == self.hosts[to].is_partitioned
     }
 
-    /// A member and a node without a cluster connect to each other.
+    /// Simulates the handshake between a cluster member and a node that doesn't belong to a cluster yet.
     fn handshake(&mut self, member: usize, other: usize) {
         let Some(record) = self.hosts[member].member_of.clone() else { return };
         let cluster = record.cluster_id();
@@ -165,7 +167,8 @@ impl Run {
     }
 }
 
-/// The numbers of second clusters and of replacements.
+/// Runs one random simulation. Returns the number of times that a node bootstrapped into a second cluster and the
+/// number of nodes replaced through a join, or the violated rule.
 fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> {
     let (hosts, in_flight, cluster_id, second_clusters, replacements) = Default::default();
     let rng = Rng::with_seed(seed);

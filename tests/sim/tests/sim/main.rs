@@ -1,4 +1,4 @@
-//! The tests that need only the core. They are one program, because each takes seconds to link.
+//! The integration tests that need only kv-core. They share one binary, because each test binary takes seconds to link.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod bootstrap_steps;

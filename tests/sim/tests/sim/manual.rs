@@ -1,4 +1,4 @@
-//! The manual agrees with the simulator.
+//! Tests that the documentation is consistent with the simulator.
 
 use std::{fs, path::Path, process::Command};
 

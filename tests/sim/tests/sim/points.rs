@@ -1,5 +1,5 @@
-//! The named points of the core: every point in the list has a place in the code, and every point that no run reaches
-//! is reached by its script or test.
+//! Tests the core's named coverage points. Every declared point must appear in the code, and every point that no
+//! simulation run reaches must be reached by its designated script or test.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use kv_sim::{
     simulator::report::points_reached::{CoveringTest, ELSEWHERE, RARE},
 };
 
-/// Appends all source files under a directory to a text.
+/// Recursively appends the contents of all source files in `directory` to `text`, except `points.rs`.
 fn sources(directory: &Path, text: &mut String) {
     let entries = fs::read_dir(directory).expect("the sources are beside this package");
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("a directory can be read").path()).collect();
@@ -61,7 +61,7 @@ fn what_no_run_comes_to_is_reached_by_its_script_or_test() {
                 script::run(&text).unwrap();
                 points::take().of(*point) > 0
             }
-            // The test must assert that itself.
+            // The named test must itself assert that it reaches the point.
             CoveringTest::Test(_) => text.contains(&format!("points::take().of(Point::{})", point.name())),
         };
         assert!(comes_to_it, "{elsewhere} does not come to {point:?}: {}", point.sentence());

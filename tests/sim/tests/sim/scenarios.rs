@@ -1,5 +1,5 @@
-//! `.ci/run` plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses`, `--troubles` and `--wakes`
-//! play them with many more seeds.
+//! Runs the simulator's scenarios. `.ci/run` runs each scenario once or twice, while `sim --changes`, `--limits`,
+//! `--pauses`, `--troubles` and `--wakes` run them with many more seeds.
 
 use kv_sim::{
     simulator::{
@@ -14,7 +14,7 @@ use kv_sim::{
     sweep,
 };
 
-/// Plays each scenario twice. The small sweep has only the first few scenarios.
+/// Runs each of the `scenarios` scenarios with two seeds. The small sweep runs only the first few scenarios.
 fn play_twice(scenarios: u64, run: fn(u64, Trace) -> ScenarioOutcome) {
     for seed in 1..=sweep::size(3, 2 * scenarios) {
         let played = run(seed, Trace::new(None));
@@ -44,16 +44,18 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SCENARIO_COUNT, limits::run);
 
     let kept = [
-        // The leader crashes before its followers have applied its note of the time.
+        // The leader crashes before its followers have applied its time command.
         ("one node after the other crashes while a key has a deadline", 1_798_492_309),
-        // A writer meets readers in two shards in turn, and pauses after each collision.
+        // A writer conflicts with readers in two shards one after the other, and backs off after each conflict.
         ("transactions that only read meet a writer", 1_798_492_320),
-        // The writer's first turns begin late, so it keeps under half of its commits in the first four seconds.
+        // The writer's first turns to commit start late, so it achieves less than half of its commits in the first four
+        // seconds.
         ("transactions that only read meet a writer", 86),
-        // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
+        // Enough clients write in opposite key orders that some of each kind finish their backoff on every tick. The
+        // first seed has this on two nodes, and the second on one.
         ("transactions lock two keys in opposite orders", 28),
         ("transactions lock two keys in opposite orders", 38),
-        // A node takes a leadership over while its log entries are past their bound.
+        // A node takes over a leadership while its log entries exceed their memory limit.
         ("long puts fill the memory of all nodes", 1_798_996_451),
         ("long puts fill the memory of all nodes", 5_059),
     ];
@@ -66,9 +68,9 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
 #[ignore = "slow"]
 fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() {
     let kept = [
-        // The node with the most leaderships leads no shard of the node with the fewest.
+        // The node that leads the most shards leads none that has a replica on the node that leads the fewest.
         1_798_996_462,
-        // Promises delay an election, and a client begins its pause just before that ends.
+        // Lease promises delay an election, and a client starts its backoff just before the election finishes.
         5_079,
     ];
     for seed in (1..=pauses::SCENARIO_COUNT).chain(kept) {
@@ -80,8 +82,9 @@ fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() 
 #[test]
 #[ignore = "slow"]
 fn shards_commit_and_keys_expire_while_faults_last() {
-    // A leader loses long messages. Its disk hangs too in the first of these, and it misses a slow follower in the second.
-    // In the third, delayed writes make one long entry. In the fourth, a retry from before a rewind comes due.
+    // In the first two seeds, a leader loses large messages. Its disk also hangs in the first, and it misses a slow
+    // follower in the second. In the third seed, delayed writes form one large entry. In the fourth, a retry scheduled
+    // before a rewind comes due.
     let kept = [146, 182, 12, 15];
     for seed in (1..=sustained_faults::SCENARIO_COUNT).chain(kept) {
         let played = sustained_faults::run(seed, Trace::new(None));
@@ -92,7 +95,7 @@ fn shards_commit_and_keys_expire_while_faults_last() {
 #[test]
 #[ignore = "slow"]
 fn backups_under_faults_are_complete_and_tear_no_transaction() {
-    // In the large seed the forger sends a command of level 5 to a cluster of level 4.
+    // With the large seed, the forger sends a level 5 command to a level 4 cluster.
     let judged = (1..=6).chain([1_799_027_395]).map(|seed| {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_backups();
@@ -123,7 +126,7 @@ fn topics_under_faults_keep_their_promises() {
     let mut unseen = vec!["appended", "redelivered", "acknowledged", "late", "full", "dead"];
     unseen.extend(["delayed", "fired", "duplicate", "failed", "pinned", "returned", "rewound", "purged"]);
 
-    // Few runs purge a message.
+    // Seed 23 is included because few runs purge a message.
     for seed in (1..=8).chain([23]) {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_topics();
@@ -134,7 +137,8 @@ fn topics_under_faults_keep_their_promises() {
     assert!(unseen.is_empty(), "no command came to {unseen:?}");
 }
 
-/// A few arbitrary networks, the empty and the complete one. `sim --networks` tries all.
+/// Tests a few arbitrary network topologies, plus the fully disconnected and the fully connected one. `sim --networks`
+/// tests all topologies.
 #[test]
 #[ignore = "slow"]
 fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {

@@ -1,5 +1,5 @@
-//! Runs every golden script. `just regenerate-scripts` writes the traces anew; the
-//! expectations of a script must hold in any case.
+//! Runs every golden script. `just regenerate-scripts` rewrites the recorded traces, but a script's explicit
+//! expectations must hold regardless.
 
 use std::{fs, path::Path};
 
@@ -26,7 +26,7 @@ fn golden_scripts_do_what_they_say() {
     assert!(failures.is_empty(), "{} of {} scripts:\n{}", failures.len(), names.len(), failures.join("\n\n"));
 }
 
-/// The first line in which two texts differ, with the lines after it.
+/// Formats the first line at which two texts differ, together with the next few lines of each text.
 fn difference(before: &str, now: &str) -> String {
     let (before, now): (Vec<&str>, Vec<&str>) = (before.lines().collect(), now.lines().collect());
     let at = before.iter().zip(&now).take_while(|(before, now)| before == now).count();

@@ -1,11 +1,11 @@
-//! Runs simulations at each change: a few ordinary seeds, and all that have ever found something (the files in
-//! `seeds`).
+//! The simulations that run on every change: a few ordinary seeds, and regression cases for every seed that ever found
+//! a bug (the files in `seeds`).
 //!
-//! A kept seed is a whole plan, with a sentence that says what it found (`sim --save` writes one). It therefore keeps
-//! its meaning when plans are drawn in another way. Its run still changes with the code, so that a test of its own must
-//! cover what it found, where that is possible.
+//! A regression case is a complete simulation plan, with a sentence that describes what it found (`sim --save` writes
+//! one). It therefore keeps its meaning when plan generation changes. The run itself still changes with the code, so
+//! the bug must also be covered by a dedicated test where possible.
 //!
-//! One test shows that the simulator is deterministic: the same seed gives the same run, byte for byte.
+//! One test checks that the simulator is deterministic: the same seed produces the same run, byte for byte.
 
 use std::{
     cell::RefCell,
@@ -59,10 +59,15 @@ fn seeds_that_once_found_something_hold() {
 #[test]
 #[ignore = "slow"]
 fn clusters_that_lost_a_majority_go_on() {
-    // In the first large seed two members of one host are left without their first. In the second a kept replica has a
-    // rotten delta, and its log still reaches back to an older checkpoint. In the third it replays the promotion of a
-    // lost replica, which the observer must not count again. In 599 a client knows a split that is undone.
-    // Seed 51 has a forger. In the last large seed one entry creates a lost topic again, and claims from it.
+    // The extra seeds cover these cases:
+    //
+    // - 51: the run has a forger.
+    // - 599: a client knows of a split that the recovery undoes.
+    // - 1_798_492_470: two members of one host survive without the host's first member.
+    // - 1_798_513_921: a surviving replica has a corrupt delta, and its log still reaches back to an older checkpoint.
+    // - 1_798_558_324: a surviving replica replays the promotion of a lost replica, which the observer must not count
+    //   twice.
+    // - 1_799_026_313: one entry recreates a lost topic and claims from it.
     let told = (1..=30).chain([51, 599, 1_798_492_470, 1_798_513_921, 1_798_558_324, 1_799_026_313]).map(|seed| {
         recovery::run(seed, Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
@@ -78,7 +83,7 @@ fn clusters_that_lost_a_majority_go_on() {
 #[test]
 #[ignore = "slow"]
 fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
-    // In seed 1 a node has only the prepared copy of a split child. Seed 51 has a forger.
+    // With seed 1, a node has only the prepared copy of a split child. Seed 51 has a forger.
     let told = (1..=sweep::size(12, 60)).map(|seed| {
         recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))
     });
@@ -90,9 +95,13 @@ fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
 #[test]
 #[ignore = "slow"]
 fn a_restore_does_no_harm_to_clients_that_live_on() {
-    // In seed 80 an interrupted recovery is repeated at once, which must not put revisions ahead of the clock.
-    // In seed 94 a replica of an idle shard installs a snapshot with a dropped half, and must still merge it away.
-    // In the next the shard splits while its replicas are asked. The last draws as many watches as may wait.
+    // The extra seeds cover these cases:
+    //
+    // - 80: an interrupted recovery is retried immediately, which must not push revisions ahead of the clock.
+    // - 94: a replica of an idle shard installs a Raft snapshot that contains a dropped split child, and must still
+    //   compact those records away.
+    // - 1_798_483_497: the shard splits while its replicas are being queried.
+    // - 1_798_506_381: the plan generates as many watches as are allowed to wait.
     let restored = (1..=18).chain([80, 94, 1_798_483_497, 1_798_506_381]).filter_map(|seed| {
         restores::run(seed, || Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
@@ -104,7 +113,7 @@ fn a_restore_does_no_harm_to_clients_that_live_on() {
     }
 }
 
-/// A buffer that the test still holds after the trace is gone.
+/// A shared output buffer, which the test can still read after the trace that wrote to it is dropped.
 #[derive(Clone, Default)]
 struct SharedBuffer(Rc<RefCell<Vec<u8>>>);
 
@@ -121,7 +130,7 @@ impl Write for SharedBuffer {
 
 #[test]
 fn a_seed_does_the_same_each_time_byte_for_byte() {
-    // Seed 15 has a topic.
+    // Seed 15 includes a topic workload.
     for seed in sweep::size(vec![5], vec![1, 5, 9, 15]) {
         let once = || {
             let text = SharedBuffer::default();

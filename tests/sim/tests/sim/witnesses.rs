@@ -1,8 +1,8 @@
-//! Plays the *witness* of every planted bug, which is a seed that fails with that bug. So the tests would notice each of
-//! these bugs in the real core, whatever the size of their sweeps.
+//! Runs the *witness* of every mutant (planted bug), which is a seed that fails when that bug is present. This ensures
+//! that the tests would catch each of these bugs in the real core, regardless of the sweep size.
 //!
-//! A change of the core or the simulator can change what a seed does. `.ci/long mutants` shows that each witness still
-//! finds its bug, and replaces those that don't.
+//! A change to the core or the simulator can change a seed's behaviour. `.ci/long mutants` verifies that each witness
+//! still detects its bug, and replaces those that don't.
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
@@ -21,7 +21,7 @@ fn every_planted_bug_has_a_witness() {
 #[test]
 #[ignore = "slow"]
 fn every_witness_holds_without_its_bug() {
-    // Many bugs share a witness.
+    // Many bugs share a witness seed, so run each seed only once.
     let mut runs = BTreeMap::<_, Vec<_>>::new();
     for bug in bugs() {
         let seed = bug.witness.unwrap_or_else(|| panic!("{} has no witness", bug.name));

@@ -1,5 +1,5 @@
-//! A process is killed at every step of creating a directory, is started again and uses the directory; then the power
-//! is lost.
+//! Tests directory creation: the process is killed at each step, restarts and uses the directory, and then the power is
+//! lost.
 
 use kv_core::disk::FileDisk;
 use kv_sim::disk::SimDisk;

@@ -1,4 +1,4 @@
-//! A process is killed at every step of writing its identity and is started again; then the power is lost.
+//! Tests writing the identity file: the process is killed at each step and restarts, and then the power is lost.
 
 use kv_core::{
     bootstrap::IdentityFile,

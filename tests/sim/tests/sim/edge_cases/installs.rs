@@ -1,8 +1,8 @@
-//! Crashes at each step of an install, on the receiving node and on the sending one. Whatever the disk kept, the node
-//! starts again, no replica leaves the group, and all reach the same state.
+//! Tests crashes at each step of a Raft snapshot install, on both the receiving and the sending node. Whatever survives
+//! on the disk, the node must restart, no replica may leave the group, and all replicas must reach the same state.
 //!
-//! *Left out*: torn writes and subsets of the unsynced data. A crash here keeps all of it or nothing; the tests of log
-//! and checkpoints and the simulator cover the cases in between.
+//! *Not covered*: torn writes and partial survival of unsynced data. A crash here keeps either all unsynced data or
+//! none. The WAL tests, the checkpoint tests and the simulator cover the cases in between.
 
 use kv_core::{settings::Settings, types::NodeId};
 use kv_sim::script::{cluster::Cluster, commands::run_command};
@@ -10,9 +10,10 @@ use kv_sim::script::{cluster::Cluster, commands::run_command};
 const SENDER: NodeId = NodeId(1);
 const RECEIVER: NodeId = NodeId(3);
 
-/// An install without a crash is finished within so many ticks.
+/// Number of ticks within which a Raft snapshot install completes if nothing crashes.
 const INSTALL_TICKS: u64 = 14;
-/// The cluster has recovered after so many ticks: an abandoned stream, an election, an install.
+/// Number of ticks that the cluster gets to recover from a crash. It covers an abandoned snapshot transfer, an election
+/// and a new install.
 const RECOVERY_TICKS: u64 = 130;
 
 fn run(cluster: &mut Cluster, command: &str) {
@@ -20,7 +21,7 @@ fn run(cluster: &mut Cluster, command: &str) {
     cluster.settle();
 }
 
-/// A cluster whose third node is so far behind that it needs a snapshot.
+/// Returns a cluster whose third node is so far behind that it needs a Raft snapshot.
 fn cluster_with_lagging_node() -> Cluster {
     let settings = Settings { kept_bytes_max: 4_000, stream_ticks_max: 40, ..Settings::default() };
     let mut cluster = Cluster::new(3, 1, &settings);
@@ -38,8 +39,8 @@ fn trace_contains(cluster: &Cluster, what: &str) -> bool {
     cluster.trace.iter().any(|line| line.contains(what))
 }
 
-/// Begins an install, and crashes a node after so many steps of its disk. Returns false if the install was finished
-/// before.
+/// Starts a Raft snapshot install, crashes `node` after `steps` disk operations, and asserts that the cluster recovers.
+/// Returns `false` if the install completed before the crash point.
 fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
     let mut cluster = cluster_with_lagging_node();
     cluster.host(node).disk.power_off_after(steps);
@@ -48,7 +49,7 @@ fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
         cluster.tick(&nodes);
     }
 
-    // A process that only reads does not notice the loss of power, but serves nothing.
+    // A process that only reads doesn't detect the power loss, but it can't serve anything either.
     let has_crashed = cluster.host(node).process.is_none() || cluster.host(node).disk.is_off();
     if has_crashed {
         if keeps_all {

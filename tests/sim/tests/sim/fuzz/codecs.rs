@@ -1,8 +1,8 @@
-//! Decoders that take their input in one piece: commands, maps, the records and messages of a founding, and the parts
-//! of a state.
+//! Fuzzes the decoders that take their whole input in one buffer: commands, shard maps, bootstrap records and messages,
+//! and the parts of a shard's state.
 //!
-//! Each must accept only bytes that its encoder would write. A checksum, limit or trailing rest that a decoder ignores
-//! shows in accepted bytes that no encoder writes.
+//! Each decoder must accept only bytes that its encoder would produce. If a decoder ignores a checksum, a limit or
+//! trailing bytes, it accepts an input that doesn't round-trip.
 
 use bytes::Bytes;
 use kv_core::{
@@ -36,22 +36,26 @@ use crate::fuzz::{
 };
 
 const BYTES_MAX: usize = 4 * 1024;
-/// Batches may be longer: as long as the longest one of the smallest commands, and a little more, so that batches that
-/// are too long are tried as well.
+/// Maximum size of a fuzzed command batch, in bytes. It slightly exceeds a full batch of the smallest commands, so that
+/// batches with too many commands are tested too.
 const BATCH_BYTES_MAX: usize = BATCH_COMMANDS_MAX + 4 * 1024;
-/// The smallest command takes one byte, and a growing list holds one and a half times its commands. A batch has at most
-/// 16,384 commands, so that it never takes more than about 4 MiB.
+/// Memory limit for decoding a command batch, as a multiple of the input size. The smallest command is encoded in one
+/// byte, and a growing vector temporarily needs 1.5 times its size. A batch has at most 16,384 commands, so it never
+/// needs more than about 4 MiB.
 pub(crate) const COMMAND_MEMORY_FACTOR: u64 = 2 * size_of::<Command>() as u64;
-/// The smallest row takes 4 bytes.
+/// Memory limit for decoding a shard map, as a multiple of the input size. The smallest shard row is encoded in 4
+/// bytes.
 pub(crate) const MAP_MEMORY_FACTOR: u64 = size_of::<ShardRow>() as u64 / 4;
-/// The smallest configuration in a footer takes 8 bytes. Its terms take less: 2 bytes become 16, and there are at most
-/// 4,096.
+/// Memory limit for decoding a checkpoint footer, as a multiple of the input size. The smallest Raft configuration is
+/// encoded in 8 bytes. The footer's terms need less memory: each expands from 2 bytes to 16, and there are at most
+/// 4,096 of them.
 pub(crate) const FOOTER_MEMORY_FACTOR: u64 = size_of::<(LogIndex, Configuration)>() as u64 / 8;
-/// The smallest remembered outcome takes 17 bytes, and about 64 in a list; a growing list holds three times that. A
-/// session that a shard writes has at most 1,024 outcomes.
+/// Memory limit for decoding a session, as a multiple of the input size. The smallest stored outcome is encoded in 17
+/// bytes and takes about 64 in memory, or three times that while its vector grows. A session written by a real shard
+/// has at most 1,024 outcomes.
 pub(crate) const SESSION_MEMORY_FACTOR: u64 = 3 * 64 / 17 + 1;
 
-/// The size of a session includes its key.
+/// Size of a session's record key in bytes, which counts towards the session's size.
 const SESSION_KEY_BYTES: usize = 9;
 
 #[test]
@@ -116,8 +120,8 @@ fn shard_map() {
     });
 }
 
-/// The records and messages of a founding. The low bits of the first byte say what the input is, and 16 asks for a
-/// right hash.
+/// Fuzzes the decoders of bootstrap records, identity files and bootstrap messages. The low bits of the first input
+/// byte select the decoder, and flag 16 fixes up the hash.
 #[test]
 fn bootstrap() {
     let record = record(3, 4);
@@ -150,7 +154,7 @@ fn bootstrap() {
         let (mode, rest) = mode(input);
         let mut rest = rest.to_vec();
         if mode & 16 != 0 {
-            // In a message the record follows its length.
+            // In a message, the record starts after its length prefix.
             let start = if mode % 4 == 2 { rest.len().min(3) } else { 0 };
             seal(&mut rest[start..]);
         }
@@ -166,7 +170,7 @@ fn bootstrap() {
     });
 }
 
-/// The result of decoding the bytes of a founding.
+/// A successfully decoded bootstrap record, identity file or bootstrap message.
 enum DecodedBootstrap {
     Record(BootstrapRecord),
     Identity(IdentityFile),
@@ -174,8 +178,8 @@ enum DecodedBootstrap {
 }
 
 impl DecodedBootstrap {
-    /// Checks that the accepted bytes are exactly those that the encoder writes. Otherwise the decoder ignores a hash
-    /// at some depth, some bits of a flag, or trailing bytes.
+    /// Asserts that re-encoding this value yields exactly `bytes`. A mismatch means that the decoder ignores a hash at
+    /// some nesting level, some bits of a flag, or trailing bytes.
     fn check(self, bytes: &Bytes) -> String {
         let (again, record, said) = match self {
             Self::Record(record) => (record.encode(), Some(record), "a record".to_owned()),
@@ -195,7 +199,7 @@ impl DecodedBootstrap {
             }
         };
         assert_eq!(again, bytes, "{said} has two encodings, or a hash that is wrong is taken for right");
-        // Placing many shards takes long.
+        // Computing the placement of many shards is slow.
         if let Some(record) = record.filter(|record| record.shards <= 8) {
             CheckedMap::new(record.layout()).unwrap();
         }
@@ -203,7 +207,8 @@ impl DecodedBootstrap {
     }
 }
 
-/// The parts of a checkpoint that describe a state, and its records. The first byte says which part the input is.
+/// Fuzzes the decoders of a checkpoint's footer and of its session, node and entry records. The first input byte
+/// selects the decoder.
 #[test]
 fn state() {
     let configuration = Configuration {
@@ -268,7 +273,7 @@ fn state() {
         }
     }
 
-    // A refusal, and a commit with the result of an append.
+    // A session with two topic outcomes: a rejection, and a commit with an append result.
     let mut of_topic = [&session[..20], &2_u32.to_le_bytes()].concat();
     for (sequence, tag, number) in [(2_u64, 14, 5_u64), (3, 11 + 128, 0)] {
         of_topic.extend([&sequence.to_le_bytes()[..], &[tag], &number.to_le_bytes()].concat());
@@ -344,7 +349,7 @@ trait Log2 {
 }
 
 impl Log2 for usize {
-    /// The order of magnitude, so that similar sizes count as one.
+    /// Returns the number of significant bits, so that the fuzzer treats similar sizes as the same result.
     fn ilog2_or_zero(self) -> usize {
         self.checked_ilog2().map_or(0, |log| log as usize + 1)
     }

@@ -1,5 +1,6 @@
-//! The inputs that take the most memory for their size: lists of the smallest possible items. Mutation seldom produces
-//! a valid one, so these are written here with the greatest possible length, and must stay within the same limits.
+//! Tests the inputs that need the most memory relative to their size, which are lists of the smallest possible items.
+//! Mutation rarely produces a valid one, so they are constructed here at the maximum length, and must stay within the
+//! same memory limits as fuzzed inputs.
 
 use bytes::Bytes;
 use kv_core::{
@@ -92,8 +93,9 @@ fn a_session_of_the_smallest_outcomes() {
     assert!(state.is_ok(), "{:?}", state.map(drop));
 }
 
-/// One block for each kind of record. It nearly fills its segment, and has just so many records that a list of them has
-/// grown. The log must not hold records that it need not keep, however many there are in one block.
+/// Tests the memory use of WAL recovery, with one block for each kind of record. Each block nearly fills its segment,
+/// and has just enough records to make a vector of them grow. Recovery must not hold on to records that it doesn't
+/// need, however many there are in one block.
 #[test]
 fn a_log_of_the_smallest_records() {
     let shard = ShardId(1);

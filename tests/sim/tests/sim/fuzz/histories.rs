@@ -1,4 +1,5 @@
-//! Histories as `kv-test check` reads them. One that is accepted must get a verdict, a report and a page.
+//! Fuzzes the history formats that `kv-test check` reads. Every history that parses must produce a verdict, a text
+//! report and an HTML page.
 
 use kv_judge::{
     checkers::{self, generate, outcome::Outcome, register, text},
@@ -36,7 +37,8 @@ const JEPSEN: [&str; 4] = [
      {:process 0, :type :ok, :f :txn, :value [[:append 1 2] [:r 1 [2]]]}",
 ];
 
-/// After an even first byte the input is in JSON lines, and after an odd one as the simulator prints it.
+/// Fuzzes kv's own history formats. The input is parsed as JSON lines if its first byte is even, and as the simulator's
+/// text format if it is odd.
 #[test]
 fn a_run() {
     let generated =
@@ -67,7 +69,7 @@ fn a_run() {
     });
 }
 
-/// The first byte chooses the order of the entries.
+/// Fuzzes the readers for Jepsen histories. The first input byte selects how the entries are ordered.
 #[test]
 fn a_history_of_jepsen() {
     let seeds = JEPSEN.iter().map(|text| with_mode(0, text.as_bytes())).collect();
@@ -90,7 +92,7 @@ fn refusal(error: &ReadError, bytes: &[u8]) -> String {
     error.what.chars().take(16).collect()
 }
 
-/// Does all that `check` does with a run.
+/// Checks a run and renders all its reports, as `kv-test check` does. Returns the report's headline.
 fn judge(run: &Run) -> String {
     let judged = checkers::judge(run);
     let mut outcome = Outcome::default();

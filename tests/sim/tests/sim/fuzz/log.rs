@@ -1,14 +1,14 @@
-//! Recovery of the log from made-up segments.
+//! Fuzzes WAL recovery with arbitrary segments.
 //!
-//! An input is a byte with flags, the number of the first segment, and the bytes of the segments. Bit 1 of the first
-//! byte asks for right stamps, chains and checksums of all blocks, so that the input reaches the code behind these
-//! checks. The recovered contents are given to a node, which must refuse them or start.
+//! An input is a flags byte, the number of the first segment, and the contents of the segments. Flag 1 fixes up the
+//! sector stamps, chaining and checksums of all blocks, so that the input reaches the code behind those checks. The
+//! recovered contents are passed to a node, which must either reject them or start.
 //!
-//! *Why recovery takes more than twice the input*: a log takes more memory than disk. An entry takes at least 9 bytes
-//! of a block with many entries, and a replica 14. In memory an entry takes 88 bytes, and three times that while its
-//! list grows. A replica takes about 1,100, in the table of the log and again in the recovered contents. Records
-//! without a lasting effect are read one by one and take nothing. An input reaches any of this only with a right
-//! checksum, which only our own code or a forger writes.
+//! *Why recovery needs more than twice the input size*: the WAL takes more space in memory than on disk. In a block
+//! with many records, an entry takes at least 9 bytes and a replica 14. In memory, an entry takes 88 bytes, or three
+//! times that while its vector grows. A replica takes about 1,100 bytes, in the WAL's replica table and again in the
+//! recovered contents. Records with no lasting effect are streamed and need no memory. An input reaches this code only
+//! with a valid checksum, so it must have been written by kv or deliberately forged.
 
 use std::{
     cell::{RefCell, RefMut},
@@ -37,12 +37,12 @@ use crate::fuzz::{bounded, mode, sized};
 const SECTOR: usize = 512;
 const SEGMENT: usize = 4_096;
 const SEGMENTS_MAX: usize = 4;
-/// The memory limit for a log that has only entries, as a multiple of its size.
+/// Memory limit for recovering a WAL that contains only Raft entries, as a multiple of the WAL's size.
 pub(crate) const LOG_ENTRY_MEMORY_FACTOR: u64 = 32;
-/// The memory limit for any log. The worst is one that has only replicas.
+/// Memory limit for recovering any WAL, as a multiple of its size. The worst case is a WAL that only creates replicas.
 pub(crate) const LOG_MEMORY_FACTOR: u64 = 88;
 
-/// Segments in memory; all clones are the same disk.
+/// In-memory WAL segments. All clones share the same segments.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Segments(Rc<RefCell<BTreeMap<SegmentNumber, Vec<u8>>>>);
 
@@ -99,7 +99,7 @@ fn settings() -> LogSettings {
     LogSettings { segment_bytes: SEGMENT, log_bytes_max: 64 * 1024, spares_max: 2, ..LogSettings::default() }
 }
 
-/// Records of the founding's two shards on node 1, as that node would write them.
+/// Returns sample WAL batches, as node 1 would write them for the two shards of a newly bootstrapped cluster.
 fn batches() -> Vec<Vec<Record>> {
     let map = bootstrap_record(3, 1, 3).layout();
     let own: Vec<(ShardId, ReplicaId)> =
@@ -147,7 +147,7 @@ fn batches() -> Vec<Vec<Record>> {
     ]
 }
 
-/// The log after each of these batches.
+/// Returns the seed inputs, which are the WAL's contents after each of the sample batches.
 fn seeds() -> Vec<Vec<u8>> {
     let disk = Segments::default();
     let mut log = Log::create(disk.clone(), settings()).unwrap();
@@ -158,7 +158,7 @@ fn seeds() -> Vec<Vec<u8>> {
         let first = segments.keys().next().unwrap().0;
         let mut seed = vec![1, first as u8];
         segments.values().for_each(|bytes| seed.extend_from_slice(bytes));
-        // The zeros at the end are restored from the length of the input.
+        // Drop the trailing zeros. Parsing an input pads its last segment with zeros again.
         let used = seed.len() - seed.iter().rev().take_while(|byte| **byte == 0).count();
         seed.truncate(used + 1);
         seeds.push(seed);
@@ -166,7 +166,7 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// The segments of an input.
+/// Builds WAL segments from a fuzz input, fixing up their checksums if the input's flags request it.
 fn segments(input: &[u8]) -> Segments {
     let (what, rest) = mode(input);
     let (first, rest) = mode(rest);
@@ -187,7 +187,8 @@ fn segments(input: &[u8]) -> Segments {
     Segments(Rc::new(RefCell::new(segments)))
 }
 
-/// Corrects the stamps and checksums of the blocks in a segment, which begin with the magic number.
+/// Fixes up the sector stamps and checksums of a segment's blocks, stopping at the first block that doesn't start with
+/// the magic number.
 fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
     let mut offset = 0;
     let mut number = 1_u32;
@@ -226,14 +227,15 @@ fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
     }
 }
 
-/// Changes one byte of a block that is followed by others, and checks that the log is refused.
+/// Flips one bit in the WAL's first block, provided that another block follows it, and asserts that recovery then
+/// fails.
 fn check_corruption_detected(disk: &Segments) {
-    // The first segment is the oldest. Others may be spares, whose bytes are ignored.
+    // Use the first segment, which is the oldest. Others may be spares, whose contents are ignored.
     let damaged = disk.0.borrow_mut().values_mut().next().and_then(|segment| {
         let length = u32::from_le_bytes(*segment.get(24..28)?.first_chunk()?) as usize;
         let end = (32 + length).div_ceil(SECTOR - 16) * SECTOR;
         let is_followed = segment.get(end + 16..end + 20)? == b"kvlg";
-        // The byte is not in a stamp, since a block is valid even if a stamp rots.
+        // Avoid the sector stamps, because a block remains valid if only a stamp is corrupt.
         let at =
             (0..end).filter(|at| at % SECTOR >= 16).nth(crc32fast::hash(segment) as usize % (end / SECTOR * 496))?;
         is_followed.then(|| segment[at] ^= 1 << (at % 8))
@@ -243,7 +245,8 @@ fn check_corruption_detected(disk: &Segments) {
     }
 }
 
-/// Opens a node with this log. The node must refuse it, or take a turn.
+/// Opens a node with the recovered WAL contents and describes the outcome. The node must either reject them or complete
+/// a turn without panicking.
 fn start_node(recovered: Recovered) -> String {
     let opening = OpenParams {
         users: None,

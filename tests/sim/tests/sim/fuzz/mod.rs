@@ -1,17 +1,18 @@
-//! Feeds made-up bytes to everything that decodes data of a disk or of a peer, and to a running cluster with a lying
-//! peer. Nothing may panic, or take more memory than a multiple of the input and 64 KiB.
+//! Fuzzes every decoder of data from disks and peers, and a running cluster with a lying peer. Nothing may panic, or
+//! use more memory than a multiple of the input size plus 64 KiB.
 //!
-//! [`kv_judge::fuzz`] says how the inputs are made, and how to run the targets for longer. The server's own tests fuzz
-//! what only the server decodes (messages on the wire, clients' requests, configuration files) in the same way.
+//! [`kv_judge::fuzz`] explains how inputs are generated and how to run the targets for longer. The server's own tests
+//! fuzz the formats that only the server decodes (wire messages, client requests and configuration files) in the same
+//! way.
 //!
-//! The memory limit covers what a decoder holds at its worst moment, besides the input. No decoder trusts a length or a
-//! count, so that all limits are multiples of the bytes that exist. Twice the input is enough where bytes stay bytes
-//! (founding's messages, a node's description, entries). Where an item of one or two bytes becomes a value of fixed
-//! size, the multiple is that size divided by the item's bytes. It is more where a list of such values grows: while the
-//! list moves to twice the room, the old one still exists. Each target states its own limit, and [`dense`] tests it
-//! with the longest lists of the smallest items.
+//! The memory limit applies to a decoder's peak usage, excluding the input. No decoder trusts a length or a count, so
+//! every limit is a multiple of the actual input size. A factor of 2 is enough where the decoded data is still plain
+//! bytes (bootstrap messages, node descriptions and entries). Where an item of one or two bytes decodes to a fixed-size
+//! value, the factor is the value's size divided by the item's encoded size. It is higher where a vector of such values
+//! grows, because the old allocation still exists while the vector moves to one twice as large. Each target states its
+//! own limit, and [`dense`] tests it with the longest lists of the smallest items.
 
-// Everything here runs only in tests, helpers included.
+// Everything in this module is test code, including the helpers.
 
 mod checkpoint;
 mod cluster;
@@ -31,15 +32,16 @@ use kv_judge::fuzz::{mode, with_mode};
 use kv_sim::sweep;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The memory that is allowed beyond a multiple of the input.
+/// Memory that a decoder may use on top of its multiple of the input size, in bytes.
 const SPARE_BYTES: u64 = 64 * 1024;
 
-/// The number of generated inputs for a target, given that of the full sweep. The corpus always runs whole.
+/// Returns the number of inputs to generate for a fuzz target: `full` in a full sweep, and a fiftieth of that
+/// otherwise. The entire corpus runs in either case.
 fn sized(full: u64) -> u64 {
     sweep::size(full / 50, full)
 }
 
-/// Runs a decoder. It may hold at most `times` times the size of its input at once, and 64 KiB.
+/// Runs `decode`, and asserts that its peak memory usage is at most `times * input_bytes` plus 64 KiB.
 fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     let mut result = None;
     let info = allocation_counter::measure(|| result = Some(catch_unwind(AssertUnwindSafe(decode))));
@@ -49,7 +51,7 @@ fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Corrects the hash of 8 bytes at the end.
+/// Overwrites the last 8 bytes with the hash of the preceding bytes.
 fn seal(bytes: &mut [u8]) {
     if let Some(length) = bytes.len().checked_sub(8) {
         let hash = xxh3_64(&bytes[..length]);
@@ -57,8 +59,8 @@ fn seal(bytes: &mut [u8]) {
     }
 }
 
-/// Whether a replica is out of service because an assertion of the core or of raft has failed. The node catches that
-/// panic and goes on, but no input may cause it.
+/// Returns whether a replica's out-of-service reason indicates a failed assertion in the core or in raft-rs. The node
+/// catches such a panic and keeps running, but no input may cause one.
 fn is_caught_panic(reason: &str) -> bool {
     reason.contains("must be impossible")
 }

@@ -1,6 +1,7 @@
-//! The small files at the top of a data directory. One that is accepted must read the same after the node has stored it.
+//! Fuzzes the small metadata files at the top of a data directory. A file that is accepted must have the same contents
+//! after the node stores and reloads it.
 //!
-//! The first byte of an input names the file. The target corrects the file's hashes.
+//! The first byte of an input selects the file. The target fixes up the file's hashes.
 
 use kv_core::{
     bootstrap::{Admittance, IDENTITY_PATH, IdentityFile, JoinerFile, StoredIdentity},
@@ -15,7 +16,8 @@ use super::{checkpoint::disk::Files, mode, samples, seal, sized, with_mode};
 
 const PATHS: [&str; 4] = [IDENTITY_PATH, MAP_PATH, USERS_PATH, STARTS_PATH];
 const CLUSTER: ClusterId = ClusterId(7);
-/// The file of starts has two halves of this size. An input has the beginning of one.
+/// Size in bytes of each of the two halves of the file that records a node's starts. A fuzz input supplies the
+/// beginning of one half.
 const HALF_BYTES: usize = 4_096;
 
 #[test]
@@ -26,7 +28,7 @@ fn a_small_file() {
         let mut file = bytes.to_vec();
         match path {
             STARTS_PATH => file.resize(HALF_BYTES, 0),
-            // The content has a hash of its own, and follows the magic number, the format and its length.
+            // The content has its own hash. It follows the magic number, the format version and the content length.
             IDENTITY_PATH if file.len() > 32 => {
                 let end = file.len() - 8;
                 seal(&mut file[13 + usize::from(bytes[12] >= 0x80)..end]);
@@ -43,7 +45,7 @@ fn a_small_file() {
     });
 }
 
-/// Returns the file's content as text.
+/// Loads the metadata file at `path`, stores it again, and returns its contents as text.
 fn load_and_store(disk: &mut Files, path: &str) -> Result<String, String> {
     let content = match path {
         IDENTITY_PATH => {

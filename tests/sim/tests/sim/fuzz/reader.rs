@@ -1,10 +1,11 @@
-//! The reader on which all our formats are based, compared with a second one that is as plain as possible.
+//! Fuzzes the byte reader that underlies all of kv's formats, by comparing it with a minimal reference implementation.
 //!
-//! The formats tolerate many possible mistakes of the reader: a count that is too large causes an error a little later,
-//! after memory was allocated for it. Here each result is compared with the bytes: the exact value, the number of
-//! remaining bytes, and whether there is a value at all. A count never promises more than the rest can hold.
+//! Fuzzing the formats would miss many reader bugs. For example, an oversized count would just cause an error slightly
+//! later, after memory was allocated for it. This target checks every result against the input: whether there is a
+//! value, the exact value, and the number of remaining bytes. A count must never exceed what the remaining bytes can
+//! hold.
 //!
-//! An input is the number of steps, a byte for each step, and the bytes to read.
+//! An input is the number of steps, one byte per step, and the bytes to read.
 
 use bytes::Bytes;
 use kv_core::codec::{Reader, put_varint};
@@ -15,7 +16,7 @@ use crate::fuzz::{bounded, mode, sized};
 const BYTES_MAX: usize = 512;
 const STEPS_MAX: usize = 16;
 
-/// The result of a step: a number, a flag or bytes.
+/// The value returned by one read operation: a number, a boolean or a byte string.
 #[derive(Debug, PartialEq, Eq)]
 enum ReadValue {
     Number(u128),
@@ -23,7 +24,7 @@ enum ReadValue {
     Bytes(Vec<u8>),
 }
 
-/// One step of the reader, as selected by the bits of the byte.
+/// Performs one read operation on the real reader, selected by the bits of `what`.
 fn step(reader: &mut Reader, what: u8) -> Option<ReadValue> {
     let number = |number: u128| Some(ReadValue::Number(number));
     let few = usize::from(what >> 4);
@@ -41,7 +42,7 @@ fn step(reader: &mut Reader, what: u8) -> Option<ReadValue> {
     }
 }
 
-/// The same step on plain bytes.
+/// Performs the read operation selected by `what` on a byte slice. This is the reference implementation for `step`.
 fn plain_step(rest: &mut &[u8], what: u8) -> Option<ReadValue> {
     let few = usize::from(what >> 4);
     match what & 15 {
@@ -80,7 +81,7 @@ fn plain_number(rest: &mut &[u8], bytes: u128) -> Option<ReadValue> {
     Some(ReadValue::Number(bytes.iter().rev().fold(0, |number, byte| number << 8 | u128::from(*byte))))
 }
 
-/// Reads a number, and accepts only the shortest encoding of it.
+/// Reads a varint, accepting only its shortest encoding.
 fn plain_varint(rest: &mut &[u8]) -> Option<u64> {
     let bytes = 1 + rest.iter().take(10).position(|byte| *byte < 0x80)?;
     let number = rest[..bytes].iter().rev().fold(0_u128, |number, byte| number << 7 | u128::from(byte & 0x7f));
@@ -111,7 +112,7 @@ fn reader() {
             assert_eq!(got, due, "step {what} of {steps:?}");
             last = char::from(b'a' + (what & 15));
             if got.is_none() {
-                // No caller continues after an error.
+                // No caller keeps reading after an error.
                 return format!("{last} finds nothing");
             }
             assert_eq!(reader.remaining(), rest.len(), "step {what} of {steps:?}");

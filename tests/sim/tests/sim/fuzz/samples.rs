@@ -1,4 +1,4 @@
-//! Valid commands, maps and records, from whose encodings the targets of [`super::codecs`] start.
+//! Valid commands, shard maps and records, whose encodings seed the fuzz targets in [`super::codecs`].
 
 use bytes::Bytes;
 use kv_core::{
@@ -51,7 +51,8 @@ pub(super) fn commands() -> Vec<Command> {
     ]
 }
 
-/// Commands of the meta shard that need the second level.
+/// Returns sample commands that require at least level 2: membership changes, splits, recoveries and the newer data
+/// commands.
 pub(super) fn cluster_commands() -> Vec<Command> {
     let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
     let newcomer = JoiningNode {
@@ -114,7 +115,8 @@ pub(super) fn cluster_commands() -> Vec<Command> {
     levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
 }
 
-/// An operator's choices of a leader. They need a batch of their own, since they raise the format of any that has them.
+/// Returns sample commands that set a shard's preferred leader. They need a separate batch, because they raise the
+/// format version of any batch that contains them.
 pub(super) fn leader_commands() -> Vec<Command> {
     let choices = [
         ClusterCommand::SetPreferredLeader { shard: ShardId(1), epoch: Epoch(2), nodes: vec![NodeId(4), NodeId(1)] },
@@ -128,7 +130,7 @@ pub(super) fn leader_commands() -> Vec<Command> {
     choices.into_iter().map(|command| Command::Cluster(Box::new(command))).collect()
 }
 
-/// Commands with times to live, counters and transactions.
+/// Returns sample commands that use TTLs, counters and transactions.
 fn data_commands() -> Vec<Command> {
     let key = || Key::new("key").unwrap();
     let ttl = Ttl::from_millis(1_500).unwrap();
@@ -209,7 +211,7 @@ pub(super) fn split() -> Split {
     Split { child: ShardId(9), cut: Position(1 << 63), epoch: Epoch(3), replicas, ready: vec![NodeId(3)] }
 }
 
-/// A map with changes of the members.
+/// Returns a sample shard map with membership changes, a replica move and a split in progress.
 pub(super) fn changed_map() -> ShardMap {
     let mut map = record(5, 2).layout();
     map.version = MapVersion(12);

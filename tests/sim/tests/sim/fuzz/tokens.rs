@@ -1,4 +1,4 @@
-//! The tokens of watches and the partitions of scans, which applications keep and bring back.
+//! Fuzzes the decoders of watch tokens and scan partitions, which applications store and later pass back to kv.
 
 use bytes::Bytes;
 use kv_core::{
@@ -12,10 +12,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{bounded, mode, samples, sized, with_mode};
 
-/// The smallest place of a token takes 10 bytes, and about 90 in memory.
+/// Memory limit for decoding a watch token or scan partition, as a multiple of the input size. The smallest position in
+/// a token is encoded in 10 bytes and takes about 90 in memory.
 const MEMORY_FACTOR: u64 = 10;
 
-/// The first byte says which of the two the input is. The target adds the checksum.
+/// Fuzzes the watch token and scan partition decoders. The first input byte selects the decoder, and the target appends
+/// a valid checksum.
 #[test]
 fn a_token_or_a_partition() {
     let range = KeyRange { from: "a".into(), to: Some("b".into()) };

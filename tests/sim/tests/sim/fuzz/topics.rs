@@ -1,5 +1,5 @@
-//! The decoders of topics. Anybody who may write a topic can put any bytes into its head and its groups, so the rules
-//! also run on all records that decode.
+//! Fuzzes the topic decoders. Anyone with write permission on a topic can store arbitrary bytes in its head and group
+//! records, so the topic logic also runs on every record that decodes.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +22,11 @@ use kv_judge::fuzz::Target;
 
 use crate::fuzz::{bounded, codecs::COMMAND_MEMORY_FACTOR, mode, sized, with_mode};
 
-/// All records have this revision, so that no group counts as restored.
+/// The time, revision and level at which all topic commands run. All records have the same revision, so that no
+/// consumer group is treated as restored from a backup.
 const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9), level: Level::NEWEST };
-/// The smallest range of offsets takes 2 bytes, and 16 in memory.
+/// Memory limit for decoding a topic record, as a multiple of the input size. The smallest offset range is encoded in 2
+/// bytes and takes 16 in memory.
 const RECORD_MEMORY_FACTOR: u64 = 8;
 
 type Entries = BTreeMap<Key, Entry>;
@@ -41,7 +43,8 @@ fn entry(bytes: &[u8]) -> Entry {
     Entry { revision: MOMENT.revision, value: Value::new(bytes.to_vec()).unwrap() }
 }
 
-/// One command of each kind. The first three leave messages that are settled, dead, pending and new.
+/// Returns one topic command of each kind. Applying the first three leaves messages that are settled, dead-lettered,
+/// pending and undelivered.
 pub(super) fn commands(token: u64) -> [TopicCommand; 17] {
     let time = Ttl::from_millis(300).unwrap();
     let verdicts = (0..).zip([Verdict::Release, Verdict::Done, Verdict::RetryAfter(time), Verdict::Extend(time)]);
@@ -77,14 +80,15 @@ pub(super) fn commands(token: u64) -> [TopicCommand; 17] {
     actions.map(|action| TopicCommand { partition: partition(), topic_id: 0, action })
 }
 
-/// Plans a command. Its writes must be few, and its records readable.
+/// Plans a topic command, and asserts that it produces a bounded number of writes whose records all decode.
 fn plan(command: &TopicCommand, entries: &Entries) -> Plan {
     let plan = command.plan(MOMENT, &mut |key| entries.get(key).cloned());
     check_writes(&plan.writes);
     plan
 }
 
-/// A sweep and the command itself may each touch a message, its pin and a slot for each of 128 offsets.
+/// Asserts that the number of writes is bounded and that every written record decodes. The bound allows a sweep and the
+/// command itself each to write a message, its pin and a slot for each of 128 offsets.
 fn check_writes(writes: &[PlannedWrite]) {
     assert!(writes.len() <= 8 * OFFSETS_MAX + 6, "{} writes", writes.len());
     for write in writes {
@@ -110,7 +114,8 @@ fn decode(key: &Key, record: Entry) -> Result<(), CodecError> {
     }
 }
 
-/// Each record keeps the revision that it names, so that no group counts as restored.
+/// Applies planned writes to `entries`. Each record gets the revision that its contents refer to, so that no consumer
+/// group is treated as restored from a backup.
 fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
     for write in writes {
         match write {
@@ -122,7 +127,7 @@ fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
     }
 }
 
-/// The writes after the expiry of these keys.
+/// Returns the follow-up writes that the expiry of `keys` causes, after validating them.
 fn expire(entries: &Entries, keys: &[Key]) -> Vec<PlannedWrite> {
     let expired = |key: &Key| Some(ExpiredKey::of(ExpiredKey::classify(key, MOMENT.level)?.1, entries[key].clone()));
     let expired: Vec<_> = keys.iter().filter_map(expired).collect();
@@ -133,7 +138,7 @@ fn expire(entries: &Entries, keys: &[Key]) -> Vec<PlannedWrite> {
     writes
 }
 
-/// A queue after each of the first three commands, and the token of its deliveries.
+/// Returns the state of a queue after each of the first three sample commands, and the token of the claimed deliveries.
 fn queues() -> (Vec<Entries>, u64) {
     let limits = Limits { messages_max: 8, attempts_max: 1, drops_oldest: true, is_queue: true, ..Limits::default() };
     let mut entries =
@@ -155,7 +160,7 @@ fn outcome(command: &TopicCommand, entries: &Entries) -> String {
     format!("{:?} ", plan(command, entries).result.err())
 }
 
-/// A head or a group, by the first byte.
+/// Fuzzes a topic partition's head record or a consumer group record, selected by the first input byte.
 #[test]
 fn topic_records() {
     let (queues, token) = queues();
@@ -190,7 +195,7 @@ fn topic_records() {
     });
 }
 
-/// A queue with a record of each kind of levels 4 and 5, and the token of a delivery.
+/// Returns a queue that contains every kind of record added in levels 4 and 5, and the token of one of its deliveries.
 fn queue_with_timers() -> (Entries, u64) {
     let head = Head { limits: Limits { is_queue: true, ..Limits::default() }, ..Head::default() };
     let mut entries = Entries::from([(partition().head().clone(), entry(&head.encode()))]);
@@ -200,7 +205,7 @@ fn queue_with_timers() -> (Entries, u64) {
         if let TopicResult::Claimed(claimed) = result.unwrap() { claimed.token } else { 0 }
     };
 
-    // 128 deliveries are due, so that a retry which fires finds no place.
+    // Make 128 deliveries due, so that there is no capacity left when a retry timer fires.
     let mut token = 0;
     for count in [128, 4] {
         run(&mut entries, TopicAction::Append(vec![Value::new("m").unwrap(); count]));
@@ -228,7 +233,8 @@ fn queue_with_timers() -> (Entries, u64) {
     entries.remove(&timer);
     write(&mut entries, writes);
 
-    // A page that lists the offset 128. The head names it too, as only a forged one can.
+    // Add an overflow page that lists offset 128. The head lists that offset too, which is only possible with forged
+    // records.
     let mut extra = Extra::decode(entries[&partition().extra()].clone()).unwrap();
     extra.parked.count = 1;
     entries.insert(partition().extra(), entry(&extra.encode()));
@@ -237,7 +243,7 @@ fn queue_with_timers() -> (Entries, u64) {
     (entries, token)
 }
 
-/// A record of level 4 or 5. The first byte chooses its key.
+/// Fuzzes the topic records added in levels 4 and 5. The first input byte selects the record's key.
 #[test]
 fn topic_timers() {
     let (queue, token) = queue_with_timers();
@@ -263,7 +269,8 @@ fn topic_timers() {
     });
 }
 
-/// A batch of commands, the decision on one, or the key of a message, by the first byte.
+/// Fuzzes a batch of topic commands, the decision on such a command, or a message key, selected by the first input
+/// byte.
 #[test]
 fn topic_commands() {
     let (queues, token) = queues();

@@ -1,4 +1,4 @@
-//! Damage at every place of a small log that was completely synced: the log is refused, or returns everything.
+//! Tests corruption at every position of a small, fully synced WAL. Recovery must either fail or return all the data.
 
 use kv_core::log::LogError;
 use kv_sim::sweep;
@@ -134,8 +134,9 @@ pub(crate) fn zeros_in_the_midst_of_the_log_are_refused() {
     println!("{states} states");
 }
 
-/// The one known gap. If a disk loses whole sectors of the last blocks after it has synced them, it looks as after a
-/// crash before the sync. The log then returns exactly the blocks before them, unless something else reveals the loss.
+/// Tests the one known gap in corruption detection. If a disk loses whole sectors of the last blocks after syncing
+/// them, that is indistinguishable from a crash before the sync. Recovery then returns exactly the preceding blocks,
+/// unless something else reveals the loss.
 #[test]
 fn whole_sectors_lost_at_the_very_end_look_torn() {
     let sample = Sample::new();
@@ -152,7 +153,7 @@ fn whole_sectors_lost_at_the_very_end_look_torn() {
         let whole = sample.ends.iter().rfind(|(end, _)| *end <= from).unwrap();
         match sample.open(&disk) {
             Ok(recovered) => assert_eq!(recovered, whole.1, "from sector {from} on"),
-            // The block that gave up a segment is lost as well, and the segment is gone.
+            // The block that released a segment was lost too, but the segment itself is already gone.
             Err(error) => assert!(matches!(error, LogError::Corrupt { .. }), "from sector {from} on: {error}"),
         }
     }

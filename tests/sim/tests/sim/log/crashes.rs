@@ -1,4 +1,5 @@
-//! Crashes at every step, with every subset of the unsynced data, and twice at the same place.
+//! Tests WAL recovery after crashes at every step, with every subset of the unsynced data, and after two crashes at the
+//! same position.
 
 use kv_core::log::{
     Log, LogError,
@@ -10,7 +11,7 @@ use crate::log::sample::{Model, batch, boundary, create, entry, settings, vote};
 
 const SEGMENT_BYTES: usize = 8 * 1024;
 
-/// A log with one shard and a few entries.
+/// Returns a disk with a WAL that has one shard and a few entries, and the matching model.
 fn small_log() -> (SimDisk, Model) {
     let disk = SimDisk::new();
     let mut log = Log::create(disk.log(), settings(SEGMENT_BYTES)).unwrap();
@@ -28,14 +29,14 @@ fn after(model: &Model, batch: &LogBatch) -> Model {
     model
 }
 
-/// Appends a batch, and loses the power after the write and before the sync.
+/// Appends a batch to the WAL, and cuts the power after the write but before the sync.
 fn append_unsynced(disk: &SimDisk, batch: &LogBatch) {
     let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
     disk.power_off_after(1);
     assert!(matches!(log.append(batch), Err(LogError::Disk(_))));
 }
 
-/// Simulates a loss of power that the sectors of this subset survive.
+/// Simulates a power loss in which only the unsynced sectors selected by the bitmask `subset` survive.
 fn crash_keeping(disk: &SimDisk, subset: u32) {
     let unsynced = disk.unsynced();
     disk.crash_keeping(
@@ -92,7 +93,7 @@ fn every_subset_of_a_torn_block_is_cut_twice_at_the_same_place() {
     println!("{states} states");
 }
 
-/// Batches that rotate and recycle segments, overwrite entries, and give up a prefix of the log.
+/// Returns WAL batches that rotate and recycle segments, overwrite entries, and truncate a prefix of the Raft log.
 fn workload_batches() -> Vec<Vec<Record>> {
     let mut story = vec![vec![create(2)], vec![vote(2, 7, 12, 1)]];
     let mut last = 3;
@@ -130,7 +131,7 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
             let Some(in_flight) = in_flight else { break };
             disk.crash(&mut random);
 
-            // The recovery is interrupted too. Whatever one recovery has found, the later ones find again.
+            // Interrupt the recovery too. Once a recovery succeeds, all later ones must return the same contents.
             let mut told = None;
             for steps in [0, 1, 2, 3, 4, u64::MAX] {
                 disk.power_off_after(steps);
@@ -150,8 +151,8 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
     println!("{states} states");
 }
 
-/// No log can notice that a disk lies. Batches that were acknowledged in that time are lost with the power, but only
-/// from some batch on, or else the log is refused. Everything that the log returns was written.
+/// Tests a disk that acknowledges syncs without performing them, which no WAL can detect. After a power loss, recovery
+/// must either return a prefix of the written batches or fail. It must never return data that wasn't written.
 #[test]
 fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
     let mut shorter = 0;
@@ -206,7 +207,7 @@ fn what_is_told_after_a_failed_sync_survives_the_power() {
         assert!(matches!(log.append(&failed), Err(LogError::Disk(_))));
         assert!(matches!(log.append(&failed), Err(LogError::Refused(_))), "a failed log takes nothing any more");
 
-        // The process has ended. The cache shows the block, but the disk does not hold it.
+        // Kill the process. The block is in the page cache, but not on the disk.
         disk.kill();
         let (mut log, recovered) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
         assert_eq!(recovered, after(&model, &failed).recovered());
@@ -233,7 +234,8 @@ fn a_failed_sync_of_the_recovery_is_not_believed() {
     disk.fail_next_sync();
     assert!(matches!(Log::open(disk.log(), settings(SEGMENT_BYTES)), Err(LogError::Disk(_))));
     disk.kill();
-    // The cache shows zeros, and the disk holds the torn block. The next block is shorter than that.
+    // The page cache shows zeros, while the disk still holds the torn block. The next block is smaller than the torn
+    // one.
     let (mut log, recovered) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
     assert_eq!(recovered, model.recovered());
     let next = batch(vec![entry(1, 4, 2, 100)]);

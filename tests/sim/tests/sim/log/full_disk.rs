@@ -1,4 +1,4 @@
-//! On a full disk the log gives up all segments but two and a spare, and loses nothing with them.
+//! Tests that on a full disk the WAL shrinks to two segments and one spare, without losing any data.
 
 use kv_core::{
     log::{
@@ -12,13 +12,14 @@ use kv_sim::disk::SimDisk;
 
 use crate::log::sample::{Model, SimLog, batch, boundary, create, entry};
 
-/// Such a segment takes ten blocks with an entry of [`ENTRY_BYTES`].
+/// WAL segment size in bytes. A segment holds ten blocks with one entry of [`ENTRY_BYTES`] each.
 const SEGMENT_BYTES: u64 = 16 * 1024;
 const ENTRY_BYTES: usize = 1_000;
 const SHARD: ShardId = ShardId(1);
 const LAST_INDEX: u64 = 100;
 
-/// The log stays far below its bound, so only a full disk makes it shrink.
+/// Returns WAL settings whose size limit is far above what the tests write, so that only a full disk makes the WAL
+/// shrink.
 fn settings() -> LogSettings {
     LogSettings { segment_bytes: SEGMENT_BYTES as usize, ..LogSettings::default() }
 }
@@ -26,14 +27,14 @@ fn settings() -> LogSettings {
 struct World {
     disk: SimDisk,
     log: SimLog,
-    /// The contents with the last batch, whether or not its append has succeeded.
+    /// The expected WAL contents including the last batch, whether or not its append succeeded.
     model: Model,
-    /// The contents without it.
+    /// The expected WAL contents before the last batch.
     before: Model,
 }
 
 impl World {
-    /// A log with about five segments in use, and as many spares.
+    /// Creates a WAL with about five segments in use and the same number of spares.
     fn grown() -> Self {
         let disk = SimDisk::new();
         let log = Log::create(disk.log(), settings()).unwrap();
@@ -55,8 +56,8 @@ impl World {
         self.log.append(&batch)
     }
 
-    /// Acts as a node on a full disk: writes empty blocks, and gives entries up for as long as the log asks for that.
-    /// It gives up less than a segment at a time, so the log alone decides where that ends.
+    /// Behaves like a node with a full disk: appends empty blocks, and truncates the Raft log for as long as the WAL
+    /// requests it. Each truncation covers less than a segment, so the WAL alone determines when shrinking stops.
     fn shrink(&mut self) -> Result<LogReport, LogError> {
         loop {
             let report = self.append(Vec::new(), true)?;
@@ -68,7 +69,7 @@ impl World {
         }
     }
 
-    /// Opens the log again. It must have all batches, except perhaps one whose append has failed.
+    /// Reopens the WAL and asserts that it contains all batches. If `has_failed` is set, the last batch may be missing.
     fn reopen(&mut self, has_failed: bool) {
         let (log, recovered) = Log::open(self.disk.log(), settings()).unwrap();
         if has_failed && recovered == self.before.expected {
@@ -78,7 +79,7 @@ impl World {
         self.log = log;
     }
 
-    /// Writes enough for more segments than are left, and checks that all is there.
+    /// Appends more data than the remaining segments can hold, and asserts that all of it can be recovered.
     fn grow_again(&mut self) {
         for index in LAST_INDEX + 1..LAST_INDEX + 40 {
             self.append(vec![entry(1, index, 1, ENTRY_BYTES)], false).unwrap();

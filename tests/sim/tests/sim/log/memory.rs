@@ -1,4 +1,4 @@
-//! The memory that it takes to read a long log.
+//! Tests the memory usage of reading a large WAL.
 
 use kv_core::log::{Log, LogError, LogSettings, record::Recovered};
 use kv_sim::disk::SimDisk;
@@ -7,7 +7,8 @@ use crate::log::sample::{batch, boundary, create, entry, settings, vote};
 
 const SEGMENT_BYTES: usize = 16 * 1024;
 
-/// Reads a log of 500 entries of 2,000 bytes, of which so many are live. Returns the peak of memory too.
+/// Writes and then reads a WAL with 500 entries of 2,000 bytes, of which the last `live` are not truncated. Returns the
+/// result and the peak memory usage in bytes.
 fn read(live: u64, single_pass_bytes_max: u64) -> (Result<Recovered, LogError>, u64) {
     let disk = SimDisk::default();
     let mut log = Log::create(disk.log(), settings(SEGMENT_BYTES)).unwrap();

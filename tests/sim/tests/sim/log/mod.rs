@@ -1,8 +1,8 @@
-//! The log on a disk that tears, rots and loses data: either the log returns every synced batch, or it is refused.
+//! Tests the WAL on a disk that tears, corrupts and loses data. Recovery must either return every synced batch or fail.
 //!
-//! There is one known gap, which `corruption::whole_sectors_lost_at_the_very_end_look_torn` shows.
+//! There is one known gap, which `corruption::whole_sectors_lost_at_the_very_end_look_torn` demonstrates.
 
-// Everything here runs only in tests, helpers included.
+// Everything in this module is test code, including the helpers.
 
 mod corruption;
 mod crashes;

@@ -1,4 +1,5 @@
-//! Random batches, crashes, kills and failing disks, compared with a plain model of the acknowledged batches.
+//! Tests the WAL with random batches, crashes, kills and disk failures, against a simple model of the acknowledged
+//! batches.
 
 use kv_core::{
     configuration::Configuration,
@@ -24,8 +25,8 @@ proptest! {
     }
 }
 
-/// Runs one log through many crashes. Panics if the log ever returns anything but the model, or the model with the
-/// batch in flight.
+/// Runs one WAL through many crashes. Panics if a recovery returns anything other than the acknowledged batches,
+/// optionally followed by the batch that was in flight.
 pub(crate) fn run(seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let disk = SimDisk::new();
@@ -133,7 +134,7 @@ fn random_records(model: &Model, shard: u64, random: &mut fastrand::Rng, records
             records.push(Record::Tombstone { shard: ShardId(shard), replica: ReplicaId(shard + 10) });
         }
         _ => {
-            // Sometimes the new entries overwrite the uncommitted end of the log, in a later term.
+            // Sometimes overwrite the uncommitted tail of the Raft log with entries from a later term.
             let floor = hard_state.commit.0.max(first).min(last);
             let start = if random.u8(0..4) == 0 { random.u64(floor..=last) } else { last } + 1;
             let term = if start <= last {

@@ -1,4 +1,5 @@
-//! Segments are created, recycled and removed, and no vote, entry, install or tombstone is lost with them.
+//! Tests that WAL segments are created, recycled and removed without losing any vote, entry, snapshot install or
+//! tombstone.
 
 use kv_core::{
     configuration::Configuration,
@@ -68,7 +69,7 @@ fn idle_shards_keep_their_votes_installs_and_tombstones() {
             world.append(vec![boundary(1, index - 1, 1)]);
         }
         if index == 200 {
-            // Shard 3 has pinned the first segment until now.
+            // Up to this point, shard 3 pins the first segment.
             assert!(world.disk.paths().contains(&first));
             world.append(vec![Record::Boundary { shard: ShardId(3), boundary: at(51) }]);
         }
@@ -98,7 +99,8 @@ fn past_half_of_the_bound_the_shards_that_pin_the_oldest_segment_are_named() {
         pinned_by = report.pinned_by;
     }
     assert_eq!(pinned_by, vec![ShardId(2)]);
-    // A boundary frees the segment. The block after the one with the boundary gives the segments up.
+    // Truncating the shard's log unpins the segment. Segments are released by the block after the one with the
+    // truncation record.
     world.append(vec![boundary(2, 2, 1)]);
     let report = world.append(vec![]);
     assert_eq!((report.bytes, report.pinned_by), (SEGMENT_BYTES as u64, vec![]));
@@ -114,7 +116,7 @@ fn an_overwritten_tail_does_not_pin_its_segment() {
     for index in 2..40 {
         world.append(vec![entry(1, index, 1, 1_000), boundary(1, index - 1, 1)]);
     }
-    // Entries 4 to 7 never take effect, and no boundary will ever reach them.
+    // The overwritten entries 4 to 7 never take effect, and no truncation will ever cover them.
     world.append(vec![entry(2, 4, 2, 10)]);
     assert!(world.disk.paths().contains(&first));
     world.append(vec![boundary(2, 3, 1)]);
@@ -130,7 +132,7 @@ fn many_segments_freed_at_once_are_used_again_in_their_turn() {
     world.append(vec![create(1)]);
     let mut next = 2;
     let mut write = |world: &mut World, segments: usize| {
-        // A block with one such entry takes three sectors, and eight of them nearly fill a segment.
+        // A block with one of these entries takes three sectors, and eight such blocks nearly fill a segment.
         for _ in 0..segments * 8 {
             world.append(vec![entry(1, next, 1, 1_000)]);
             next += 1;
@@ -231,7 +233,8 @@ fn recycled_segments_are_used_again_and_none_is_made() {
     for index in 300..400 {
         world.append(vec![entry(1, index, 1, 2_000), boundary(1, index - 1, 1)]);
     }
-    // 100 blocks of 5 sectors. Every 6 of them need a rotation: an end, a table, a rename with its sync.
+    // That was 100 blocks of 5 sectors. Every 6 blocks require a segment rotation, which takes an end block, a table
+    // block, and a rename with its sync.
     let counters = world.disk.take_counters();
     assert!(counters.writes <= 100 + 2 * 18, "{counters:?}");
     assert!(counters.bytes_written < 100 * 2_560 + 36 * 1_024, "no segment is zeroed: {counters:?}");

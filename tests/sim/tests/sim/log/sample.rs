@@ -1,4 +1,4 @@
-//! Small batches, small logs, and the contents that a log should return after them, computed in the plainest way.
+//! Helpers that build small WAL batches and logs, and a simple model of what recovery should return for them.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,8 @@ pub(crate) fn create(shard: u64) -> Record {
     }
 }
 
-/// An entry whose data identify it.
+/// Returns a WAL record for a Raft entry with `bytes` bytes of data. The data is derived from the shard, index and
+/// term, so that it identifies the entry.
 pub(crate) fn entry(shard: u64, index: u64, term: u64, bytes: usize) -> Record {
     let data: Vec<u8> = (0..bytes).map(|byte| (byte as u64 * 7 + index * 31 + term * 101 + shard) as u8).collect();
     let entry = LogEntry {
@@ -59,7 +60,7 @@ pub(crate) fn boundary(shard: u64, index: u64, term: u64) -> Record {
     Record::Boundary { shard: ShardId(shard), boundary }
 }
 
-/// The expected contents of a log.
+/// A model of the contents that WAL recovery should return.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Model {
     pub(crate) expected: Recovered,
@@ -75,10 +76,12 @@ impl Model {
     }
 }
 
-/// A small log: three segments in use, a recycled one that waits, and a last block of several sectors.
+/// A small sample WAL, with three segments in use, one recycled spare segment, and a last block that spans several
+/// sectors.
 pub(crate) struct Sample {
     pub(crate) disk: SimDisk,
-    /// The contents of the log after each block of the last segment, with the sector at which that block ends.
+    /// For each block in the last segment, the sector at which the block ends and the WAL's expected contents up to
+    /// that block.
     pub(crate) ends: Vec<(u64, Recovered)>,
     pub(crate) settings: LogSettings,
 }
@@ -117,17 +120,18 @@ impl Sample {
         sample
     }
 
-    /// The contents of the whole log.
+    /// Returns the expected contents of the entire sample WAL.
     pub(crate) fn recovered(&self) -> &Recovered {
         &self.ends.last().unwrap().1
     }
 
-    /// The paths of the segments in use.
+    /// Returns the paths of the WAL segments that are in use.
     pub(crate) fn segments(&self) -> Vec<String> {
         used_segments(&self.disk)
     }
 
-    /// Opens a damaged copy. If the log is refused, nothing may have changed.
+    /// Opens the WAL on `disk`, a corrupted copy of the sample. If recovery fails, asserts that it didn't modify the
+    /// disk.
     pub(crate) fn open(&self, disk: &SimDisk) -> Result<Recovered, LogError> {
         let content =
             |disk: &SimDisk| -> Vec<_> { disk.paths().into_iter().map(|path| (disk.content(&path), path)).collect() };
@@ -147,7 +151,7 @@ fn sample_batches() -> Vec<Vec<Record>> {
         vec![vote(2, 5, 12, 1)],
         vec![entry(1, 2, 2, 900), entry(1, 3, 2, 900), vote(1, 2, 11, 1)],
         vec![entry(1, 4, 2, 700), entry(2, 2, 5, 100)],
-        // These boundaries lie above all entries of the first segment, so that it is recycled.
+        // These truncation points are above all entries in the first segment, so that segment is recycled.
         vec![boundary(1, 4, 2), boundary(2, 2, 5)],
         vec![entry(1, 5, 2, 900), entry(1, 6, 2, 400)],
         vec![entry(1, 7, 2, 800)],
@@ -155,7 +159,7 @@ fn sample_batches() -> Vec<Vec<Record>> {
         vec![entry(1, 7, 3, 600), entry(2, 3, 5, 100)],
         vec![entry(2, 4, 5, 1_100)],
         vec![entry(1, 8, 3, 1_000), entry(1, 9, 3, 200)],
-        // These free the second segment, which waits with its old contents until the end.
+        // These truncations free the second segment, which stays a spare with its old contents until the end.
         vec![vote(2, 6, 13, 4), boundary(1, 6, 3), boundary(2, 3, 5)],
         vec![entry(1, 10, 3, 300)],
         vec![entry(2, 5, 6, 350)],
@@ -163,7 +167,8 @@ fn sample_batches() -> Vec<Vec<Record>> {
     ]
 }
 
-/// The paths of the segments that begin with a stamp of their own number.
+/// Returns the paths of the WAL segments that are in use, that is, those whose first sector is stamped with the
+/// segment's own number.
 fn used_segments(disk: &SimDisk) -> Vec<String> {
     let used = |path: &String| {
         let number = u64::from_str_radix(path.trim_start_matches("log/"), 16).unwrap();
@@ -172,7 +177,7 @@ fn used_segments(disk: &SimDisk) -> Vec<String> {
     disk.paths().into_iter().filter(used).collect()
 }
 
-/// The number of sectors at the beginning of a segment that have its number.
+/// Returns the number of leading sectors in a WAL segment that are stamped with the segment's number.
 fn stamped_sectors(disk: &SimDisk, path: &str) -> u64 {
     let content = disk.content(path).unwrap();
     content.chunks(512).take_while(|sector| sector[..8] == content[..8]).count() as u64

@@ -1,5 +1,5 @@
-//! Each fault models one plausible mistake in the rules. The tests judge the judge with them: it must find each fault, with the
-//! violation that the table names. The table leaves out mistakes that only cost time.
+//! Faults that model plausible mistakes in the transaction rules. They test the checker itself, which must detect each
+//! fault with the violation listed in the table. The table omits mistakes that only affect performance.
 
 use super::{
     Model,
@@ -8,7 +8,7 @@ use super::{
     tests::{CROSSING, FOREIGN_SHARD_SPLITS, ONE_NUMBER, ONE_PRIMARY, OWN_KEY_MOVES, PRIMARY_KEY_MOVES, READ_ONLY},
 };
 
-/// Declares each fault together with the scenario that shows it and the violation that it causes.
+/// Declares each fault together with the scenario that exposes it and the violation that it causes.
 macro_rules! faults {
     ($($(#[$doc:meta])* $fault:ident in $scenario:ident => $violation:ident,)*) => {
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,73 +29,78 @@ struct FaultCase {
 
 faults! {
     // Locks and Prepare.
-    /// A lock has no digest, so a second request under one number takes the first one's lock for its own.
+    /// Locks don't include the transaction's digest, so a second request with the same sequence number mistakes the
+    /// first request's lock for its own.
     LockHasNoDigest in ONE_NUMBER => WrongValue,
-    /// A lock takes a delete for no action, because a delete has no new value.
+    /// A lock treats a delete as if it didn't write, because a delete has no new value.
     DeleteIsNoAction in ONE_PRIMARY => WrongValue,
 
     // Coordinators.
-    /// A coordinator gives up and drops its locks without the primary shard's verdict.
+    /// A coordinator gives up and releases its locks without the primary shard's decision.
     CoordinatorDropsLocks in CROSSING => FalseCompare,
-    /// A coordinator reports a refused Prepare to the client without a Resolve.
+    /// A coordinator reports an abort to the client after a rejected Prepare, without sending a Resolve.
     CoordinatorReportsAbort in ONE_PRIMARY => CommittedAndAborted,
-    /// A second coordinator answers with the values that its own late Prepares read.
+    /// A second coordinator responds to the client with the values that its own, later Prepares read.
     CoordinatorReportsOwnReads in READ_ONLY => WrongAnswer,
-    /// A coordinator commits its locks because the outcome is "committed", though they are not on the list.
+    /// A coordinator commits its locks because the transaction's outcome is "committed", even though they aren't on the
+    /// commit list.
     CommittedMeansCommit in ONE_PRIMARY => WrongValue,
-    /// A coordinator drops its locks because the outcome is "forgotten", though they are on the list.
+    /// A coordinator drops its locks because the transaction's outcome is "forgotten", even though they are on the
+    /// commit list.
     ForgottenMeansDrop in ONE_PRIMARY => WrongValue,
-    /// The primary shard's leader answers a Decide before a majority has the entry, and the entry is lost.
+    /// The primary shard's leader responds to a Decide before the entry reaches a quorum, and the entry is then lost.
     FinishBeforeCommit in ONE_PRIMARY => WrongValue,
 
     // Decide.
-    /// Decide commits a transaction that the primary shard has aborted.
+    /// Decide commits a transaction that the primary shard already aborted.
     DecideIgnoresAbort in ONE_PRIMARY => CommittedAndAborted,
-    /// Decide takes a forgotten transaction for a new one.
+    /// Decide treats a transaction whose outcome was evicted as a new transaction.
     ForgottenIsUndecided in ONE_PRIMARY => CommittedTwice,
-    /// Decide does not look for locks on the primary shard's own keys.
+    /// Decide doesn't check for locks on the primary shard's own keys.
     DecideIgnoresLocks in READ_ONLY => WrongAnswer,
-    /// Decide answers "aborted" for a locked key, and remembers nothing.
+    /// Decide responds with "aborted" because a key is locked, but doesn't record that outcome.
     BusyIsNotRemembered in CROSSING => CommittedAndAborted,
-    /// Decide checks only the primary key, and commits without an own key that a split has moved.
+    /// Decide checks only that the shard owns the primary key, and commits without writing another of its keys that a
+    /// split moved away.
     DecideSkipsMovedKey in OWN_KEY_MOVES => WrongValue,
-    /// Decide remembers "aborted" for a moved key, though the transaction has committed.
+    /// Decide records "aborted" because a split moved a key, even though the transaction already committed.
     MovedKeyUndoesOutcome in OWN_KEY_MOVES => CommittedAndAborted,
 
     // Resolve and recovery.
-    /// Resolve says "drop" for an undecided transaction, and leaves it undecided.
+    /// Resolve responds with "drop" for an undecided transaction's lock, but doesn't record the abort.
     ResolveRemembersNothing in ONE_PRIMARY => WrongValue,
-    /// Resolve gives no verdict on a transaction that the primary shard has not heard of.
+    /// Resolve returns no decision for a transaction that the primary shard has no record of.
     ResolveWaitsForDecide in ONE_PRIMARY => LockStays,
-    /// A deposed leader that has not heard of the commit gives the verdict.
+    /// A deposed leader that is unaware of the commit responds to Resolve from its stale state.
     ResolveFromMemory in ONE_PRIMARY => WrongValue,
-    /// A shard answers a Resolve after a split has moved the primary key away.
+    /// A shard responds to Resolve after a split moved the transaction's primary key to another shard.
     FormerPrimaryAnswers in PRIMARY_KEY_MOVES => WrongValue,
-    /// Recovery looks only at locks, so a lost Forget never comes again.
+    /// Recovery examines only locks and not commit lists, so a lost Forget is never resent.
     RecoverySkipsLists in ONE_PRIMARY => ListStays,
 
-    // Finish, Forget and the list.
-    /// Finish frees any lock of its transaction on the key.
+    // Finish, Forget and the commit list.
+    /// Finish releases any lock that its transaction holds on the key, regardless of the lock's revision.
     FinishIgnoresRevision in ONE_PRIMARY => WrongValue,
-    /// Forget takes all locks of a key off the list.
+    /// Forget removes all of a key's locks from the commit list, regardless of their revision.
     ForgetIgnoresRevision in ONE_PRIMARY => WrongValue,
-    /// A leader that has not applied the Prepare yet says that the lock is gone.
+    /// A leader that hasn't applied the Prepare yet reports that the lock was already released.
     GoneFromMemory in ONE_PRIMARY => WrongValue,
-    /// The list names shards, so one child of a split speaks for the locks of both.
+    /// The commit list names shards instead of locks, so after a split one half can clear the list entry for the locks
+    /// of both halves.
     ListNamesShards in FOREIGN_SHARD_SPLITS => WrongValue,
-    /// The primary shard forgets the list together with the outcome.
+    /// The primary shard discards a transaction's commit list together with its outcome.
     ListGoesWithSession in ONE_PRIMARY => WrongValue,
-    /// A split moves the primary key without its list.
+    /// A split moves the primary key to another shard without moving its commit list.
     ListStaysBehind in PRIMARY_KEY_MOVES => WrongValue,
 
     // Single writes and reads.
-    /// A single write or an expiry changes a locked key.
+    /// A single-key write or an expiry modifies a locked key.
     WriteIgnoresLock in ONE_PRIMARY => WrongValue,
-    /// A leader acknowledges a write early, while a Prepare for its key stands before it in the log.
+    /// A leader acknowledges a write before applying it, even though a Prepare for the same key precedes it in the log.
     EarlyAcknowledgement in ONE_PRIMARY => WrongValue,
-    /// A read answers with the old value at once, though the key has a lock with an action.
+    /// A read returns the old value immediately, even though the key has a write lock.
     ReadDoesNotWait in ONE_PRIMARY => StaleRead,
-    /// A waiting read answers once the transaction has committed, before the Finish.
+    /// A waiting read completes as soon as the transaction commits, before Finish writes the new value.
     ReadWaitsOnlyForCommit in ONE_PRIMARY => StaleRead,
 }
 

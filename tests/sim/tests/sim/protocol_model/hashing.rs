@@ -1,4 +1,4 @@
-//! The hash by which a search remembers a state.
+//! The hash with which the model searches identify visited states.
 
 use std::hash::{Hash, Hasher};
 
@@ -10,7 +10,8 @@ pub(super) fn hash_of<const BYTES_MAX: usize>(state: &impl Hash) -> u64 {
     bytes.finish()
 }
 
-/// Collects a state's fields and hashes them in one go. Hashing each by itself would cost more than the step.
+/// A hasher that buffers a state's fields and hashes them in a single call. Hashing each field separately would cost
+/// more than executing a model step.
 struct StateBytes<const BYTES_MAX: usize> {
     bytes: [u8; BYTES_MAX],
     length: usize,
@@ -26,7 +27,8 @@ impl<const BYTES_MAX: usize> Hasher for StateBytes<BYTES_MAX> {
         self.length += 1;
     }
 
-    /// Only the lengths of arrays and the tags of enums come here. They fit in a byte.
+    /// Writes the value as a single byte. Only array lengths and enum discriminants are hashed as `usize`, and they all
+    /// fit.
     fn write_usize(&mut self, small: usize) {
         self.write_u8(small as u8);
     }

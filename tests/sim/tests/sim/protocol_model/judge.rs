@@ -1,5 +1,6 @@
-//! The judge models a perfect store, in which each transaction happens at one moment. It judges every commit, answer, read and
-//! state by that store. It leaves out fairness: it demands that recovery can end, and not that a transaction commits.
+//! The checker for the transaction model. It compares every commit, response, read and state with an ideal store, in
+//! which each transaction takes effect atomically. It doesn't check fairness: recovery must be able to finish, but no
+//! transaction is required to commit.
 
 use super::{
     Fault, Model,
@@ -10,28 +11,30 @@ use super::{
 
 pub(super) type CheckResult<T = ()> = Result<T, Violation>;
 
-/// Each violation has a planted fault that causes it.
+/// A correctness violation in the transaction model. For each kind, there is an injected fault that causes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Violation {
-    /// A key has lost a committed write, or shows a write that is not committed.
+    /// A key lost a committed write, or exposes an uncommitted write.
     WrongValue,
-    /// A transaction committed while one of its compares was false.
+    /// A transaction committed even though one of its comparisons was false.
     FalseCompare,
     CommittedTwice,
-    /// A transaction committed, and its client may hear that it did not.
+    /// A transaction committed, but its client may receive a response saying that it aborted.
     CommittedAndAborted,
-    /// The client hears "committed" without a commit, or with values of another moment.
+    /// The client receives "committed" for a transaction that didn't commit, or with read values from a different point
+    /// in time.
     WrongAnswer,
-    /// A read answers with a value that was not the truth at any moment of the read.
+    /// A read returns a value that the key didn't have at any point during the read.
     StaleRead,
-    /// Recovery can't free a lock.
+    /// Transaction recovery can't release a lock.
     LockStays,
-    /// Recovery can't empty a list.
+    /// Transaction recovery can't empty a commit list.
     ListStays,
 }
 
 impl Model {
-    /// The transaction happens in the perfect store.
+    /// Applies a committing transaction to the ideal store. Fails if the transaction already committed or one of its
+    /// comparisons is false.
     pub(super) fn judge_commit(&self, state: &mut State, txn: usize) -> CheckResult {
         let uses = &self.scenario.transactions[txn].uses;
         let reads = [A, B, C].map(|key| uses[key].read(state.keys[key].truth));
@@ -45,7 +48,8 @@ impl Model {
         Ok(())
     }
 
-    /// The client hears the primary shard's outcome. The outcome of a commit may be that of another request under the same number.
+    /// Checks the outcome that the primary shard returns to the client. A committed outcome may belong to another
+    /// request with the same sequence number.
     pub(super) fn judge_answer(&self, state: &mut State, txn: usize, outcome: Outcome) -> CheckResult {
         state.fates[txn].reported_aborted |= outcome == Outcome::Aborted;
         let Outcome::Committed(reads) = outcome else { return Ok(()) };
@@ -55,7 +59,7 @@ impl Model {
         ensure(is_true, Violation::WrongAnswer)
     }
 
-    /// Judges the state as it is, and then as recovery would leave it.
+    /// Checks the invariants of a state, both as it is and as transaction recovery would leave it.
     pub(super) fn judge_state(&self, state: &State) -> CheckResult {
         for fate in &state.fates {
             ensure(!(fate.committed.is_some() && fate.reported_aborted), Violation::CommittedAndAborted)?;
@@ -64,7 +68,8 @@ impl Model {
         self.judge_recovery(state)
     }
 
-    /// Each key holds its truth, or has a listed lock that will write it.
+    /// Checks that each key either has the same value as in the ideal store, or has a lock on a commit list that will
+    /// write that value.
     fn judge_values(&self, state: &State) -> CheckResult {
         for (at, key) in state.keys.iter().enumerate() {
             let committer = key.holder().filter(|_| key.lock(key.newest).is_listed);
@@ -74,8 +79,9 @@ impl Model {
         Ok(())
     }
 
-    /// All coordinators die now. Recovery must free each lock while the others stay, so no deadlock exists and every read ends.
-    /// It must also free all locks in a row, and leave true values and empty lists.
+    /// Checks that recovery succeeds if all coordinators crash in this state. It must be able to release each lock
+    /// while the other locks remain, which shows that there is no deadlock and that every read terminates. It must also
+    /// be able to release all locks in sequence, leaving correct values and empty commit lists.
     fn judge_recovery(&self, state: &State) -> CheckResult {
         let mut end = *state;
         for key in 0..KEYS {
@@ -89,11 +95,11 @@ impl Model {
         self.judge_values(&end)
     }
 
-    /// Recovery frees the key with one Resolve and one Finish.
+    /// Runs recovery for the lock on `key`, if there is one, and checks that one Resolve and one Finish release it.
     fn recover_lock(&self, state: &mut State, key: usize) -> CheckResult {
         let Some(txn) = state.keys[key].holder() else { return Ok(()) };
         let name = LockName { key, revision: state.keys[key].newest };
-        // The Finishes of the dead coordinators are lost.
+        // Finish messages from the crashed coordinators are lost.
         let lock = state.keys[key].lock_mut(name.revision);
         lock.may_commit = false;
         lock.may_drop = false;
@@ -106,7 +112,7 @@ impl Model {
     }
 }
 
-/// Updates the note of a waiting read after a step.
+/// Updates `value_was_true` for the waiting read, if any, after a step from `before` to `after`.
 pub(super) fn follow_read(before: &State, after: &mut State) {
     if let Some(read) = &mut after.read {
         let (old, new) = (&before.keys[usize::from(read.key)], &after.keys[usize::from(read.key)]);
@@ -114,7 +120,7 @@ pub(super) fn follow_read(before: &State, after: &mut State) {
     }
 }
 
-/// A read answers with the key's present value.
+/// Checks a read that returns the key's current value. That value must have been correct at some point during the read.
 pub(super) fn judge_read(value_was_true: bool) -> CheckResult {
     ensure(value_was_true, Violation::StaleRead)
 }

@@ -1,41 +1,47 @@
-//! An exhaustive model of transactions over shards. It shares no code with kv-core, so it checks the rules and not their
-//! implementation. A change of the rules in kv-core needs the same change in `rules.rs`. The cut of snapshots and backups
-//! has a model of its own in `cut/`.
+//! An exhaustive model of cross-shard transactions. It shares no code with kv-core, so it checks the protocol's rules
+//! and not their implementation. Any change to the rules in kv-core must also be made in `rules.rs`. The cut protocol
+//! for snapshots and backups has its own model in `cut/`.
 //!
 //! # The protocol
 //!
-//! The *primary shard* of a transaction is the shard that owns its primary key. The other shards of its keys are *foreign*.
+//! A transaction's *primary shard* is the shard that owns its primary key. The shards that own its other keys are
+//! *foreign*.
 //!
-//! 1. A *coordinator* sends **Prepare** to each foreign shard. The shard gives each key a *lock* and reads it.
-//! 2. The coordinator sends **Decide** to the primary shard, with the locks and the values read. This entry is the commit. The primary shard
-//!    changes its own keys, remembers the outcome in the session, and puts the locks that write on its *list*.
-//! 3. **Resolve** aborts a transaction that is undecided. A coordinator sends it to give up. *Recovery* sends it for an old lock.
-//! 4. Decide and Resolve give a verdict on each lock that they name: commit if it is on the list, else drop.
-//! 5. **Finish** carries out the verdict in the key's shard. **Forget** then takes the lock off the list.
+//! 1. A *coordinator* sends **Prepare** to each foreign shard. The shard *locks* and reads each key.
+//! 2. The coordinator sends **Decide** to the primary shard, with the locks and the values read. This log entry is the
+//!    commit point. The primary shard updates its own keys, records the outcome in the client's session, and adds the
+//!    write locks to its *commit list*.
+//! 3. **Resolve** aborts a transaction if it is still undecided. A coordinator sends it to give up, and *recovery*
+//!    sends it for an old lock.
+//! 4. Decide and Resolve return a *verdict* for each lock that they name: commit if the lock is on the commit list, and
+//!    drop otherwise.
+//! 5. **Finish** applies the verdict in the key's shard. **Forget** then removes the lock from the commit list.
 //!
-//! The protocol is safe for two reasons. No shard frees a lock of an undecided transaction. After the decision, the list alone
-//! says which locks commit.
+//! The protocol is safe for two reasons. No shard releases a lock of an undecided transaction, and after the decision,
+//! the commit list alone determines which locks commit.
 //!
-//! # Modelled
+//! # What is modelled
 //!
-//! A shard is one log, and applies an entry in one step. The network never takes a message away, so a message may arrive late,
-//! twice, or never. A coordinator therefore needs no state: it may act on any answer that any coordinator ever got. This covers
-//! any number of coordinators, and deposed leaders too. Reads, single writes, splits and the loss of a session come at any moment.
+//! A shard is a single log, and applies an entry in one step. Messages are never removed from the network, so a message
+//! may arrive late, twice or never. A coordinator therefore needs no state: it may act on any response that any
+//! coordinator ever received. This covers any number of coordinators, as well as deposed leaders. Reads, single-key
+//! writes, splits and the loss of a session can occur at any time.
 //!
-//! # Judged
+//! # What is checked
 //!
-//! Beside each key's value stands its *truth*, the value that a perfect store would hold. A transaction changes the truth at its
-//! commit. The judge compares all answers with the truth, and runs recovery from every state. `judge.rs` lists the violations.
+//! In addition to its value, each key has a *truth*, which is the value that an ideal store would hold. A transaction
+//! updates the truth when it commits. The checker compares all responses with the truth, and runs recovery from every
+//! state. `judge.rs` lists the violations.
 //!
-//! # Left out
+//! # What is not modelled
 //!
-//! Raft, time, bounds of bytes, scans, watches, the order of revisions, and progress under contention.
+//! Raft, time, size limits, scans, watches, the order of revisions, and liveness under contention.
 //!
 //! # Running it
 //!
-//! `cargo test --workspace --test sim protocol_model` walks the smallest scenarios and plants the faults. With
-//! `-- --nocapture` it prints the shortest trace of each fault. `.ci/run` adds the slow scenarios, and `.ci/long model`
-//! the large ones.
+//! `cargo test --workspace --test sim protocol_model` explores the smallest scenarios and injects the faults. With
+//! `-- --nocapture`, it prints the shortest trace for each fault. `.ci/run` adds the slow scenarios, and
+//! `.ci/long model` adds the large ones.
 
 mod cut;
 mod faults;
@@ -51,7 +57,7 @@ mod tests;
 use faults::Fault;
 use scenario::Scenario;
 
-/// The rules of the protocol in one scenario, with at most one planted fault.
+/// A model of the transaction protocol for one scenario, optionally with one injected fault.
 struct Model {
     scenario: Scenario,
     fault: Option<Fault>,

@@ -1,7 +1,8 @@
-//! The rules model how a shard applies each entry and serves a read. They hand every commit and every answer to the judge. They
-//! leave out refusals for load or size, and those by which readers give way to writers: they act like a lost message or a Resolve.
+//! The rules by which a shard in the model applies each log entry and serves reads. Every commit and every response is
+//! passed to the checker. Rejections due to load or size, and those that make readers yield to writers, aren't
+//! modelled, because they are equivalent to a lost message or a Resolve.
 //!
-//! Each `self.has(Fault::…)` is a planted fault. Take it as `false` to read the protocol.
+//! Each `self.has(Fault::…)` is an injected fault. To see the correct protocol, read it as `false`.
 
 use super::{
     Fault, Model,
@@ -30,7 +31,7 @@ impl Model {
         Ok(state)
     }
 
-    /// A foreign shard locks all of the transaction's keys that it owns, or none.
+    /// Applies a Prepare in a non-primary shard, which locks either all of the requested keys or none of them.
     fn prepare(&self, state: &mut State, txn: usize, shard: usize, mut keys: [bool; KEYS]) {
         let uses = &self.scenario.transactions[txn].uses;
         for at in 0..KEYS {
@@ -40,7 +41,7 @@ impl Model {
             } else if self.map(state)[at] != shard {
                 return;
             } else if key.holder().is_some_and(|holder| self.is_same_identity(txn, holder)) {
-                // The key keeps its lock and gives the same answer again.
+                // On a duplicate Prepare, the key keeps its lock and the response is the same.
                 keys[at] = false;
             } else if key.is_locked || !uses[at].accepts(key.value) {
                 state.fates[txn].reported_aborted |= self.has(Fault::CoordinatorReportsAbort);
@@ -63,7 +64,8 @@ impl Model {
         }
     }
 
-    /// The primary shard decides an undecided transaction. It answers with the outcome, and with a verdict on each lock.
+    /// Applies a Decide in the primary shard, which commits or aborts the transaction if it is still undecided. The
+    /// response carries the outcome and a verdict for each lock.
     fn decide(&self, state: &mut State, txn: usize, shard: usize, locks: NamedLocks) -> CheckResult {
         if self.primary(state, txn) != shard {
             return Ok(());
@@ -115,7 +117,8 @@ impl Model {
         self.judge_answer(state, txn, outcome)
     }
 
-    /// The primary shard changes its own keys and lists the locks that write. The Decide carries the values that the Prepares read.
+    /// Commits a transaction in its primary shard: updates that shard's own keys and adds the write locks to the commit
+    /// list. Returns the values read, which for locked keys are those that the Prepares read and the Decide carries.
     fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> CheckResult<Reads> {
         self.judge_commit(state, txn)?;
         let map = self.map(state);
@@ -128,13 +131,14 @@ impl Model {
                 return key.lock(revision).read;
             }
             let read = uses.read(key.value);
-            // A shard can't change a key that it does not own.
+            // A shard can't modify a key that it doesn't own.
             key.value = uses.action.filter(|_| map[at] == primary).unwrap_or(key.value);
             read
         }))
     }
 
-    /// The primary shard aborts an undecided transaction, even if its own keys are locked. It answers like Decide.
+    /// Applies a Resolve in the primary shard, which aborts the transaction if it is still undecided, even if the
+    /// shard's own keys are locked. The response is the same as for Decide.
     pub(super) fn resolve(&self, state: &mut State, txn: usize, shard: usize, lock: Option<LockName>) -> CheckResult {
         let is_primary = self.primary(state, txn) == shard;
         if !is_primary && !self.has(Fault::FormerPrimaryAnswers) {
@@ -164,7 +168,8 @@ impl Model {
         }
     }
 
-    /// The key's shard frees the lock, if it still has this very lock.
+    /// Applies a Finish in the key's shard. If the key still has exactly this lock, releases it, and on a commit also
+    /// writes the new value.
     pub(super) fn finish(&self, state: &mut State, name: LockName, verdict: Verdict) {
         let key = &mut state.keys[name.key];
         let txn = key.lock(name.revision).owner();
@@ -181,7 +186,7 @@ impl Model {
         }
     }
 
-    /// The primary shard takes a lock that is gone off its list.
+    /// Applies a Forget in the primary shard, which removes a released lock from the commit list.
     pub(super) fn forget(&self, state: &mut State, name: LockName) {
         let lock = state.keys[name.key].lock_mut(name.revision);
         lock.is_listed = false;
@@ -198,7 +203,7 @@ impl Model {
         }
     }
 
-    /// A single write or an expiry changes nothing on a locked key, and comes again later.
+    /// Applies a single-key write or an expiry. If the key is locked, the write has no effect and is retried later.
     fn write(&self, state: &mut State, index: usize, key: usize, value: Value) {
         let key = &mut state.keys[key];
         let is_applied = !key.is_locked || self.has(Fault::WriteIgnoresLock);
@@ -211,7 +216,8 @@ impl Model {
         }
     }
 
-    /// A read looks at the key's shard, and never asks the primary shard. It answers at once unless the key has a lock with an action.
+    /// Starts a read, which consults only the key's shard and never the primary shard. The read completes immediately
+    /// unless the key has a write lock.
     fn begin_read(&self, state: &mut State, at: usize) -> CheckResult {
         let key = &state.keys[at];
         let value_was_true = key.value == key.truth;
@@ -223,7 +229,8 @@ impl Model {
         judge::judge_read(value_was_true)
     }
 
-    /// The read answers with the key's value once the lock that it met is gone. It ignores any later lock.
+    /// Completes the waiting read with the key's value, if the lock that blocked it was released. Any later lock on the
+    /// key is ignored.
     fn end_read(&self, state: &mut State) -> CheckResult {
         let Some(read) = state.read else { return Ok(()) };
         let key = &state.keys[usize::from(read.key)];
@@ -235,7 +242,8 @@ impl Model {
         judge::judge_read(read.value_was_true)
     }
 
-    /// The primary shard evicts the session, or the client raises its floor. The list stays.
+    /// Discards a transaction's recorded outcome, as happens when the primary shard evicts the session or the client
+    /// raises the session's floor. The commit list is retained.
     fn drop_outcome(&self, state: &mut State, txn: usize) {
         state.sessions[self.primary(state, txn)][self.scenario.transactions[txn].number] = Outcome::Forgotten;
         if self.has(Fault::ListGoesWithSession) {
@@ -243,7 +251,8 @@ impl Model {
         }
     }
 
-    /// Locks follow their keys, and lists follow their primary shard keys. Both children get the whole session.
+    /// Applies the next shard split. Locks move with their keys, and commit lists move with their primary keys. Both
+    /// halves get a full copy of the session.
     fn split(&self, state: &mut State) {
         let old = self.map(state);
         state.splits_done += 1;
@@ -256,13 +265,14 @@ impl Model {
         }
     }
 
-    /// Whether a lock of `other` passes for a lock of `txn`.
+    /// Returns whether a lock held by transaction `other` is treated as belonging to transaction `txn`.
     pub(super) fn is_same_identity(&self, txn: usize, other: usize) -> bool {
         let without_digest = |txn: usize| (self.primary_key(txn), self.scenario.transactions[txn].number);
         txn == other || (self.has(Fault::LockHasNoDigest) && without_digest(txn) == without_digest(other))
     }
 
-    /// The value that the transaction's lock will write.
+    /// Returns the value that the transaction's lock on `key` will write, or `None` if the transaction doesn't write
+    /// the key.
     fn action(&self, txn: usize, key: usize) -> Option<Value> {
         let action = self.scenario.transactions[txn].uses[key].action;
         action.filter(|&value| value != ABSENT || !self.has(Fault::DeleteIsNoAction))
@@ -285,7 +295,7 @@ fn verdict_of_list(state: &State, lock: LockName) -> Verdict {
     if state.keys[lock.key].lock(lock.revision).is_listed { Verdict::Commit } else { Verdict::Drop }
 }
 
-/// Takes the locks that `is_chosen(key, owner)` accepts off their lists. Only faults do this.
+/// Removes every lock for which `is_chosen(key, owner)` is true from its commit list. Only injected faults call this.
 fn unlist(state: &mut State, is_chosen: impl Fn(usize, usize) -> bool) {
     for (at, key) in state.keys.iter_mut().enumerate() {
         for lock in &mut key.locks {

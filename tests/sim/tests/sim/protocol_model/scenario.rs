@@ -1,47 +1,51 @@
-//! A scenario models the input of a run: transactions, single writes and splits. It judges nothing, and it leaves out the order
-//! of events, because the search tries every order.
+//! Scenarios, which define the input of a model run: transactions, single-key writes and splits. A scenario contains no
+//! checks and doesn't specify the order of events, because the search tries every order.
 
-/// The keys are a, b and c.
+/// Number of keys in the model. They are named a, b and c.
 pub(super) const KEYS: usize = 3;
-/// The most transactions in a scenario.
+/// Maximum number of transactions in a scenario.
 pub(super) const TRANSACTIONS_MAX: usize = 3;
-/// The most single writes in a scenario.
+/// Maximum number of single-key writes in a scenario.
 pub(super) const WRITES_MAX: usize = 2;
-/// The most shards in a scenario, with those that splits make.
+/// Maximum number of shards in a scenario, including those created by splits.
 pub(super) const SHARDS_MAX: usize = 3;
-/// The highest [`Scenario::locks_per_key`].
+/// Maximum value of [`Scenario::locks_per_key`].
 pub(super) const LOCKS_MAX: usize = 4;
 
 pub(super) const A: usize = 0;
 pub(super) const B: usize = 1;
 pub(super) const C: usize = 2;
 
-/// Each put in a scenario has a value of its own, so a value also stands for its revision.
+/// The value of a key in the model. Each put in a scenario writes a distinct value, so a value also identifies its
+/// revision.
 pub(super) type Value = u8;
 pub(super) const ABSENT: Value = 0;
-/// Every key holds this value at first.
+/// The initial value of every key.
 pub(super) const INITIAL: Value = 1;
 
-/// The shard that owns each key.
+/// A shard map in the model: for each key, the index of the shard that owns it.
 pub(super) type Map = [usize; KEYS];
 
 #[derive(Clone, Copy)]
 pub(super) struct Scenario {
     pub(super) transactions: &'static [Transaction],
-    /// The first map, and the map after each split.
+    /// The initial shard map, followed by the map after each split.
     pub(super) maps: &'static [Map],
-    /// Single writes as (key, value). Each happens once. A write of [`ABSENT`] is a delete or an expiry.
+    /// The single-key writes, as (key, value) pairs. Each is applied once. Writing [`ABSENT`] represents a delete or an
+    /// expiry.
     pub(super) writes: &'static [(usize, Value)],
-    /// A key that has had this many locks ignores further Prepares. No other bound limits how often a message arrives.
+    /// Maximum number of times that a key can be locked, after which it ignores further Prepares. This is the only
+    /// limit on how often a message is delivered.
     pub(super) locks_per_key: u8,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Transaction {
-    /// Its number in the client's session. Only a faulty client gives two requests one number.
+    /// The transaction's sequence number in the client's session. Only a buggy client gives two requests the same
+    /// number.
     pub(super) number: usize,
     pub(super) uses: [KeyAccess; KEYS],
-    /// The first key that it writes, or its first key if it writes none.
+    /// The transaction's primary key: the first key that it writes, or its first key if it is read-only.
     pub(super) primary_key: usize,
 }
 
@@ -54,13 +58,13 @@ pub(super) const fn transaction(number: usize, uses: [KeyAccess; KEYS]) -> Trans
     Transaction { number, uses, primary_key }
 }
 
-/// A transaction's use of one key.
+/// Describes how a transaction compares, reads and writes one key.
 #[derive(Clone, Copy)]
 pub(super) struct KeyAccess {
-    /// The key must hold this value.
+    /// The value that the key must have for the transaction to commit, if any.
     pub(super) compare: Option<Value>,
     pub(super) reads: bool,
-    /// The key gets this value.
+    /// The value that the transaction writes to the key, if any.
     pub(super) action: Option<Value>,
 }
 
@@ -89,12 +93,12 @@ impl KeyAccess {
         self.compare.is_some() || self.reads || self.action.is_some()
     }
 
-    /// Whether the compare holds for this value.
+    /// Returns whether `value` satisfies this access's comparison. Always true if there is no comparison.
     pub(super) fn accepts(self, value: Value) -> bool {
         self.compare.is_none_or(|required| required == value)
     }
 
-    /// The answer for a key that holds this value.
+    /// Returns the read result for a key that holds `value`, or `None` if the transaction doesn't read the key.
     pub(super) fn read(self, value: Value) -> Option<Value> {
         self.reads.then_some(value)
     }

@@ -1,8 +1,9 @@
-//! The search models every order of events: it visits all states of a scenario, nearest first, so its traces are the shortest.
-//! It has the judge look at each state and each step.
+//! A breadth-first search over all states of a scenario, which covers every order of events and yields the shortest
+//! traces. It runs the checker on every state and every step.
 //!
-//! It remembers a state by a hash of 64 bits, so a collision would leave out the states behind it. The chance of a collision is
-//! below 1 in 10^7 for a million states, and about 1 in 4,000 for a hundred million.
+//! Visited states are identified by a 64-bit hash, so a collision would skip the states reachable only through the
+//! colliding state. The probability of a collision is below 1 in 10^7 for a million states, and about 1 in 4,000 for a
+//! hundred million.
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
@@ -11,26 +12,28 @@ use std::{
 
 use super::{Model, hashing, judge::Violation, scenario::TRANSACTIONS_MAX, state::State, steps::Step};
 
-/// The result of a search that found nothing.
+/// Statistics of an exhaustive search that found no violation.
 pub(super) struct Coverage {
     pub(super) states: usize,
-    /// Whether each transaction commits in some run. A protocol that never commits would pass the judge too.
+    /// For each transaction, whether it commits in at least one execution. Tests check this because a protocol that
+    /// never commits would also pass the checker.
     pub(super) commits: [bool; TRANSACTIONS_MAX],
 }
 
-/// The shortest way to a violation.
+/// A violation, with the shortest sequence of steps that leads to it.
 pub(super) struct Trace {
     steps: Vec<(Step, State)>,
-    /// The step that the judge refused. Without one, the judge refused the last state or the recovery from it.
+    /// The step that the checker rejected, or `None` if it rejected the last state or the recovery from that state.
     refused: Option<Step>,
     violation: Violation,
 }
 
-/// Each visited state's hash, with the hash of the state before it.
+/// Maps the hash of each visited state to the hash of its predecessor.
 type Parents = HashMap<u64, u64>;
 
 impl Model {
-    /// Stops at the first violation that is wanted. Any other violation only ends the run that has it.
+    /// Explores all reachable states, and returns a trace for the first violation that `is_wanted` accepts. Any other
+    /// violation only prunes the execution in which it occurs.
     pub(super) fn search(&self, is_wanted: impl Fn(Violation) -> bool) -> Result<Coverage, Trace> {
         let first = hash_of(&State::first());
         let mut parents = Parents::from([(first, first)]);
@@ -69,7 +72,7 @@ impl Model {
         Ok(Coverage { states: parents.len(), commits })
     }
 
-    /// Walks from the first state to the state with the hash `last` again, and notes the steps.
+    /// Reconstructs the trace to the state with the hash `last`, by replaying the steps from the initial state.
     fn trace(&self, parents: &Parents, last: u64, refused: Option<Step>, violation: Violation) -> Trace {
         let parent_of = |hash: &u64| Some(parents[hash]).filter(|parent| parent != hash);
         let hashes: Vec<u64> = std::iter::successors(Some(last), parent_of).collect();

@@ -1,5 +1,6 @@
-//! A state models the shards' replicated data and all messages that may still arrive. It also holds the judge's notes, which no
-//! rule reads. It leaves out a leader's memory: a leader may lose that at any moment, so no rule may need it.
+//! The state of the transaction model: the shards' replicated data, and all messages that may still be delivered. It
+//! also holds the checker's bookkeeping, which no protocol rule reads. A leader's in-memory state isn't modelled,
+//! because it can be lost at any time and so no rule may depend on it.
 
 use std::fmt;
 
@@ -7,24 +8,26 @@ use super::scenario::{INITIAL, KEYS, LOCKS_MAX, SHARDS_MAX, TRANSACTIONS_MAX, Va
 
 pub(super) const KEY_NAMES: [char; KEYS] = ['a', 'b', 'c'];
 
-/// The revision that a Prepare drew. Together with the key's position it names a lock. The model counts each key's locks from 1,
-/// so it assumes that no key gets two locks with one revision, even across a split.
+/// The revision that a Prepare assigned to a lock. Together with the key's position, it identifies the lock. The model
+/// numbers each key's locks from 1, so it assumes that a key never gets two locks with the same revision, even across a
+/// split.
 pub(super) type Revision = u8;
 
-/// The values of the keys that a transaction reads.
+/// For each key, the value that a transaction read, or `None` if it doesn't read that key.
 pub(super) type Reads = [Option<Value>; KEYS];
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
-    /// A key takes its locks along in a split, so the keys stand apart from the shards.
+    /// The state of each key. Keys are stored separately from shards, because a key's locks move with it in a split.
     pub(super) keys: [Key; KEYS],
-    /// The client's session in each shard, with an outcome for each number.
+    /// The client's session in each shard, which holds an outcome for each sequence number.
     pub(super) sessions: [[Outcome; TRANSACTIONS_MAX]; SHARDS_MAX],
     pub(super) splits_done: u8,
     pub(super) writes_done: [bool; WRITES_MAX],
-    /// Reads change nothing, so one read at a time stands for all.
+    /// The read that is waiting for a lock, if any. Reads have no side effects, so modelling one at a time is
+    /// sufficient.
     pub(super) read: Option<WaitingRead>,
-    /// The judge's notes on each transaction.
+    /// The checker's record of what happened to each transaction.
     pub(super) fates: [TransactionStatus; TRANSACTIONS_MAX],
 }
 
@@ -37,12 +40,12 @@ impl State {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) value: Value,
-    /// The judge's note: a perfect store would hold this value.
+    /// The value that the key would have in an ideal store. Used only by the checker.
     pub(super) truth: Value,
     pub(super) is_locked: bool,
-    /// The revision of the newest lock, or 0 before the first.
+    /// The revision of the key's most recent lock, or 0 if the key was never locked.
     pub(super) newest: Revision,
-    /// All locks that the key ever had. Late messages still name those that are gone.
+    /// All locks that the key ever had. Released locks are kept because delayed messages can still refer to them.
     pub(super) locks: [ModelLock; LOCKS_MAX],
 }
 
@@ -55,12 +58,12 @@ impl Key {
         &mut self.locks[usize::from(revision) - 1]
     }
 
-    /// Whether this very lock is on the key.
+    /// Returns whether the key is currently locked by the lock with this revision.
     pub(super) fn holds(&self, revision: Revision) -> bool {
         self.is_locked && self.newest == revision
     }
 
-    /// The transaction that has a lock on the key.
+    /// Returns the index of the transaction that currently holds a lock on the key, if any.
     pub(super) fn holder(&self) -> Option<usize> {
         self.is_locked.then(|| self.lock(self.newest).owner())
     }
@@ -68,13 +71,14 @@ impl Key {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct ModelLock {
-    /// The whole identity of the transaction: the position of its primary key, its session, its number and its digest.
+    /// The index of the transaction that owns the lock. It represents the transaction's full identity: primary key
+    /// position, session, sequence number and digest.
     pub(super) transaction: u8,
-    /// The value that the Prepare read.
+    /// The value that the Prepare read when it took the lock, if the transaction reads the key.
     pub(super) read: Option<Value>,
-    /// Whether the lock is on its primary shard's list. The list follows the primary key in a split.
+    /// Whether the lock is on its primary shard's commit list. In a split, the list moves with the primary key.
     pub(super) is_listed: bool,
-    /// Whether a Finish with each verdict is in the network.
+    /// Whether a Finish that commits this lock is in flight. `may_drop` is the equivalent for a Finish that drops it.
     pub(super) may_commit: bool,
     pub(super) may_drop: bool,
 }
@@ -92,39 +96,43 @@ impl ModelLock {
     }
 }
 
-/// The primary shard's word on a lock.
+/// The primary shard's decision on whether a lock's write is committed or dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Commit,
     Drop,
 }
 
-/// A session's memory of one number. It has no digest, so a second request under the number gets the first one's outcome.
+/// The outcome that a session records for one sequence number. It doesn't include the request's digest, so a second
+/// request with the same number gets the first request's outcome.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Outcome {
     #[default]
     Undecided,
     Committed(Reads),
-    /// A compare failed, a key was locked or had moved, or a Resolve came first.
+    /// The transaction aborted because a comparison failed, a key was locked or moved by a split, or a Resolve arrived
+    /// before the Decide.
     Aborted,
-    /// The shard has evicted the session, or the session's floor has passed the number.
+    /// The outcome is no longer known, because the shard evicted the session or the session's floor passed the sequence
+    /// number.
     Forgotten,
 }
 
-/// A read that met a lock with an action.
+/// A read that is waiting for a write lock on its key to be released.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct WaitingRead {
     pub(super) key: u8,
     pub(super) revision: Revision,
-    /// The judge's note: the key's present value was the truth at some moment since the read began.
+    /// Whether the key's current value matched the ideal store at some point since the read began. Used only by the
+    /// checker.
     pub(super) value_was_true: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct TransactionStatus {
-    /// The transaction has committed, and the keys that it reads had this truth then.
+    /// If the transaction committed, the values that its read keys had in the ideal store at the time of the commit.
     pub(super) committed: Option<Reads>,
-    /// The client may have heard that the transaction will never commit.
+    /// Whether the client may have received a response saying that the transaction will never commit.
     pub(super) reported_aborted: bool,
 }
 

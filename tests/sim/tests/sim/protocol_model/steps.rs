@@ -1,5 +1,5 @@
-//! The steps model the senders and the network: they are all that may happen next in a state. This file judges nothing. It leaves
-//! out timers and the senders' good sense, so a coordinator may give up or begin again at any moment.
+//! Enumerates the steps that can occur next in a state, which models the senders and the network. This file contains no
+//! checks. Timers and sensible sender behaviour aren't modelled, so a coordinator may give up or restart at any time.
 
 use std::fmt;
 
@@ -9,17 +9,19 @@ use super::{
     state::{KEY_NAMES, Key, Revision, State, Verdict},
 };
 
-/// The name of a lock. A trace writes the second lock of the key b as `b2`.
+/// Identifies a lock by its key and revision. Traces print the second lock on key b as `b2`.
 #[derive(Clone, Copy)]
 pub(super) struct LockName {
     pub(super) key: usize,
     pub(super) revision: Revision,
 }
 
-/// A Decide names a lock for each foreign key. It takes the transaction's other keys for the primary shard's own.
+/// The locks that a Decide carries: a revision for each key outside the primary shard. The transaction's remaining keys
+/// are treated as belonging to the primary shard.
 pub(super) type NamedLocks = [Option<Revision>; KEYS];
 
-/// A shard applies an entry or serves a read. The sender chose `shard` by a map that may be out of date.
+/// A state transition of the transaction model, in which a shard applies a log entry or serves a read. The sender chose
+/// `shard` using a shard map that may be stale.
 #[derive(Clone, Copy)]
 pub(super) enum Step {
     Prepare { txn: usize, shard: usize, keys: [bool; KEYS] },
@@ -35,7 +37,7 @@ pub(super) enum Step {
 }
 
 impl Model {
-    /// Replaces `steps` with all steps that may come next. Many of them change nothing.
+    /// Replaces the contents of `steps` with all steps that can occur next in `state`. Many of them have no effect.
     pub(super) fn list_steps(&self, state: &State, steps: &mut Vec<Step>) {
         steps.clear();
         for txn in 0..self.scenario.transactions.len() {
@@ -66,7 +68,8 @@ impl Model {
         }
     }
 
-    /// The steps of all coordinators that go by one map.
+    /// Appends the steps that any coordinator of transaction `txn` can take if it routes by the shard map with index
+    /// `map`.
     fn coordinator_steps(&self, state: &State, txn: usize, map: usize, steps: &mut Vec<Step>) {
         let transaction = &self.scenario.transactions[txn];
         let map = &self.scenario.maps[map];
@@ -79,7 +82,7 @@ impl Model {
         }
         steps.push(Step::Resolve { txn, shard: primary, lock: None });
 
-        // For each foreign key, a coordinator may know any lock that the transaction ever had there.
+        // For each foreign key, a coordinator may know of any lock that the transaction ever held on it.
         let mut choices: Vec<NamedLocks> = vec![[None; KEYS]];
         for key in (0..KEYS).filter(|&key| transaction.uses[key].is_used() && map[key] != primary) {
             for mut locks in std::mem::take(&mut choices) {
@@ -94,7 +97,7 @@ impl Model {
         steps.extend(choices.into_iter().map(|locks| Step::Decide { txn, shard: primary, locks }));
     }
 
-    /// The steps that name one lock. They come from a coordinator or from recovery.
+    /// Appends the Resolve, Finish and Forget steps for one lock, which a coordinator or recovery may send.
     fn lock_steps(&self, state: &State, name: LockName, steps: &mut Vec<Step>) {
         let lock = state.keys[name.key].lock(name.revision);
         let txn = lock.owner();
@@ -109,14 +112,15 @@ impl Model {
         if lock.may_drop {
             steps.push(Step::Finish { lock: name, verdict: Verdict::Drop });
         }
-        // Only an applied Finish says that a lock is gone.
+        // A lock is reported as released only after a Finish was applied.
         let is_said_gone = !state.keys[name.key].holds(name.revision) || self.has(Fault::GoneFromMemory);
         if is_said_gone {
             steps.push(Step::Forget { lock: name });
         }
     }
 
-    /// A Finish for a lock that is gone changes nothing. The model keeps no such Finish, which saves most of its states.
+    /// Returns whether the model has to track Finish messages for this lock. A Finish for a released lock has no
+    /// effect, and omitting such messages eliminates most of the model's states.
     pub(super) fn needs_verdicts(&self, key: &Key, revision: Revision) -> bool {
         key.holds(revision) || self.has(Fault::FinishIgnoresRevision)
     }

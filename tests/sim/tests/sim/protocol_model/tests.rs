@@ -1,14 +1,15 @@
-//! The scenarios model the situations in which the protocol is most likely to break. A test judges all states of one scenario.
-//! The small scenarios leave out some keys and locks to run in seconds. The large ones have more of both, and run only on demand.
+//! Scenarios for the situations in which the transaction protocol is most likely to break. Each test checks all states
+//! of one scenario. The small scenarios use fewer keys and locks so that they run in seconds. The large ones have more
+//! of both, and run only on demand.
 //!
-//! A row of a transaction and a row of a map have one column for each of the keys a, b and c.
+//! The arrays that define a transaction or a shard map have one element for each of the keys a, b and c.
 
 use super::{
     Model,
     scenario::{A, ABSENT, B, C, DELETE, INITIAL, READ, Scenario, UNUSED, put, require, transaction},
 };
 
-/// Both transactions have the primary key a, so their locks on b share one list.
+/// A scenario in which both transactions have the primary key a, so their locks on b share one commit list.
 pub(super) const ONE_PRIMARY: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), UNUSED]), transaction(1, [put(3), DELETE, UNUSED])],
     maps: &[[0, 1, 1]],
@@ -16,7 +17,8 @@ pub(super) const ONE_PRIMARY: Scenario = Scenario {
     locks_per_key: 4,
 };
 
-/// Each transaction requires the old value of the other one's primary key, so at most one may commit.
+/// A scenario in which each transaction requires the initial value of the other's primary key, so at most one of them
+/// may commit.
 pub(super) const CROSSING: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), require(INITIAL), UNUSED]),
@@ -27,7 +29,7 @@ pub(super) const CROSSING: Scenario = Scenario {
     locks_per_key: 4,
 };
 
-/// The primary shard of T0 splits, and the primary key a goes to the new shard.
+/// A scenario in which the primary shard of T0 splits, and the primary key a moves to the new shard.
 pub(super) const PRIMARY_KEY_MOVES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), put(2)]), transaction(1, [UNUSED, put(3).and_read(), READ])],
     maps: &[[0, 0, 1], [2, 0, 1]],
@@ -35,7 +37,7 @@ pub(super) const PRIMARY_KEY_MOVES: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// The primary shard of T0 splits, and its own key b goes to the new shard.
+/// A scenario in which the primary shard of T0 splits, and its non-primary key b moves to the new shard.
 pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), DELETE.and_read(), put(2)]),
@@ -46,7 +48,8 @@ pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// The foreign shard of T0 splits between its two locks. Until then it is the only shard of T1.
+/// A scenario in which a split separates the two keys that T0 locks in its non-primary shard. Until the split, that
+/// shard holds all keys of T1.
 pub(super) const FOREIGN_SHARD_SPLITS: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), put(2), DELETE]),
@@ -57,7 +60,8 @@ pub(super) const FOREIGN_SHARD_SPLITS: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// T1 must see all of T0's writes or none. The two have different primary shards.
+/// A scenario in which the read-only transaction T1 must see either all of T0's writes or none. The two transactions
+/// have different primary shards.
 pub(super) const READ_ONLY: Scenario = Scenario {
     transactions: &[transaction(0, [UNUSED, put(2), put(2)]), transaction(1, [READ, READ, READ])],
     maps: &[[0, 1, 2]],
@@ -65,7 +69,8 @@ pub(super) const READ_ONLY: Scenario = Scenario {
     locks_per_key: 3,
 };
 
-/// A faulty client sends two different requests under one number. The second gets the first one's outcome, and writes nothing.
+/// A scenario in which a buggy client sends two different requests with the same sequence number. The second request
+/// gets the first one's outcome and writes nothing.
 pub(super) const ONE_NUMBER: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), put(2).and_read(), UNUSED]),
@@ -74,7 +79,8 @@ pub(super) const ONE_NUMBER: Scenario = Scenario {
     ..ONE_PRIMARY
 };
 
-/// The two requests under one number have different primary shard keys. After the split, each child may commit one of them.
+/// A scenario in which two requests with the same sequence number have different primary keys. After the split, each
+/// half may commit one of them.
 const ONE_NUMBER_TWO_PRIMARIES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), UNUSED, put(2)]), transaction(0, [UNUSED, put(3), put(3).and_read()])],
     maps: &[[0, 0, 1], [0, 2, 1]],
@@ -82,7 +88,8 @@ const ONE_NUMBER_TWO_PRIMARIES: Scenario = Scenario {
     locks_per_key: 3,
 };
 
-/// Judges all states of the scenario and returns their number. The small tests pin it, so the model can't shrink unnoticed.
+/// Checks all states of the scenario and returns the number of states. The small tests assert that number, so that the
+/// model can't shrink unnoticed.
 #[track_caller]
 fn walk(scenario: Scenario) -> usize {
     let coverage = match (Model { scenario, fault: None }).search(|_| true) {

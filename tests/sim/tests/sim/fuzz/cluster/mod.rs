@@ -1,40 +1,47 @@
-//! Three running nodes and a liar that sends messages as one of them.
+//! Fuzzes three running nodes with a *liar*, which impersonates one of the nodes and sends forged messages.
 //!
-//! An input is read as a script. It says what the liar sends to which node, which messages in flight it alters, when
-//! time passes, and when clients of the honest nodes write and read ([`clients`]). The liar is node 3 and speaks in
-//! that node's name and for its replicas. It can say everything that the protocol allows: wrong ids, terms and indexes
-//! that no log has, entries out of order, offers of useless files, future epochs, rounds of leadership that no node
-//! asked for, and answers to questions for other nodes ([`reads`]). Beside it runs an honest node 3, whose messages the
-//! liar alters. A link may be slow for a while, so that a replica is asked for entries that it does not know to be
-//! committed yet.
+//! An input is interpreted as a script. It determines what the liar sends to which node, which in-flight messages it
+//! alters, when time passes, and when clients of the honest nodes write and read ([`clients`]). The liar impersonates
+//! node 3 and that node's replicas. It can send anything that the protocol can express: wrong ids, terms and indexes
+//! that no log has, out-of-order entries, offers of useless files, future epochs, responses to leadership confirmation
+//! rounds that no node started, and responses to requests that were sent to other nodes ([`reads`]). An honest node 3
+//! also runs, and the liar alters its messages. A link may be temporarily slow, so that a replica receives reads for
+//! entries that it doesn't yet know to be committed.
 //!
 //! # What must hold
 //!
-//! Whatever the liar says, these properties hold. No turn panics, and no replica reaches a state that raft considers
-//! impossible. No node holds more memory than a limit, or owes more messages than it was sent. A plain lie is refused
-//! and counted in the turn that handles it ([`plain`]). A replica that can't continue takes only itself out of service.
-//! No read returns a value that was not written to that key. Once the liar is silent, every shard whose replicas on the
-//! other two nodes are in service accepts writes, and reads see them.
+//! These properties hold whatever the liar sends:
 //!
-//! Some lies must be harmless, and a shard that hears only such lies is *spared* ([`spared`]). It keeps its leader and
-//! its term, accepts writes, and answers every read correctly all the time, whatever happens to other shards. The
+//! - No turn panics, and no replica reaches a state that Raft considers impossible.
+//! - No node exceeds a memory limit, or has more messages to send than it received.
+//! - A *plain lie*, which no honest node would ever send, is rejected and counted in the turn that handles it
+//!   ([`plain`]).
+//! - A replica that can't continue takes only itself out of service.
+//! - No read returns a value that wasn't written to that key.
+//! - Once the liar stops, every shard whose replicas on the other two nodes are in service accepts writes, and reads
+//!   return them.
+//!
+//! Some lies must be harmless, and a shard that receives only such lies is *spared* ([`spared`]). It keeps its leader
+//! and its term, accepts writes, and serves every read correctly at all times, whatever happens to other shards. The
 //! harmless lies are:
-//! - everything that a node says about a shard of which it holds no replica;
-//! - plain lies: ids of other groups and replicas, terms and indexes that no log reaches, entries out of order, an
-//!   empty or endless list, a round that was never asked for, an answer to a question for another node;
-//! - all questions of a member: whether it is still known as a leader (its claim may have any term), or for an index to
-//!   read at, a state, a piece of a file, or a map;
-//! - the answer to a round of leadership, once or a hundred times, as long as no other leader was elected: then the
-//!   answer is true.
 //!
-//! # What was never promised
+//! - any message from a node about a shard of which it holds no replica;
+//! - plain lies: ids of other groups and replicas, terms and indexes that no log reaches, out-of-order entries, an
+//!   empty or oversized list, a response to a round that was never started, and a response to a request that was sent
+//!   to another node;
+//! - any request from a member: to confirm its leadership (with any term), or for a read index, a state, a file chunk
+//!   or a shard map;
+//! - a response to a leadership confirmation round, whether sent once or a hundred times, provided that no other leader
+//!   was elected, because the response is then true.
 //!
-//! Raft trusts its voters. A voter may tell lies that an honest one could have told: votes that it never gave, an
-//! append with other entries, a term far ahead, a made-up state, wrong marks. These can cost *its own* shards their
-//! safety or their leader, or put their replicas out of service. The same holds for reads. A voter that elected a new
-//! leader and still recognises the old one makes the old one return old values, and a leader that tells a follower too
-//! small an index makes it return old values as new. For such shards these tests require only what the first list
-//! requires of all.
+//! # What is not guaranteed
+//!
+//! Raft trusts its voters. A voter can send lies that an honest voter could also have sent: votes that it never cast,
+//! an append with different entries, a term far in the future, a fabricated state, or wrong checkpoint digests. These
+//! can make *its own* shards unsafe or leaderless, or take their replicas out of service. The same applies to reads. A
+//! voter that elects a new leader but still confirms the old one makes the old leader return stale values, and a leader
+//! that gives a follower too small a read index makes the follower return stale values as current. For such shards,
+//! these tests require only the properties in the first list.
 
 mod clients;
 pub(super) mod commands;
@@ -62,18 +69,21 @@ use self::{
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// The node whose messages the script makes up.
+/// The node that the fuzz script impersonates when it sends forged messages.
 const LIAR: NodeId = NodeId(3);
 const HONEST: [NodeId; 2] = [NodeId(1), NodeId(2)];
-/// The most memory that a run may use for the three nodes and all messages in flight. Honest nodes use about 300 KiB.
+/// Maximum memory that one run may use for the three nodes and all in-flight messages, in bytes. A run with honest
+/// nodes uses about 300 KiB.
 const HELD_BYTES_MAX: u64 = 1024 * 1024;
-/// Replicas that have accepted higher terms may be so far apart that they refuse each other's messages.
+/// The Raft term at and above which a shard isn't expected to recover. Replicas that accepted such terms may be so far
+/// apart that they reject each other's messages.
 const HEALABLE_TERM_MAX: u64 = 1 << 31;
-/// After the liar has fallen silent, a shard in service must accept a write and return it within so many ticks.
+/// Maximum number of ticks in which a healthy shard must accept a write and return it in a read, after the lying node
+/// stops.
 const HEAL_TICKS: usize = 200;
 
-/// Silences the liar, and checks that every shard whose other replicas are in service accepts a write. Returns how many
-/// shards there were.
+/// Stops the lying node, and asserts that every shard whose other replicas are in service accepts a write. Returns the
+/// number of shards that recovered.
 fn heal(cluster: &mut Cluster) -> u64 {
     cluster.driver.hooks.is_silent = true;
     cluster.release();
@@ -87,8 +97,8 @@ fn heal(cluster: &mut Cluster) -> u64 {
     };
     let fit: Vec<ShardId> = (1..cluster.map().shards.len() as u64)
         .map(ShardId)
-        // A state that came from the liar may be at an index that no other log reaches, and there are no files to
-        // replace it.
+        // A state installed from the liar may be at an index that no other log reaches, and this test has no files to
+        // replace it with.
         .filter(|shard| {
             HONEST.iter().all(|node| is_fit(node, *shard)) && !cluster.driver.hooks.installed.contains(shard)
         })
@@ -96,10 +106,10 @@ fn heal(cluster: &mut Cluster) -> u64 {
     fit.into_iter().map(|shard| u64::from(heal_shard(cluster, shard))).sum()
 }
 
-/// Checks that the shard accepts a write and that a read sees it. Returns false if a replica of it goes out of service
-/// only now.
+/// Asserts that the shard accepts a write and that a read returns it. Returns `false` if the check was abandoned
+/// because a replica went out of service or needs a Raft snapshot.
 fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
-    // An earlier leader may be deposed only now, and the effects of earlier lies may show only now.
+    // Retry, because an earlier leader may not be deposed yet, and earlier lies may take effect only now.
     let mut writes: Vec<RequestId> = Vec::new();
     let mut reads: Vec<(RequestId, Revision)> = Vec::new();
     for tick in 0..HEAL_TICKS {
@@ -131,12 +141,12 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
     panic!("shard {shard} takes no writes, or answers no reads: {status:#?}");
 }
 
-/// The totals of all runs, which show that the checks were really made.
+/// Counters summed over all fuzz runs, used to confirm that the checks were actually exercised.
 #[derive(Default)]
 struct RunTotals {
     runs: Cell<u64>,
     plain_lies: Cell<u64>,
-    /// The number of spared shards, by the reason.
+    /// Number of runs with a shard that the lies must not affect, indexed by `SpareReason`.
     spared: [Cell<u64>; 3],
     reads_judged: Cell<u64>,
     healed: Cell<u64>,
@@ -172,7 +182,7 @@ fn run(input: &[u8], sums: &RunTotals) -> String {
     RunTotals::add(&sums.healed, healed);
     RunTotals::add(&sums.out_of_service, cluster.driver.hooks.quarantined.len() as u64);
 
-    // Each line counts as news as a whole.
+    // The fuzzer decides for each line as a whole whether it is new.
     let out: Vec<_> =
         cluster.driver.hooks.quarantined.iter().map(|((_, shard), reason)| (*shard == ShardId(0), reason)).collect();
     let mut said = format!("healed {}, out of service {out:?}\n", "x".repeat(healed as usize));
@@ -184,7 +194,8 @@ fn run(input: &[u8], sums: &RunTotals) -> String {
 
 #[test]
 fn three_nodes() {
-    // Scripts of 8 to 320 bytes, which contain up to about 40 lies. Each way to spare a shard is equally frequent.
+    // Seed with scripts of 8 to 320 bytes, which contain up to about 40 lies. Each way of sparing a shard is equally
+    // frequent.
     let mut random = fastrand::Rng::with_seed(3);
     let mut script =
         |first: u8| std::iter::once(first).chain((0..8 * u16::from(first)).map(|_| random.u8(..))).collect();
@@ -211,13 +222,13 @@ fn three_nodes() {
          {healed} shards took writes afterwards; at most {held} bytes were held"
     );
 
-    // An input that is run alone need not reach these totals.
+    // Skip these checks when only a few inputs ran, for example to reproduce a failure.
     if runs > 100 {
         assert!(plain_lies > runs, "the runs prove little");
         assert!(healed > runs / 4, "the runs prove little");
         assert!(out > 0, "the runs prove little");
-        // Inputs that lead to news are mutated most, whatever they spare. After a million inputs the rarest kind is one
-        // in 46.
+        // The fuzzer favours inputs that produce new results, regardless of how they spare a shard. After a million
+        // inputs, the rarest kind makes up 1 in 46.
         assert!(silent.min(harmless).min(foreign) > runs / 100, "the runs prove little of what is spared");
         assert!(reads > runs / 2, "the runs prove little of what is spared");
     }
@@ -255,7 +266,7 @@ fn an_honest_cluster_refuses_nothing() {
     }
 }
 
-/// The heartbeat that the liar's replica would send to a node if it led.
+/// Returns the heartbeat that the lying node's replica would send to `node` if it were the leader.
 fn heartbeat(cluster: &Cluster, node: NodeId, shard: ShardId) -> RaftMessage {
     let (to, from, term, _, commit) = cluster.true_values(node, shard);
     Heartbeat { is_response: false, to, from, term: Term(term), commit: LogIndex(commit) }.into()
@@ -353,8 +364,8 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     assert!(cluster.driver.hooks.quarantined.is_empty());
 }
 
-/// A read at a follower that is behind waits until the follower knows what was committed, and a node that was not asked
-/// can't answer for the leader.
+/// Tests that a read on a lagging follower waits until the follower learns of the commit, and that another node can't
+/// answer the follower's ReadIndex request in place of the leader.
 #[test]
 fn a_follower_that_is_behind_waits_for_what_it_must_show() {
     for lie in [false, true] {
@@ -387,7 +398,7 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
     }
 }
 
-/// Gives a client a wrong answer from a shard whose answers are judged.
+/// Delivers a fabricated read response to a client of a fully checked shard, to test that the checks detect it.
 fn deliver_wrong_answer(read: Consistency, value_of: impl Fn(RequestId) -> RequestId, revision: u64, age_micros: u64) {
     let (mut cluster, spared) = SparedShard::begin(2);
     let shard = spared.unwrap().shard;
@@ -396,7 +407,7 @@ fn deliver_wrong_answer(read: Consistency, value_of: impl Fn(RequestId) -> Reque
     cluster.settle();
     assert!(cluster.driver.hooks.clients.written.contains_key(&write));
     cluster.tick(4);
-    // The real answer is under way, and never arrives.
+    // The real response is still in flight, and is never delivered.
     let read = cluster.read(leader, shard, read).unwrap();
     let value = clients::Clients::value(value_of(write), 10);
     let entry = (revision > 0).then(|| Entry { value, revision: Revision(revision) });

@@ -1,9 +1,9 @@
-//! Plain lies: messages that no honest node sends, whatever has happened before. This file defines them a second time,
-//! independently of the core. Each must be refused and counted, for its sender and its shard, in the turn that handles
-//! it. A list of lies about several shards counts as one.
+//! Detects *plain lies*, which are messages that no honest node would send under any circumstances. This file defines
+//! them independently of the core. A node must reject and count each of them, by sender and shard, in the turn that
+//! handles it. A list with lies about several shards counts as one lie.
 //!
-//! *Left out*: lies that depend on what the node knows at that moment (a commit index beyond its log, an old leader's
-//! offer), and replicas that are out of service, which ignore all messages.
+//! *Not covered*: lies that depend on the node's current state (such as a commit index beyond its log, or a snapshot
+//! offer from an old leader), and replicas that are out of service, which ignore all messages.
 
 use std::collections::BTreeMap;
 
@@ -20,42 +20,42 @@ use kv_core::{
     types::{LogIndex, NodeId, ShardId, Term},
 };
 
-/// No log reaches such an index.
+/// Upper bound on valid log indexes. No Raft log ever exceeds it.
 const INDEX_MAX: u64 = u64::MAX / 2;
-/// Replicas accept terms that are far ahead, but no run gets as far as this.
+/// Exclusive upper bound on valid Raft terms. Replicas accept terms that are far ahead, but no run reaches this one.
 const TERM_MAX: u64 = 1 << 62;
 
-/// The number of lies, by their sender and subject.
+/// The number of forged messages, by sender and by the shard that they concern.
 pub(super) type Lies = BTreeMap<(NodeId, LieSubject), u64>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LieSubject {
     One(Option<ShardId>),
-    /// A list, which is refused because of one of its shards.
+    /// The forged message lists several shards, and is rejected as a whole because of one of them.
     Several,
 }
 
-/// The questions that a node has just sent to leaders: the receiver and the number of each.
+/// The ReadIndex requests that a node sent in its last turn. Maps each shard to the request's recipient and number.
 pub(super) type FreshProbes = BTreeMap<ShardId, (NodeId, u64)>;
 
-/// The questions of a node to others.
+/// The leadership confirmation and ReadIndex requests that a node has sent to other nodes.
 #[derive(Default)]
 pub(super) struct OutstandingRequests {
-    /// The last round of leadership.
+    /// The last leadership confirmation round that the node started.
     pub(super) round: Option<LeadershipRound>,
-    /// The questions of its last turn.
+    /// The ReadIndex requests that the node sent in its last turn.
     pub(super) probes: FreshProbes,
 }
 
 impl OutstandingRequests {
-    /// Whether this message answers an open question that another node was asked. A question counts as open if no input
-    /// has arrived that may have ended it.
+    /// Returns whether `message` responds to a pending ReadIndex request that was sent to a node other than `from`. A
+    /// request counts as pending until an input arrives that may have completed it.
     fn answers_for_another(&self, from: NodeId, message: &PeerMessage) -> bool {
         let PeerMessage::ReadProbeAnswer { shard, probe, .. } = message else { return false };
         self.probes.get(shard).is_some_and(|(of, asked)| of != &from && asked == probe)
     }
 
-    /// Removes the questions that an earlier input may have ended.
+    /// Removes the pending ReadIndex requests that `input` may have completed or cancelled.
     fn end(&mut self, input: &Input) {
         match input {
             Input::Request(_) | Input::Synced(_) => {}
@@ -66,7 +66,7 @@ impl OutstandingRequests {
     }
 }
 
-/// The plain lies among the inputs that a node is about to handle.
+/// Counts the messages that no honest node would send among the inputs that a node is about to handle.
 pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, inputs: &[Input]) -> Lies {
     let mut lies = Lies::new();
     for input in inputs {
@@ -97,7 +97,8 @@ pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, in
     lies
 }
 
-/// Checks that the turn with these outputs refused and counted each of the lies, and returns their number.
+/// Asserts that the turn that produced `outputs` rejected and counted each of the forged messages in `lies`. Returns
+/// the number of those messages.
 pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
     let refused = |whose: &NodeId, about: Option<Option<ShardId>>| {
         let is_theirs = |output: &&Output| match output {
@@ -123,13 +124,14 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
     heard().map(|(_, told)| told).sum()
 }
 
-/// A replica that is out of service before or after a turn need not judge the messages of that turn.
+/// Returns `false` if a forged message concerns a shard whose replica on this node is out of service. A replica that is
+/// out of service before or after a turn doesn't have to validate that turn's messages.
 fn is_in_service(at: &Node, about: LieSubject) -> bool {
     let LieSubject::One(Some(shard)) = about else { return true };
     !at.shard_status(shard).is_some_and(|status| status.quarantined)
 }
 
-/// The row of a shard, if both nodes hold a replica of it.
+/// Returns a shard's row in the shard map, if both nodes hold a replica of the shard.
 fn shared_row(map: &ShardMap, shard: ShardId, nodes: [NodeId; 2]) -> Option<&ShardRow> {
     let row = map.shards.iter().find(|row| row.shard == shard)?;
     nodes.iter().all(|node| row.replica_on(*node).is_some()).then_some(row)
@@ -151,13 +153,14 @@ fn is_lying_response(
     answered: LeadershipRound,
     shards: &[ShardId],
 ) -> bool {
-    // An answer to a round before the node's last start may simply be late.
+    // A response to a round from before the node's last restart may simply be late.
     let is_lie =
         answered.number > asked.number || shards.iter().any(|shard| shared_row(map, *shard, [to, from]).is_none());
     shards.is_empty() || shards.len() > LEADERSHIPS_MAX || (answered.run == asked.run && is_lie)
 }
 
-/// Whether a message about one shard is a plain lie; lists about several shards are checked above.
+/// Returns whether a message is one that no honest node would send. Messages that list several shards are checked by
+/// `is_lying_request` and `is_lying_response` instead.
 pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &PeerMessage) -> bool {
     let row = message.shard().and_then(|shard| shared_row(map, shard, [to, from]));
     match (message, row) {
@@ -166,7 +169,7 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
         (PeerMessage::MapAsk { .. } | PeerMessage::LeadershipAsk { .. } | PeerMessage::LeadershipAnswer { .. }, _) => {
             false
         }
-        // A node can't check another's measurements or verdicts.
+        // A node can't verify another node's measurements or health assessments.
         (PeerMessage::Ping(_) | PeerMessage::Pong(_), _) => false,
 
         (_, None) => true,
@@ -190,7 +193,8 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
     }
 }
 
-/// Whether a map differs from the founding's in more than the addresses of nodes.
+/// Returns whether the shard map `told` differs from the bootstrap map `known` in its shards or node identities, or has
+/// an impossibly high version.
 fn is_foreign(known: &ShardMap, told: &ShardMap) -> bool {
     let ids = |map: &ShardMap| map.nodes.iter().map(|node| (node.node, node.incarnation)).collect::<Vec<_>>();
     told.shards != known.shards || ids(told) != ids(known) || told.version.0 > INDEX_MAX
@@ -218,13 +222,14 @@ fn is_plain_raft_lie(row: &ShardRow, to: NodeId, from: NodeId, message: &RaftMes
         || message.request_snapshot != LogIndex(0)
         || match message.kind {
             RaftMessageKind::Append => has_misplaced_entries(message),
-            // Raft ignores the entries of these messages, and may drop them unseen.
+            // Raft ignores entries in these messages, and may drop them without inspecting them.
             RaftMessageKind::Heartbeat | RaftMessageKind::TimeoutNow => false,
             _ => !message.entries.is_empty(),
         }
 }
 
-/// Whether the entries can't follow the entry that they claim to follow.
+/// Returns whether an append message is malformed: its entries can't follow the stated preceding entry, because of
+/// their indexes, terms or kinds.
 fn has_misplaced_entries(append: &RaftMessage) -> bool {
     let places = [(append.index, append.log_term)].into_iter();
     let places: Vec<_> = places.chain(append.entries.iter().map(|entry| (entry.index, entry.term))).collect();

@@ -1,5 +1,6 @@
-//! The liar's messages about reads: rounds that no node or another node asked for, made-up terms, shards that are
-//! elsewhere or don't exist, empty lists and lists that are too long, and answers to questions for other nodes.
+//! Generates the lying node's messages about reads: leadership confirmation rounds that no node or a different node
+//! started, fabricated terms, shards that are elsewhere or don't exist, empty and oversized lists, and responses to
+//! ReadIndex requests that were sent to other nodes.
 
 use kv_core::{
     message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
@@ -8,14 +9,15 @@ use kv_core::{
 
 use super::{liar::Script, world::Cluster};
 
-/// A round that a node has asked for, one with similar numbers, or a made-up one.
+/// Generates a leadership confirmation round from the script: the round `asked` that a node really started, a similar
+/// round, or an arbitrary one.
 fn round(asked: Option<LeadershipRound>, script: &mut Script) -> LeadershipRound {
     let LeadershipRound { run, number } = asked.unwrap_or(LeadershipRound { run: 1, number: 0 });
     let run = if script.byte() < 240 { run } else { script.number(run) };
     LeadershipRound { run, number: script.number(number) }
 }
 
-/// Reads the length of a list: a few items, none, or about the largest number allowed.
+/// Reads a list length from the script: zero, a few items, or close to the maximum allowed.
 fn count(script: &mut Script) -> usize {
     match script.byte() {
         0..6 => LEADERSHIPS_MAX - 2 + script.below(5),
@@ -24,7 +26,7 @@ fn count(script: &mut Script) -> usize {
     }
 }
 
-/// Makes a list of this length. A long list repeats its last item.
+/// Generates a list of `count` items from the script. After five items, the last item is repeated.
 fn list<T: Clone>(count: usize, script: &mut Script, mut item: impl FnMut(&mut Script) -> T) -> Vec<T> {
     let mut list: Vec<T> = (0..count.min(5)).map(|_| item(script)).collect();
     if let Some(last) = list.last().cloned() {
@@ -33,7 +35,7 @@ fn list<T: Clone>(count: usize, script: &mut Script, mut item: impl FnMut(&mut S
     list
 }
 
-/// Reads a shard: one that exists, or any number.
+/// Reads a shard id from the script, which is usually `near` and sometimes an arbitrary number.
 fn some_shard(near: ShardId, script: &mut Script) -> ShardId {
     if script.byte() < 200 { near } else { ShardId(script.number(near.0)) }
 }
@@ -53,11 +55,11 @@ impl Cluster {
     pub(super) fn leadership_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
         let round = round(self.driver.hooks.asked.get(&node).copied(), script);
         let shards = list(count(script), script, |script| some_shard(shard, script));
-        // A node without leases must take no notice of a promise.
+        // A node that doesn't use read leases must ignore the lease promise.
         PeerMessage::LeadershipAnswer { round, shards, promise_micros: u64::MAX }
     }
 
-    /// An answer to a question that a node has sent to the leader, or to one that it never sent.
+    /// Generates a forged response to a node's latest ReadIndex request, or to a request that the node never sent.
     pub(super) fn probe_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
         let asked = self.driver.hooks.probes.get(&(node, shard)).copied();
         let near = self.true_values(node, shard).3;

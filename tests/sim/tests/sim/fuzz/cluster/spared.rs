@@ -1,4 +1,4 @@
-//! Shards that no lie may affect, for one of three reasons, and the checks of these shards.
+//! Selects and checks *spared* shards, which the lying node must not be able to affect for one of three reasons.
 
 use kv_core::{
     io::Consistency,
@@ -12,23 +12,24 @@ use super::{
     world::{Cluster, EVERYWHERE, IN_PAIRS},
 };
 
-/// A spared shard accepts a write and answers reads within so many ticks, whatever the liar says meanwhile.
+/// Maximum number of ticks in which a shard that the lies must not affect has to accept a write, or to serve reads.
 const SPARED_TICKS: usize = 10;
-/// The age of a state that a client accepts, in microseconds.
+/// Maximum staleness that a client accepts for follower reads, in microseconds.
 const AGE_MICROS_MAX: u64 = 1_000_000;
 
-/// The reason why the liar can't affect a shard.
+/// The reason why the lying node must not be able to affect a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SpareReason {
-    /// The liar says nothing about the shard.
+    /// The lying node sends no messages about the shard.
     Silent,
-    /// The liar's node holds a replica, but the liar tells only harmless lies about the shard.
+    /// The lying node holds a replica of the shard, but sends only harmless lies about it.
     Harmless,
-    /// The liar's node holds no replica, so that all its lies about the shard must be harmless.
+    /// The lying node holds no replica of the shard, so all its lies about the shard must be harmless.
     Foreign,
 }
 
-/// A spared shard, with the term and leader that each of its nodes knew when the lies began.
+/// A shard that the lying node must not affect, with the term and leader that each of its replicas had before the lies
+/// began.
 pub(super) struct SparedShard {
     pub(super) shard: ShardId,
     pub(super) why: SpareReason,
@@ -36,7 +37,8 @@ pub(super) struct SparedShard {
 }
 
 impl SparedShard {
-    /// The cluster that the first byte of a script asks for, and its spared shard, if there is one.
+    /// Starts the cluster that the first byte of a fuzz script selects. Also returns the shard that the lies must not
+    /// affect, if there is one.
     pub(super) fn begin(byte: u8) -> (Cluster, Option<Self>) {
         let shard = ShardId([1, 2, 1, 0][usize::from(byte / 8 % 4)]);
         let spared = match byte % 8 {
@@ -63,7 +65,8 @@ impl SparedShard {
         status.map(|status| (status.term, status.leader)).collect()
     }
 
-    /// The part of a message to a node that the liar may send without affecting the shard.
+    /// Returns the part of a forged message that the lying node can send without affecting this shard, or `None` if the
+    /// whole message must be dropped.
     pub(super) fn harmless_part(
         &self,
         to: NodeId,
@@ -74,7 +77,7 @@ impl SparedShard {
         match message {
             PeerMessage::LeadershipAsk { round, mut leaderships } => {
                 leaderships.retain(|claimed| self.why != SpareReason::Silent || claimed.shard != self.shard);
-                // A connection identifies its node, so that the liar can't send this in another node's name.
+                // A connection identifies its sender, so the liar can't send this as another node.
                 (!HONEST.contains(&from)).then_some(PeerMessage::LeadershipAsk { round, leaderships })
             }
             PeerMessage::LeadershipAnswer { round, mut shards, promise_micros } => {
@@ -97,8 +100,8 @@ impl SparedShard {
         }
     }
 
-    /// Checks that nothing has happened to the shard. It accepts a write and answers reads, whatever state the liar has
-    /// brought other shards to, and no request to its leader is left without an answer.
+    /// Asserts that the lies didn't affect the shard, whatever they did to other shards. It must have the same leader,
+    /// accept a write, serve reads, and leave no request unanswered.
     pub(super) fn check(&self, cluster: &mut Cluster) {
         let shard = self.shard;
         let stands = Self::leadership(shard, cluster);
@@ -125,7 +128,7 @@ impl SparedShard {
             |cluster: &Cluster| reads.iter().all(|read| cluster.driver.hooks.clients.read.contains_key(read));
         assert!(within(cluster, SPARED_TICKS, are_read), "shard {shard}, of which nobody lied, answers no reads");
 
-        // A follower that was behind asks again if the answer has become too old in the meantime.
+        // A lagging follower retries its ReadIndex request if the response became too old in the meantime.
         let are_answered = |cluster: &Cluster| cluster.driver.hooks.clients.pending_count(shard) == 0;
         assert!(
             within(cluster, SPARED_TICKS, are_answered),
@@ -134,8 +137,9 @@ impl SparedShard {
     }
 }
 
-/// Whether a message is only a question that a member may ask, with any numbers in it, or an answer about rounds. As
-/// long as no other leader was elected, a member that recognises the present one tells the truth.
+/// Returns whether a message is harmless to the shard whatever numbers it contains. That holds for requests that any
+/// member may send, for snapshot transfer messages other than offers, and for ReadIndex responses unless the lying node
+/// is the leader.
 fn asks_only(message: &PeerMessage, shard: ShardId, at: &Cluster) -> bool {
     match message {
         PeerMessage::ReadProbe { .. }
@@ -143,7 +147,7 @@ fn asks_only(message: &PeerMessage, shard: ShardId, at: &Cluster) -> bool {
         | PeerMessage::SnapshotWant { .. }
         | PeerMessage::SnapshotChunk { .. }
         | PeerMessage::SnapshotEnd { .. } => true,
-        // Followers rely on the word of their leader.
+        // Followers have to trust their leader's response.
         PeerMessage::ReadProbeAnswer { .. } => at.leader(shard, &[LIAR]).is_none(),
         _ => false,
     }
@@ -154,8 +158,9 @@ fn holders(map: &ShardMap, shard: ShardId) -> Vec<NodeId> {
     NODES.into_iter().filter(|node| row.is_some_and(|row| row.replica_on(*node).is_some())).collect()
 }
 
-/// Whether a write is acknowledged in time. The write is repeated in each tick, since a node that has just been written
-/// to at full speed refuses more until a checkpoint has made room. `None` for the meta shard, which has no keys.
+/// Returns whether the shard acknowledges a write in time, or `None` for the meta shard, which has no keys. The write
+/// is retried on every tick, because a node that was just written to at full speed rejects further writes until a
+/// checkpoint frees memory.
 fn accepts_write(cluster: &mut Cluster, leader: NodeId, shard: ShardId) -> Option<bool> {
     let mut writes = Vec::new();
     for _ in 0..SPARED_TICKS {

@@ -1,5 +1,5 @@
-//! Three nodes in lock step, and what the liar and the checks need to know of their messages. A link may hold raft's
-//! messages back until the next tick ([`Cluster::hold_back`]).
+//! A cluster of three nodes that run in lockstep, with the message tracking that the lying node and the checks need. A
+//! link can delay Raft messages until the next tick ([`Cluster::hold_back`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -32,32 +32,32 @@ use super::{
 };
 use crate::fuzz::is_caught_panic;
 
-/// The most messages that may be in flight at once.
+/// Maximum number of inputs that may be queued for one node. Reaching it indicates a message storm and fails the test.
 const IN_FLIGHT_MAX: usize = 20_000;
-/// The most inputs of one turn; the shell has the same limit.
+/// Maximum number of inputs per event loop turn. The server has the same limit.
 const TURN_INPUTS_MAX: usize = 4_096;
 
-/// A node's waiting inputs may take about so many bytes before the liar or a client sends more. The shell does not read
-/// without a limit either.
+/// Approximate maximum size of a node's queued inputs, in bytes, before the lying node or a client may send more. The
+/// server applies backpressure too.
 const UNREAD_BYTES_MAX: usize = 128 * 1024;
-/// The most messages that a link holds back before it releases them.
+/// Maximum number of messages that a delayed link holds before it delivers them.
 const HELD_BACK_MAX: usize = 64;
-/// The most bytes that may be written meanwhile. A replica that is further behind than the log reaches would need
-/// files, which do not exist here.
+/// Maximum number of bytes that clients may write while a link is delayed. A replica that falls behind the retained
+/// Raft log would need checkpoint files, which don't exist in this test.
 const HELD_WRITTEN_BYTES_MAX: usize = 4 * 1024;
-/// Longer messages are not kept for the liar to alter.
+/// Maximum size, in bytes, of a message that is recorded for the lying node to alter and replay.
 const KEPT_BYTES_MAX: usize = 4 * 1024;
 
-/// A founding record and all that follows from it, which is the same for all runs.
+/// A cluster's bootstrap record, with the shard map and test keys derived from it. Shared by all fuzz runs.
 pub(super) struct World {
     record: BootstrapRecord,
     pub(super) map: ShardMap,
     pub(super) keys: BTreeMap<ShardId, Key>,
 }
 
-/// Two shards, each with a replica on every node.
+/// A cluster layout with two data shards, each replicated on all three nodes.
 pub(super) static EVERYWHERE: LazyLock<World> = LazyLock::new(|| World::bootstrap(2, 3));
-/// Three shards, each with two replicas.
+/// A cluster layout with three data shards, each replicated on two of the three nodes.
 pub(super) static IN_PAIRS: LazyLock<World> = LazyLock::new(|| World::bootstrap(3, 2));
 
 impl World {
@@ -73,38 +73,39 @@ impl World {
     }
 }
 
-/// The links between the nodes, their clients, and what is known of their outputs.
+/// Hooks that implement the test cluster's network and clients, and record the nodes' outputs.
 #[derive(Default)]
 pub(super) struct Wiretap {
-    /// The map of the founding, by which lies are told from the truth. `None` if the map may change.
+    /// The bootstrap shard map, used to tell forged messages from valid ones. `None` disables that check, for tests in
+    /// which the map may change.
     pub(super) map: Option<&'static ShardMap>,
-    /// Whether the liar is silent, so that its messages are dropped.
+    /// Whether the lying node is disconnected, so that all messages to and from it are dropped.
     pub(super) is_silent: bool,
-    /// The last messages of the nodes, for the liar to alter and repeat.
+    /// The nodes' most recent messages with their recipients, kept for the lying node to alter and replay.
     pub(super) sent: VecDeque<(NodeId, PeerMessage)>,
     pub(super) clients: Clients,
-    /// The last round of leadership that each node asked for.
+    /// The last leadership confirmation round that each node started.
     pub(super) asked: BTreeMap<NodeId, LeadershipRound>,
-    /// The last question of each replica that does not lead.
+    /// The number of the last ReadIndex request that each follower sent, by node and shard.
     pub(super) probes: BTreeMap<(NodeId, ShardId), u64>,
-    /// The questions of each node's last turn, which have no answer yet.
+    /// The ReadIndex requests that each node sent in its last turn, which are still unanswered.
     fresh_probes: BTreeMap<NodeId, FreshProbes>,
-    /// The link that holds raft's messages back until the next tick.
+    /// The sender and receiver of the link whose Raft messages are delayed until the next tick, if any.
     held_link: Option<(NodeId, NodeId)>,
     held_back: Vec<(NodeId, Input)>,
-    /// The bytes that clients have written since then.
+    /// Number of bytes that clients have written since the link started delaying messages.
     held_written_bytes: usize,
-    /// The initial state of each replica, from which states from a peer are made.
+    /// The initial state header of each replica, used as a template for Raft snapshots received from peers.
     initial: BTreeMap<ReplicaId, StateHeader>,
-    /// The checkpoints that are being gathered, each with its index and term.
+    /// The log index and term of each checkpoint that is being received from a peer.
     staged: BTreeMap<(ReplicaId, StagingId), (LogIndex, Term)>,
-    /// Shards of which a replica has installed a state.
+    /// Shards in which some replica installed a Raft snapshot.
     pub(super) installed: BTreeSet<ShardId>,
-    /// The number of refused messages, by reason.
+    /// Number of rejected peer messages, by rejection reason.
     pub(super) refused: BTreeMap<MessageRefusal, u64>,
-    /// Replicas that are out of service, with the reason.
+    /// The replicas that are out of service, each with the reason.
     pub(super) quarantined: BTreeMap<(NodeId, ShardId), String>,
-    /// The number of plain lies. Each was seen to be refused and counted.
+    /// Number of obviously forged messages that were delivered. Each was verified to be rejected and counted.
     pub(super) plain_lies: u64,
 }
 
@@ -144,7 +145,8 @@ impl Hooks for Wiretap {
         }
     }
 
-    /// Offers of peers can be staged, and half of them prove to be whole.
+    /// Fakes the checkpoint jobs that need files. Snapshots offered by peers can be staged, and half of them pass
+    /// verification.
     fn do_file_job(&mut self, job: CheckpointJob, store: &MemoryTrees) -> Option<CheckpointEvent> {
         Some(match job {
             CheckpointJob::Load { shard, replica, install: Some(Install { index, term, .. }), .. } => {
@@ -163,7 +165,8 @@ impl Hooks for Wiretap {
                 CheckpointEvent::PieceRead { stream, file, offset, bytes: Bytes::new() }
             }
 
-            // A staged offer lacks all its files, accepts every piece, and is whole if its index is even.
+            // A staged offer reports all its files as missing, accepts every chunk, and passes verification if its
+            // index is even.
             CheckpointJob::Stage { replica, manifest } => {
                 let staging = manifest.staging();
                 self.staged.retain(|(other, _), _| *other != replica);
@@ -205,7 +208,8 @@ impl Hooks for Wiretap {
         })
     }
 
-    /// Bounds the inputs as the shell does, and checks that the node refuses every plain lie among them.
+    /// Runs one turn with the server's limit on inputs, and asserts that the node rejects every obviously forged
+    /// message among them.
     fn turn(&mut self, node: &mut Node, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         let rest = inputs.split_off(inputs.len().min(TURN_INPUTS_MAX));
         let asked = plain::OutstandingRequests {
@@ -220,7 +224,7 @@ impl Hooks for Wiretap {
 }
 
 impl Wiretap {
-    /// Remembers a message, so that the liar can alter it, or answer it in place of the node that was asked.
+    /// Records a message, so that the lying node can alter it or respond to it in place of its real recipient.
     fn record_message(&mut self, node: NodeId, to: NodeId, message: &PeerMessage) {
         match message {
             PeerMessage::LeadershipAsk { round, .. } => drop(self.asked.insert(node, *round)),
@@ -228,7 +232,7 @@ impl Wiretap {
                 self.probes.insert((node, *shard), *probe);
                 self.fresh_probes.entry(node).or_default().insert(*shard, (to, *probe));
             }
-            // Scripts pick kept messages by their position, which the answers to the liar's pings must not shift.
+            // Scripts select recorded messages by position, so responses to the liar's pings must not shift them.
             PeerMessage::Pong(_) => return,
             _ => {}
         }
@@ -240,7 +244,7 @@ impl Wiretap {
         }
     }
 
-    /// The initial state of a replica, as if it stood at another index.
+    /// Returns a replica's initial state header, modified to have the given log index and term.
     fn header(&self, replica: ReplicaId, index: LogIndex, term: Term) -> StateHeader {
         let mut header = self.initial.get(&replica).cloned().unwrap_or_default();
         let configuration = header.configurations.pop().map_or_else(Configuration::default, |(_, last)| last);
@@ -255,7 +259,7 @@ impl Wiretap {
 }
 
 fn deliver(inboxes: &mut Inboxes, to: NodeId, input: Input) {
-    // The shell drops messages to nodes that do not exist.
+    // Like the server, drop messages to nodes that don't exist.
     if let Some(inputs) = inboxes.get_mut(&to) {
         inputs.push(input);
         assert!(inputs.len() < IN_FLIGHT_MAX, "messages make ever more messages");
@@ -276,23 +280,23 @@ impl Cluster {
         cluster
     }
 
-    /// The row of a shard, which never changes.
+    /// Returns a shard's row in the bootstrap shard map.
     pub(super) fn row(&self, shard: ShardId) -> Option<&'static ShardRow> {
         self.map().shards.iter().find(|row| row.shard == shard)
     }
 
-    /// The map of the founding.
+    /// Returns the shard map with which the cluster was bootstrapped.
     pub(super) fn map(&self) -> &'static ShardMap {
         &self.world.map
     }
 
-    /// Sends a message of the liar.
+    /// Delivers a forged message to the node `to`, with `from` as its apparent sender.
     pub(super) fn send_as_liar(&mut self, to: NodeId, from: NodeId, message: PeerMessage) {
         self.drain_full_inbox(to);
         self.push_input(to, Input::Peer { from, message });
     }
 
-    /// Lets the nodes take turns if a node has too many bytes of waiting inputs, whoever sent them.
+    /// Runs one round of turns if the queued inputs of node `to` exceed the size limit, regardless of who sent them.
     fn drain_full_inbox(&mut self, to: NodeId) {
         let bytes = |input: &Input| match input {
             Input::Peer { message, .. } => size_of::<Input>() + message.estimated_bytes(),
@@ -315,19 +319,20 @@ impl Cluster {
         self.driver.settle();
     }
 
-    /// Holds back raft's messages from one node to another until the next tick. The receiver does not hear meanwhile
-    /// what is committed, nor which node leads, but no leader is lost because of it. Network and disks are infinitely
-    /// fast here. Without this, every replica would have applied everything that it is asked for, and bugs that need a
-    /// replica which is behind would never show.
+    /// Delays Raft messages from one node to another until the next tick. In the meantime the receiver learns of
+    /// neither new commits nor a new leader, but the delay is too short to cause an election.
+    ///
+    /// The network and disks are infinitely fast in this test. Without the delay, every replica would already have
+    /// applied everything that a read needs, and bugs that require a lagging replica would never show up.
     pub(super) fn hold_back(&mut self, from: NodeId, to: NodeId) {
         self.release();
-        // Both nodes first get everything that clients have written by now.
+        // First let both nodes receive everything that clients have written so far.
         self.settle();
         self.driver.hooks.held_link = Some((from, to));
         self.driver.hooks.held_written_bytes = 0;
     }
 
-    /// Delivers the messages that were held back.
+    /// Delivers the messages that `hold_back` delayed, and stops delaying the link.
     pub(super) fn release(&mut self) {
         self.driver.hooks.release(&mut self.driver.inputs);
     }
@@ -339,7 +344,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a client's write of a shard's key to a node; `None` if the shard has no key.
+    /// Sends a client write for the shard's test key to a node. Returns the request id, or `None` if the shard has no
+    /// key.
     pub(super) fn write(&mut self, node: NodeId, shard: ShardId, bytes: usize) -> Option<RequestId> {
         let key = self.world.keys.get(&shard)?.clone();
         self.driver.hooks.held_written_bytes += bytes;
@@ -358,14 +364,15 @@ impl Cluster {
         Some(self.request(node, shard, asked))
     }
 
-    /// Sends a client's read of a shard's key to a node; `None` if the shard has no key.
+    /// Sends a client read for the shard's test key to a node. Returns the request id, or `None` if the shard has no
+    /// key.
     pub(super) fn read(&mut self, node: NodeId, shard: ShardId, consistency: Consistency) -> Option<RequestId> {
         let key = self.world.keys.get(&shard)?.clone();
         let asked = self.driver.hooks.clients.ask(shard, Some(consistency), |_| Operation::Get { key, consistency });
         Some(self.request(node, shard, asked))
     }
 
-    /// Sends any operation to a shard's leader, if it has one. The answer is not judged.
+    /// Sends an arbitrary operation to a shard's leader, if there is one. The response is not checked.
     pub(super) fn ask_leader(&mut self, shard: ShardId, operation: Operation) {
         if let Some(leader) = self.leader(shard, &NODES) {
             let id = self.driver.hooks.clients.next_id();
@@ -380,7 +387,7 @@ impl Cluster {
         id
     }
 
-    /// The node among these that leads a shard.
+    /// Returns the node in `among` that leads the shard and is in service, if any.
     pub(super) fn leader(&self, shard: ShardId, among: &[NodeId]) -> Option<NodeId> {
         let leads = |node: &&NodeId| {
             let status = self.driver.nodes[node].shard_status(shard);
@@ -389,9 +396,9 @@ impl Cluster {
         among.iter().find(leads).copied()
     }
 
-    /// Whether the log of one of these nodes begins above the end of another's. That happens if a leader believed a
-    /// follower to be gone for a while, and kept no more entries than its limit. Such a follower needs files, which do
-    /// not exist here.
+    /// Returns whether one of the nodes in `among` needs a Raft snapshot, because another node's log starts after the
+    /// end of its own. That happens if a leader considered a follower unreachable for a while and truncated its log to
+    /// the retention limit. The follower would need checkpoint files, which don't exist in this test.
     pub(super) fn needs_files(&self, shard: ShardId, among: &[NodeId]) -> bool {
         let status: Vec<_> = among.iter().filter_map(|node| self.driver.nodes[node].shard_status(shard)).collect();
         let first = status.iter().map(|status| status.first_index.0).max();
@@ -399,9 +406,9 @@ impl Cluster {
         first > last.map(|last| last + 1)
     }
 
-    /// The true values for a shard on a node, from which lies are made that are nearly true: the replica there and the
-    /// liar's, the term, the last index and the commit index. If there is no replica, its id is 0 and the other numbers
-    /// are 1.
+    /// Returns the real values from which plausible forged messages are derived: the ids of the shard's replicas on
+    /// `node` and on the lying node, and then the term, last index and commit index on `node`. A missing replica has id
+    /// 0, and the other numbers default to 1.
     pub(super) fn true_values(&self, node: NodeId, shard: ShardId) -> (ReplicaId, ReplicaId, u64, u64, u64) {
         let replica = |node| self.row(shard).and_then(|row| row.replica_on(node)).unwrap_or(ReplicaId(0));
         let status = self.driver.nodes.get(&node).and_then(|node| node.shard_status(shard));

@@ -1,4 +1,4 @@
-//! Judges what the clients of a run have seen.
+//! Checks what the clients observed in a run of the cut model.
 
 use super::{
     Model,
@@ -8,15 +8,15 @@ use super::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Violation {
-    /// The cut has an entry that its shard has not committed.
+    /// The cut includes a log entry that its shard hasn't committed.
     Uncommitted,
-    /// The cut has one write of the transaction, and lacks the other.
+    /// The cut includes one of the transaction's two writes, but not the other.
     Torn,
-    /// No order of the operations agrees with real time and with all reads.
+    /// The history isn't linearizable: no order of the operations is consistent with both real time and all reads.
     Cycle,
 }
 
-/// For each operation, the set of those that must precede it.
+/// For each operation, a bitset of the operations that must be ordered before it.
 struct Predecessors([u8; OPERATIONS]);
 
 impl Model {
@@ -31,7 +31,8 @@ impl Model {
         if let Some(seen) = self.writes_in_the_cut(state) {
             self.judge_contents(state)?;
 
-            // Beside an older node a backup is no moment. It only has all that was answered before it began.
+            // With an older node in the cluster, a backup isn't a single point in time. It only has to include
+            // everything that was acknowledged before it began.
             if self.scenario.modes.contains(&Mode::OlderBackup) {
                 let missed = self.scenario.keys().filter(|&key| !self.cut_has(state, key));
                 predecessors.add_reader(Operation::FirstCaller, missed, seen);
@@ -46,7 +47,7 @@ impl Model {
         if predecessors.have_an_order() { Ok(()) } else { Err(Violation::Cycle) }
     }
 
-    /// The set of the writes that the cut has, once it is complete.
+    /// Returns the bitset of the writes that the cut includes, or `None` if the cut isn't complete yet.
     pub(super) fn writes_in_the_cut(&self, state: &State) -> Option<u8> {
         let written = self.scenario.keys().filter(|&key| self.cut_has(state, key));
         state.is_answered(Operation::FirstCaller).then(|| writers(written))

@@ -1,26 +1,29 @@
-//! An exhaustive model of the cut that gives snapshots and backups their moment. It shares no code with kv-core. A change
-//! of the cut's rules in kv-core needs the same change in `rules.rs`.
+//! An exhaustive model of the *cut* protocol, which gives snapshots and backups a consistent point in time across
+//! shards. It shares no code with kv-core, so any change to the cut's rules in kv-core must also be made in `rules.rs`.
 //!
 //! # The protocol
 //!
-//! 1. At **Hold** a leader stops proposing, and answers with a new *ticket*. Its last index is the *cut index*, and reads
-//!    wait for that index from now on. The hold may lapse at any time.
-//! 2. **Release** leaves once all have answered. A leader accepts it if ticket, term and last index are unchanged.
-//! 3. The leader proves by a read round that it still leads, and reports its state at the cut index.
-//! 4. The states must cover the ring. A lock counts as written if the state with its primary key lists it.
+//! 1. On **Hold**, a leader stops proposing and responds with a new *ticket*. Its last log index becomes the *cut
+//!    index*, and from then on reads wait for that index. The hold may expire at any time.
+//! 2. **Release** is sent once all leaders have responded. A leader accepts it if its ticket, term and last index are
+//!    unchanged.
+//! 3. The leader confirms its leadership with a ReadIndex round, and reports its state at the cut index.
+//! 4. The reported states must cover the whole hash ring. A locked key counts as written if the state that holds the
+//!    transaction's primary key has the lock on its commit list.
 //!
-//! [`scenario::Mode`] says how backups differ. A snapshot within one hash tag needs no cut, and is a read in `shards.rs`.
+//! [`scenario::Mode`] describes how backups differ. A snapshot within one hash tag needs no cut, and is modelled as a
+//! read in `shards.rs`.
 //!
-//! # Modelled
+//! # What is modelled
 //!
-//! A shard is a log with a commit index. One leader may be deposed without knowing it, and its successor may lack any
-//! uncommitted entries. A message may arrive late or never, and `Hold` twice. Each operation is called as late as
-//! possible and answered as early as possible, which leaves the judge the fewest orders.
+//! A shard is a log with a commit index. One leader may be deposed without knowing it, and its successor may be missing
+//! any of the uncommitted entries. A message may be delayed or lost, and `Hold` may arrive twice. Each operation is
+//! invoked as late as possible and completed as early as possible, which leaves the checker the fewest valid orderings.
 //!
-//! # Left out
+//! # What is not modelled
 //!
-//! `Ready`, time, leases, lost async writes, the resources of pins, and progress. A run has one cut and at most one
-//! transaction and one split.
+//! `Ready`, time, leases, lost async writes, the resources that pins use, and liveness. A run has one cut, at most one
+//! transaction and at most one split.
 
 mod judge;
 mod rules;
@@ -32,7 +35,7 @@ mod tests;
 
 use scenario::{Fault, Scenario};
 
-/// The rules of the cut in one scenario, with at most one of them weakened.
+/// A model of the cut protocol for one scenario, optionally with one rule deliberately weakened.
 struct Model {
     scenario: Scenario,
     fault: Option<Fault>,

@@ -1,4 +1,4 @@
-//! The rules of the cut. A step that can't happen in a state returns `None`, and leaves the state as it was.
+//! The rules of the cut protocol. A step that isn't enabled in a state returns `None` and leaves the state unchanged.
 
 use super::{
     Model,
@@ -7,7 +7,7 @@ use super::{
 };
 
 impl Model {
-    /// A caller shares the cut if it arrives before the first `Hold` leaves.
+    /// Lets a second client share the cut, which is allowed only if it arrives before the first `Hold` is sent.
     pub(super) fn join(&self, state: &mut State) -> Option<()> {
         require(!state.is_called(Operation::SecondCaller) && !state.is_answered(Operation::FirstCaller))?;
         require(state.participants().next().is_none() || self.has(Fault::CallerJoinsLate))?;
@@ -38,7 +38,8 @@ impl Model {
         Some(())
     }
 
-    /// Whether a leader is at level 5 while the meta shard's leader is not. It answers the client's `Hold` at once.
+    /// Returns whether the shard's leader is at level 5 while the meta shard's leader is not. Such a leader responds to
+    /// the backup client's `Hold` immediately.
     fn waits_for_no_cut(&self, shard: usize) -> bool {
         self.scenario.modes[0].is_direct() && !self.scenario.modes[shard].is_direct()
     }
@@ -47,7 +48,8 @@ impl Model {
         require(std::mem::take(&mut state.shards[shard].leader.is_holding))
     }
 
-    /// The leader forgets the cut, or its successor gets the messages from now on. Its answers are still under way.
+    /// Makes the shard's leader discard its cut state, or routes the cut's messages to its successor from now on.
+    /// Responses that it already sent remain in flight.
     pub(super) fn abandon(state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.ticket == 1)?;
@@ -57,7 +59,8 @@ impl Model {
         Some(())
     }
 
-    /// The deposed leader leads again, with its successor's log. Its new term must end its part in the cut.
+    /// Re-elects the deposed leader, with its successor's log. The new term must invalidate its participation in the
+    /// cut.
     pub(super) fn reelect(&self, state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.ticket == 0 || self.has(Fault::AnyTermPasses))?;
@@ -67,7 +70,8 @@ impl Model {
         Some(())
     }
 
-    /// All leaders on the map have answered `Hold`. The map may lack the child of a split.
+    /// Completes the hold phase once the leaders of all shards in the shard map have responded to `Hold`. The map may
+    /// not include a split's child yet.
     pub(super) fn collect_holds(&self, state: &mut State) -> Option<()> {
         require(!state.is_hold_answered || self.has(Fault::ReleaseLeavesTwice))?;
         for shard in 0..state.shards.len() {
@@ -87,13 +91,13 @@ impl Model {
             return state.shards[shard].ticket > 0 || self.waits_for_no_cut(shard);
         }
 
-        // Such a leader refuses the `Hold` of a meta shard's leader that is at level 5.
+        // A leader in a direct backup mode rejects `Hold` from a meta shard leader that is at level 5.
         let leader = state.shards[shard].addressee();
         let is_applied = leader.commit >= leader.cut_index;
         self.scenario.modes[0].is_direct() && leader.stage == Stage::AwaitsMark && is_applied
     }
 
-    /// The client's `Mark` in a direct backup.
+    /// Handles the client's `Mark` request in a direct backup: appends a checkpoint mark and makes it the cut index.
     pub(super) fn mark(&self, state: &mut State, shard: usize) -> Option<()> {
         let leader = state.shards[shard].addressee();
         require(state.is_hold_answered && leader.stage == Stage::AwaitsMark && self.has_held(shard, leader))?;
@@ -104,7 +108,8 @@ impl Model {
         Some(())
     }
 
-    /// A hold that has lapsed still counts if nothing was proposed since.
+    /// Returns whether the leader's hold on writes is still valid. Except on an older node, an expired hold remains
+    /// valid if nothing was proposed since.
     fn has_held(&self, shard: usize, leader: &Leader) -> bool {
         match self.scenario.modes[shard] {
             Mode::OlderBackup => leader.is_holding,
@@ -112,7 +117,7 @@ impl Model {
         }
     }
 
-    /// `Release` arrives, or in a direct backup the client's `Prove`.
+    /// Releases a leader's hold on writes, when `Release` arrives or, in a direct backup, the client's `Prove`.
     pub(super) fn release(&self, state: &mut State, shard: usize) -> Option<()> {
         require(state.is_hold_answered)?;
         if self.scenario.modes[shard].is_direct() {
@@ -130,7 +135,8 @@ impl Model {
         Some(())
     }
 
-    /// A read round that began after the release succeeds. An older node commits an empty entry, which proves the same.
+    /// Confirms a leader's leadership with a ReadIndex round that started after the release. An older node commits an
+    /// empty entry instead, which gives the same guarantee.
     pub(super) fn confirm_leadership(&self, state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.addressee().stage == Stage::Released)?;
@@ -140,7 +146,8 @@ impl Model {
         Some(())
     }
 
-    /// A leader reports its pin after the proof, but answers a backup's `Mark` without one.
+    /// Makes a leader report its state at the cut index. For a snapshot, it must first confirm its leadership, but it
+    /// responds to a backup's `Mark` without doing so.
     pub(super) fn report(&self, state: &mut State, shard: usize) -> Option<()> {
         let is_snapshot = self.scenario.modes[shard] == Mode::Snapshot;
         let leader = *state.shards[shard].addressee();
@@ -160,7 +167,7 @@ impl Model {
         Some(())
     }
 
-    /// A leader answers a backup's `Prove`.
+    /// Makes a leader respond to a backup client's `Prove` request, once it has confirmed its leadership.
     pub(super) fn answer_confirmation(&self, state: &mut State, shard: usize) -> Option<()> {
         let needed = if self.has(Fault::ConfirmationOvertakesRelease) { Stage::Held } else { Stage::Confirmed };
         require(!state.shards[shard].is_confirmed && state.shards[shard].addressee().stage >= needed)?;
@@ -195,7 +202,7 @@ impl Model {
         shards.filter_map(move |(number, shard)| shard.reported.filter(|&log| self.owns(number, log, key)))
     }
 
-    /// Whether the complete cut has the write of a key, once its locks are settled.
+    /// Returns whether the completed cut includes the write to `key`, after resolving the cut's transaction locks.
     pub(super) fn cut_has(&self, state: &State, key: Key) -> bool {
         let is_listed = || match self.fault {
             Some(Fault::NoLockCommits) => false,

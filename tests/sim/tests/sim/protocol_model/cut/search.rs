@@ -1,4 +1,5 @@
-//! Visits all states of a scenario, nearest first. Like the search of transactions, it remembers a state by its hash.
+//! A breadth-first search over all states of a scenario. Like the search of the transaction model, it identifies
+//! visited states by their hash.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 
@@ -10,15 +11,16 @@ use super::{
     state::{Entry, State, Step},
 };
 
-/// The result of a search that found nothing.
+/// Statistics of an exhaustive search that found no violation.
 #[derive(Debug)]
 pub(super) struct Coverage {
     pub(super) states: usize,
-    /// Each set of writes with which a cut has completed. A protocol that completes no cut would pass the judge too.
+    /// Every set of writes, as a bitset, with which a cut completed. Tests check this because a protocol that never
+    /// completes a cut would also pass the checker.
     pub(super) cuts: BTreeSet<u8>,
 }
 
-/// The shortest way to a violation.
+/// A violation, with the shortest sequence of steps that leads to it.
 #[derive(Debug)]
 pub(super) struct Trace {
     pub(super) violation: Violation,
@@ -54,7 +56,7 @@ impl Model {
         Ok(Coverage { states: parents.len(), cuts })
     }
 
-    /// All steps of the scenario, whether or not a state allows them.
+    /// Returns all steps of the scenario, regardless of whether they are enabled in a particular state.
     fn steps(&self) -> Vec<Step> {
         let scenario = &self.scenario;
         let mut steps = vec![Step::CollectHolds];

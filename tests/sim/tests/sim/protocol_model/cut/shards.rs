@@ -1,4 +1,4 @@
-//! What shards do beside the cut: writes, reads, a split and a change of leader.
+//! Models what shards do concurrently with the cut: writes, reads, a split and a leader change.
 
 use super::{
     Model,
@@ -21,7 +21,8 @@ impl Model {
         if self.owns(first, state.shards[first].leader.applied(), key) { first } else { self.scenario.child() }
     }
 
-    /// An entry that a change of leader has lost may be proposed again.
+    /// Appends `entry` to the log of the leader that owns `key`, if the protocol allows it. An entry that was lost in a
+    /// leader change may be proposed again.
     pub(super) fn propose(&self, state: &mut State, entry: Entry, key: Key) -> Option<()> {
         let shard = self.owner(state, key);
         let Leader { log, is_holding, .. } = state.shards[shard].leader;
@@ -77,14 +78,15 @@ impl Model {
         let applied = state.shards[shard].leader.applied();
         state.answered |= writers(self.scenario.keys().filter(|&key| applied.has(Entry::writing(key))));
 
-        // The child inherits records, locks and the commit list. `owns` hides those of the parent's keys.
+        // The child inherits the records, locks and commit list. `owns` hides those that belong to the parent's keys.
         let child = self.scenario.child();
         if applied.has(Entry::Split) && !self.exists(state, child) {
             state.shards[child].leader = Leader::elected(applied);
         }
     }
 
-    /// The read round. A read that waits may start again, as it does after a split or a change of leader.
+    /// Starts a read by running its ReadIndex round. A waiting read may restart, as real reads do after a split or a
+    /// leader change.
     pub(super) fn begin_read(&self, state: &mut State, read: usize) -> Option<()> {
         require(!state.is_answered(Operation::Read(read)))?;
 
@@ -94,7 +96,8 @@ impl Model {
         Some(())
     }
 
-    /// A get answers from any applied state at or after its round's index, and a snapshot of one tag pins such a state.
+    /// Completes a waiting read. A get is served from any applied state at or after its read index, and a snapshot
+    /// within one hash tag pins such a state.
     pub(super) fn answer_read(&self, state: &mut State, read: usize) -> Option<()> {
         let Read::Waiting { shard, index } = state.reads[read] else { return None };
         let keys = self.scenario.reads[read];

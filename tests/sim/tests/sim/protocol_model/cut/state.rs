@@ -1,4 +1,4 @@
-//! The state of a run, and the steps that change it.
+//! The state of the cut model, and the steps that change it.
 
 use super::scenario::Key;
 
@@ -9,35 +9,35 @@ pub(super) struct State {
     pub(super) shards: [Shard; 3],
     pub(super) reads: [Read; 2],
     pub(super) was_leader_deposed: bool,
-    /// Whether `Release` has left, or in a direct backup the client's `Mark`.
+    /// Whether the hold phase is complete, meaning that `Release` was sent or, in a direct backup, the client's `Mark`.
     pub(super) is_hold_answered: bool,
-    /// For each operation that was called, the set of those that had been answered by then.
+    /// For each operation that was invoked, a bitset of the operations that had completed by then.
     pub(super) called_after: [Option<u8>; OPERATIONS],
-    /// The set of the answered operations.
+    /// Bitset of the operations that have completed.
     pub(super) answered: u8,
 }
 
 #[derive(Clone, Copy, Default, Hash)]
 pub(super) struct Shard {
     pub(super) leader: Leader,
-    /// A former leader that believes that it still leads. The cut's messages go to it.
+    /// A deposed leader that still considers itself the leader. If there is one, it receives the cut's messages.
     pub(super) deposed: Option<Leader>,
-    /// The number of `Hold`s that were taken, which is the newest ticket.
+    /// The number of `Hold` requests that the shard accepted, which is also its newest ticket.
     pub(super) ticket: u8,
-    /// The ticket in `Release`.
+    /// The ticket that the `Release` message for this shard carries.
     pub(super) echoed_ticket: u8,
-    /// The state that the coordinator or the backup's client has got.
+    /// The shard state that the coordinator or the backup client received, if any.
     pub(super) reported: Option<Log>,
-    /// Whether it has also heard that the leader's checks have passed.
+    /// Whether the coordinator or the backup client also received confirmation that the leader's checks passed.
     pub(super) is_confirmed: bool,
 }
 
 #[derive(Clone, Copy, Default, Hash)]
 pub(super) struct Leader {
     pub(super) log: Log,
-    /// Entries are applied as they commit.
+    /// The commit index. It is also the applied index, because the model applies entries as soon as they commit.
     pub(super) commit: u8,
-    /// New reads wait for this index.
+    /// The log index that must be applied before a new read is served.
     pub(super) read_index: u8,
     pub(super) stage: Stage,
     pub(super) cut_index: u8,
@@ -48,7 +48,7 @@ pub(super) struct Leader {
 pub(super) enum Stage {
     #[default]
     Free,
-    /// A direct backup's hold before its mark.
+    /// The leader is holding writes for a direct backup, and hasn't appended the checkpoint mark yet.
     AwaitsMark,
     Held,
     Released,
@@ -63,11 +63,12 @@ pub(super) enum Read {
         shard: u8,
         index: u8,
     },
-    /// With the set of the writes that it saw.
+    /// The read completed. Holds the bitset of the writes that it observed.
     Answered(u8),
 }
 
-/// Four bits for each entry, the first entry lowest. A log also stands for the state that its entries produce.
+/// A Raft log packed into four bits per entry, with the first entry in the lowest bits. A log also represents the state
+/// that results from applying its entries.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Log(u32);
 
@@ -76,22 +77,22 @@ pub(super) enum Entry {
     PutX = 1,
     PutY,
     PutZ,
-    /// Locks `B`.
+    /// Prepares the transaction by locking key `B`.
     Prepare,
-    /// Writes `A`, and lists the lock.
+    /// Commits the transaction: writes key `A`, and adds the lock on `B` to the commit list.
     Decide,
     Abort,
-    /// Writes and unlocks `B`.
+    /// Writes and unlocks key `B` after the transaction committed.
     Finish,
-    /// Unlocks `B` after an abort.
+    /// Unlocks key `B` after the transaction aborted.
     Unlock,
-    /// Takes the lock off the list.
+    /// Removes the transaction's lock from the commit list.
     Forget,
     Split,
     Mark,
 }
 
-/// A call of a client. A set of operations has one bit for each.
+/// A client operation in the cut model. Sets of operations are represented as bitsets, with one bit per operation.
 #[derive(Clone, Copy)]
 pub(super) enum Operation {
     Write(Key),
@@ -100,7 +101,7 @@ pub(super) enum Operation {
     SecondCaller,
 }
 
-/// A number names a shard, or a read.
+/// A state transition of the cut model. A `usize` payload is the index of a shard or of a read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
     Propose(Entry, Key),
@@ -122,7 +123,7 @@ pub(super) enum Step {
 }
 
 impl State {
-    /// A retry keeps the time of the first call.
+    /// Records that a client invoked `operation`. A retry keeps the time of the first invocation.
     pub(super) fn call(&mut self, operation: Operation) {
         self.called_after[operation.index()].get_or_insert(self.answered);
     }
@@ -139,21 +140,23 @@ impl State {
         self.answered & operation.bit() != 0
     }
 
-    /// The shards that take part in the cut.
+    /// Returns the shards that take part in the cut, that is, those that accepted a `Hold`.
     pub(super) fn participants(&self) -> impl Iterator<Item = &Shard> {
         self.shards.iter().filter(|shard| shard.ticket > 0)
     }
 }
 
 impl Shard {
-    /// The leader that gets the cut's messages.
+    /// Returns the leader that receives the cut's messages: the deposed leader if there is one, and otherwise the
+    /// current leader.
     pub(super) fn addressee(&mut self) -> &mut Leader {
         self.deposed.as_mut().unwrap_or(&mut self.leader)
     }
 }
 
 impl Leader {
-    /// A new leader serves only once its whole log is committed.
+    /// Creates a newly elected leader with its whole log committed, because a new leader serves no requests before
+    /// that.
     pub(super) fn elected(log: Log) -> Self {
         Self { log, commit: log.last_index(), read_index: log.last_index(), ..Self::default() }
     }
@@ -220,12 +223,12 @@ impl Operation {
     }
 }
 
-/// The set of the operations that write these keys.
+/// Returns the bitset of the operations that write the given keys.
 pub(super) fn writers(keys: impl Iterator<Item = Key>) -> u8 {
     keys.fold(0, |set, key| set | Operation::Write(key).bit())
 }
 
-/// With `?`, ends a step that can't happen in this state.
+/// Returns `None` if `condition` is false, so that `?` aborts a step that isn't enabled in the current state.
 pub(super) fn require(condition: bool) -> Option<()> {
     condition.then_some(())
 }

@@ -1,4 +1,5 @@
-//! Each scenario must hold in all its states, and must fail with each of the weakened rules beside it.
+//! Tests of the cut model. Each scenario must be correct in all its states, and must fail under each of the weakened
+//! rules listed with it.
 
 use super::{
     Model,
