@@ -205,7 +205,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
     assert_eq!(restarted.check(&history, loaded), history.index(FILES_MAX + 1));
     assert_eq!(given(&mut restarted), Some(history.index(4)), "and after a start too");
 
-    // Of the checkpoints that were compacted into a single delta, only the newest still exists.
+    // Only the newest checkpoint still exists among those that were compacted into a single delta.
     bench.confirm(&history.points[FILES_MAX - 1].footer);
     assert!(bench.run().is_empty());
     bench.confirm(&history.points[FILES_MAX].footer);

@@ -102,7 +102,7 @@ fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
 
 /// Returns forged base files, each paired with a substring that the result of loading it must contain.
 ///
-/// Their zstd frames have no content checksum, so mutations of a frame reach the record decoder.
+/// The zstd frames in these files have no content checksum, so mutations of a frame reach the record decoder.
 pub(super) fn forged_bases() -> Vec<(Vec<u8>, &'static str)> {
     const IMPOSSIBLE: &str = "a compressed block with a possible length";
     const OTHER_LENGTH: &str = "a frame that decompresses to the length of its block";

@@ -183,7 +183,7 @@ impl Clients {
     }
 }
 
-/// Returns the first key in the series `key0`, `key1`, ... that `contains` accepts. Used to find a key in a given
+/// Returns the first key in the series "key0", "key1", ... that `contains` accepts. Used to find a key in a given
 /// shard.
 pub(super) fn key_in(contains: impl Fn(&[u8]) -> bool) -> Key {
     let mut names = (0_u32..).map(|number| format!("key{number}"));
