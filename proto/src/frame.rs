@@ -150,8 +150,8 @@ macro_rules! without_long_lists {
     ($($message:ident),* $(,)?) => { $(impl Frame for v1::$message {})* };
 }
 
-// These need no limits: they are either requests without repeated fields, or responses from a node that the caller
-// chose to contact.
+// These need no limits: they are either requests with no repeated fields other than plain numbers, or responses from a
+// node that the caller chose to contact.
 without_long_lists!(
     AcceptPlanRequest,
     AcceptPlanResponse,

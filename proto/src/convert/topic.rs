@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::v1::{self, topic_command::Action};
 
-/// Serializes a topic message into the value under which it is stored. Fails if the result exceeds 1 MiB.
+/// Serializes a topic message into the value that is stored under the message's key. Fails if the result exceeds 1 MiB.
 pub fn message_to_value(message: &v1::TopicMessage) -> Result<Value, Error> {
     Value::new(message.encode_to_vec()).map_err(|_| {
         let bytes = message.encoded_len();
