@@ -3,8 +3,9 @@
 //! A [`Server`] is one node of a cluster. The binary runs either a [`Host`] with one or more nodes (`serve`) or a whole
 //! cluster (`playground`), and tests use [`testing::TestCluster`]. Every input to a node passes through one queue
 //! (`shared::inbox`) to the core, one turn at a time, and the event loop (`node::event_loop`) executes the outputs that
-//! the core returns. The only process-wide state is the logger and [`Server::log_lines_lost`]. Metrics, links and the
-//! stop signal all belong to an individual node.
+//! the core returns. The only process-wide state is the logger, [`Server::log_lines_lost`], the queue of deleted files
+//! whose disk blocks are freed in the background (`RECLAIMER` in `disk::removal`), and the lock that serializes writes
+//! to the audit log file. Metrics, links and the stop signal all belong to an individual node.
 //!
 //! Each module only imports those listed before it:
 //!

@@ -51,8 +51,9 @@ impl Dialer {
         }
     }
 
-    /// Opens a gRPC channel to a node, at address `peer` with TLS or at address `plain` without it. Falls back to
-    /// plaintext if the TLS mode allows that and the node doesn't accept TLS.
+    /// Opens a gRPC channel to a node, at address `peer` with TLS or at address `plain` without it. In
+    /// `TlsMode::Accept`, falls back to plaintext if the other node doesn't use TLS, or if the handshake is rejected or
+    /// the connection closes during it.
     pub(crate) async fn connect(&self, peer: &str, plain: &str, pings: PingFrequency) -> Result<Channel, NotConnected> {
         if let Some(tls) = &self.tls {
             transport::resolve(peer).await?;

@@ -116,7 +116,7 @@ impl GuardedLog {
 
         let creator = Arc::clone(guard);
         log.next.create_with(move |path| {
-            // After a disturbance the file is begun again later, as on a full disk.
+            // Report interference from another program as a full disk, so that creating the file is retried later.
             let created = creator.free_name(path).and_then(|()| path.create_new());
             created.map_err(|error| {
                 if creator.is_disturbance(&error) { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }

@@ -203,7 +203,8 @@ impl FileGuard {
         self.fail_if_unrepaired();
     }
 
-    /// Releases the guard's replacement lock on the data directory, if it has one. No checks may run afterwards.
+    /// Closes the `lock` file that the guard created if the original one was deleted or replaced, which releases that
+    /// lock on the data directory. No checks may run afterwards.
     pub(crate) fn close(&self) {
         lock(&self.locks).successor = None;
     }

@@ -47,8 +47,8 @@ const EVICTION_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// Maximum time that a full HTTP port gives a new connection to send its request, and so get a status response, before
 /// evicting it. In the meantime, other new connections wait in the kernel's accept queue.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Lower bound of the listen backlog, which is half of the port's connection limit, up to `BACKLOG_MAX`. Connection
-/// pools connect in bursts, but during a flood a longer backlog would delay health checks.
+/// Minimum listen backlog. A port's backlog is half of its connection limit, clamped between this value and
+/// `BACKLOG_MAX`. Connection pools connect in bursts, but during a flood a longer backlog would delay health checks.
 const BACKLOG_MIN: usize = 128;
 const BACKLOG_MAX: usize = 1_024;
 /// Delay before retrying after an `accept` error, which most likely means that the process is out of file descriptors.

@@ -16,8 +16,8 @@ const UNCOUNTED_BYTES: usize = 2 * READ_BYTES_MAX;
 /// Estimates the size of hyper's read buffer for one connection, and charges the excess to the memory limit.
 pub(super) struct ReadBuffer {
     connection: Arc<ConnectionState>,
-    /// The connection's total bytes consumed by requests, as of the last read. `read_bytes` counts the bytes read since
-    /// this total last increased.
+    /// The total number of bytes that the connection's requests had consumed at the time of the last read. `read_bytes`
+    /// counts the bytes read since this total last increased.
     whole_bytes: u64,
     read_bytes: usize,
     /// Number of bytes charged to the connection. This never decreases, because hyper's buffer does not shrink.

@@ -40,7 +40,7 @@ use crate::{
     telemetry::metrics::SocketCounters,
 };
 
-/// The first byte of a TLS handshake. No HTTP connection starts with this byte.
+/// The first byte of a TLS handshake. No plaintext HTTP connection starts with this byte.
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Minimum interval between starting two TLS handshakes on a port, so that the event loop gets to run between them.
 const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(1);

@@ -127,8 +127,8 @@ impl Evictor {
         self.close_all(self.open().iter().filter(|connection| late(connection)))
     }
 
-    /// Returns the oldest connection that never made a call. The search is short, because the connections ahead of it
-    /// in the list were closed earlier.
+    /// Returns the oldest connection that never made a call and is not closing. Closed connections are first removed
+    /// from the front of the list, so that repeated evictions don't scan them again.
     pub(crate) fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
         let mut list = lock(&self.list);
         while list.front().is_some_and(|connection| connection.strong_count() == 0) {

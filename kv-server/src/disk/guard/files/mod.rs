@@ -30,8 +30,8 @@ use crate::{
     support::locks::lock,
 };
 
-/// The file guard may keep the process's open file limit divided by this number open. Most of these handles are shared
-/// with the key index.
+/// The node's open file limit is divided by this number to get the number of recently synced files that the file guard
+/// keeps open. Most of these handles are shared with the key index.
 const FILES_DIVISOR: u64 = 32;
 /// Minimum number of recently synced files that the guard keeps open. This covers the files that all tasks of the
 /// checkpoint thread can close at the same time.
@@ -174,8 +174,8 @@ impl Files {
         Ok(())
     }
 
-    /// Records a file that the node just wrote and synced in the inventory, and keeps it open unless its contents are
-    /// held in memory.
+    /// Adds a file that the node just wrote and synced to the inventory, and keeps it open unless its contents are held
+    /// in memory.
     fn keep(&mut self, path: &str, own: OwnFile, file: Arc<File>) {
         let is_large = own.content.is_none();
         self.inventory.insert(path, OwnFile { handle: Arc::downgrade(&file), ..own });

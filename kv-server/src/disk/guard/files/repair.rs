@@ -93,7 +93,7 @@ impl Files {
                 self.guard.write_back(&place, Source::Open(&file), own.stat.bytes, LOG_HEADROOM_BYTES)?
             }
             (None, None) => {
-                // A replica that needs the file now stops serving on its own until it has recovered its state.
+                // A replica that needs the file will stop serving automatically, until it has recovered its state.
                 self.forget(path);
                 self.unrecoverable.insert(path.to_owned());
                 self.destroyed.push(path.to_owned());
