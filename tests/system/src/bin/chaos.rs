@@ -1,4 +1,4 @@
-//! `kv-test chaos` under its released name.
+//! The `chaos` binary, an alias for `kv-test chaos` that keeps the name it was released under.
 
 fn main() -> std::process::ExitCode {
     kv_tests::program::main(Some("chaos"))

@@ -1,4 +1,4 @@
-//! `kv-test`: fault tests for users of kv. [`kv_tests::program`] has its code.
+//! `kv-test`, the fault testing tool for users of kv. It is implemented in [`kv_tests::program`].
 
 fn main() -> std::process::ExitCode {
     kv_tests::program::main(None)

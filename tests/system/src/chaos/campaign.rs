@@ -1,6 +1,7 @@
-//! The records of the runs that count: a file of JSON lines, one for each run with its settings and its verdict.
+//! The campaign file, which accumulates the results of chaos runs. It has one JSON line per run, with the run's
+//! settings and verdict.
 //!
-//! Lines are only added, so that the files of two branches merge.
+//! The file is append-only, so that versions from two branches can be merged.
 
 use std::{
     fs::File,
@@ -11,7 +12,7 @@ use std::{
 
 use kv_judge::records::chaos::{Line, Sum, read_all};
 
-/// Adds a run to the file.
+/// Appends the record of a run to the campaign file at `path`, creating the file if necessary.
 pub(crate) fn add(path: &Path, line: &Line) -> Result<(), String> {
     let named = |error: std::io::Error| format!("{}: {error}", path.display());
     let text = serde_json::to_string(line).map_err(|error| error.to_string())?;
@@ -19,7 +20,7 @@ pub(crate) fn add(path: &Path, line: &Line) -> Result<(), String> {
     file.write_all(format!("{text}\n").as_bytes()).map_err(named)
 }
 
-/// Sums up the whole file in a line for people.
+/// Returns a one-line, human-readable summary of all runs in the campaign file at `path`.
 pub(crate) fn sum(path: &Path) -> Result<String, String> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let sum = Sum::of(&read_all(&text).map_err(|error| format!("{}: {error}", path.display()))?);
@@ -35,7 +36,7 @@ pub(crate) fn sum(path: &Path) -> Result<String, String> {
     ))
 }
 
-/// The current time in the form of RFC 3339, in UTC.
+/// Returns the current UTC time in RFC 3339 format.
 pub(crate) fn now() -> String {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let (day, second) = (seconds / 86_400, seconds % 86_400);
@@ -43,7 +44,8 @@ pub(crate) fn now() -> String {
     format!("{year:04}-{month:02}-{of_month:02}T{:02}:{:02}:{:02}Z", second / 3_600, second / 60 % 60, second % 60)
 }
 
-/// Year, month and day of a day since 1970-01-01 (Howard Hinnant's civil_from_days, for days that are not negative).
+/// Converts a number of days since 1970-01-01 to a year, month and day. This is Howard Hinnant's `civil_from_days`,
+/// restricted to non-negative inputs.
 fn date(day: u64) -> (u64, u64, u64) {
     let shifted = day + 719_468;
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);

@@ -1,5 +1,5 @@
-//! The end of a run. All faults are undone; then the cluster has to become whole, take writes, and hold all
-//! acknowledged ones.
+//! The final phase of a chaos run. Once all faults are undone, the cluster must become healthy, accept writes, and
+//! still have every acknowledged write.
 
 use std::{fs, time::Duration};
 
@@ -10,16 +10,17 @@ use tokio::time::timeout;
 
 use crate::chaos::world::{World, changes, watch};
 
-/// The cluster must be whole this long after all faults are undone.
+/// Maximum time for the cluster to become healthy after all faults are undone.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Each shard must take a write within this time after that.
+/// Maximum time for each shard to accept a write once the cluster is healthy again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a node's metrics.
+/// Timeout for fetching a node's metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of lines of a node's log that are shown. More are only counted.
+/// Maximum number of panic lines to quote from a node's log. Any others are only counted.
 const LINES_SHOWN_MAX: usize = 5;
 
-/// Brings the cluster back, checks that it serves, reads every key, and keeps the nodes' metrics.
+/// Restarts the nodes that are down, checks that the cluster serves requests, reads back every key, and saves the
+/// nodes' metrics.
 pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), String> {
     watch::handle_unexpected_exits(world);
     for node in world.nodes() {
@@ -30,7 +31,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         }
     }
 
-    // After a violation, or with a node that stays out, changes may never end.
+    // After a violation, or with a node permanently down, pending changes may never finish.
     let has_failed = [Kind::Violation, Kind::Slow].into_iter().any(|kind| world.outcome.borrow().count(kind) > 0);
     let can_settle = world.permanently_down.borrow().is_empty() && !has_failed;
     if can_settle && let Err(why) = changes::settle(world).await {
@@ -55,14 +56,14 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         }
     }
 
-    // The workloads stop before the final reads, so that these see every acknowledged write.
+    // Stop the workloads first, so that the final reads see every acknowledged write.
     let load = world.load.borrow_mut().take();
     if let Some(mut load) = load {
         load.stop().await?;
         if let Some(count) = load.snapshots() {
             println!("snapshots   {count} among the transactions");
         }
-        // A new client, so that the result does not depend on what the others have cached.
+        // Use a new client, so that the result doesn't depend on what the other clients cached.
         let client = builder.connect().await.unwrap_or_else(|error| {
             world.record_missed_deadline(format!("no client could connect in the end: {error}"));
             world.client.clone()
@@ -82,7 +83,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         let findings = data.finish().await?;
         for finding in &findings {
             finding.add_to(&mut world.outcome.borrow_mut());
-            // The cluster is whole, so it had to answer the final read.
+            // The cluster is healthy now, so the final read should have succeeded.
             if let Some(why) = finding.unread() {
                 world.record_missed_deadline(why);
             }
@@ -90,7 +91,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         *world.findings.borrow_mut() = findings;
     }
 
-    // The judges have to know of a split that the cluster made by itself meanwhile.
+    // Refresh the shard map, because the checkers need to know about any automatic split since the last poll.
     world.status().await?;
     save_metrics(world).await;
     Ok(())
@@ -103,14 +104,15 @@ async fn save_metrics(world: &World) {
             let cluster = world.cluster.borrow();
             (cluster.addresses(node).http, cluster.setup().directory.clone())
         };
-        // A node that stays out has no metrics.
+        // A node that is permanently down has no metrics.
         if let Ok(Some(text)) = timeout(METRICS_TIMEOUT, access.metrics(address)).await {
             let _kept = fs::write(directory.join(format!("node-{node}.metrics")), text);
         }
     }
 }
 
-/// A panic that was caught took a replica out of service or stopped the node: either is a bug.
+/// Scans the nodes' logs for panics, and records a violation for each node that has any. Even a caught panic
+/// quarantines a replica or stops the node, so it is always a bug.
 pub(super) fn check_for_panics(world: &World) {
     for node in world.cluster.borrow().machines() {
         let text = fs::read(world.cluster.borrow().log_file(node)).unwrap_or_default();

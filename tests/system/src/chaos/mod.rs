@@ -1,29 +1,30 @@
-//! `chaos`: a cluster of real `kv-server` processes under faults, with real clients whose every answer is judged.
+//! `chaos` injects faults into a cluster of real `kv-server` processes, and checks every response that its clients
+//! receive.
 //!
-//! Each node runs in a network namespace of its own if root and tools allow it, and on loopback otherwise. The clients
-//! are in this process. Any nemeses may be active together; `--list` describes them, and names those that this machine
-//! can't run. In the end all faults are undone, the cluster has to become whole, every key is read, and the history is
-//! judged.
+//! Each node runs in its own network namespace if root privileges and the necessary tools are available, and on
+//! loopback otherwise. The clients run in this process. Any combination of nemeses (fault injectors) can be active.
+//! `--list` describes them, and shows which ones this machine can't run. At the end, all faults are undone, the cluster
+//! must become healthy, every key is read, and the history is checked.
 //!
-//! With `--data` the workloads of [`crate::workloads::data`] run too. They have judges of their own, and their calls
-//! are not in the history.
+//! `--data` adds the workloads in [`crate::workloads::data`]. They have their own checkers, and their calls are not
+//! part of the history.
 //!
-//! A command after `--` is the user's [`application`]. It runs under the same faults, and its failure fails the run.
-//! With `--application-faults` it is hit by faults too.
+//! A command after `--` is the user's [`application`]. It runs under the same faults, and the run fails if the command
+//! fails. With `--application-faults`, faults are also injected into the application itself.
 //!
-//! A run leaves a directory, which is printed at the end. It holds `run.jsonl` (the history, with faults and leaders),
-//! `run.html` (its page), the nodes' logs and metrics, the output of the user's commands, and `seed`. If a promise was
-//! broken, it also holds the data of all nodes.
+//! Each run leaves a directory, whose path is printed at the end. It contains `run.jsonl` (the history, including
+//! faults and leader changes), `run.html` (the report), the nodes' logs and metrics, the output of the user's commands,
+//! and `seed`. If a guarantee was violated, the nodes' data is kept too.
 //!
-//! [`verdict`] gives the exit status, and writes the page, even after Ctrl-C. Processes are ended only by their
-//! id. The run's processes, namespaces and mounts are removed also on Ctrl-C and after a panic. If this program is
-//! killed, its nodes and the application end with it, and the next run removes the namespaces and mounts.
+//! [`verdict`] determines the exit status and writes the report, even after Ctrl-C. Processes are only ever killed by
+//! id. The run's processes, namespaces and mounts are cleaned up even on Ctrl-C or a panic. If this process is killed,
+//! its nodes and the application die with it, and the next run removes the namespaces and mounts.
 //!
-//! A nemesis counts only faults with a proven effect: packets dropped, syncs failed, a file lost with the power. A run
-//! in which a nemesis or a workload had no effect ends with exit status 2.
+//! A nemesis only counts faults that had an observable effect, such as dropped packets, failed syncs, or a file lost in
+//! a power cut. If a nemesis or a workload had no effect, the run exits with status 2.
 //!
-//! *Caveat*: unlike the simulator's, a run can't be repeated exactly. The seed repeats the faults and their order, but
-//! not the state in which they find the processes.
+//! *Caveat*: unlike a simulator run, a chaos run can't be reproduced exactly. The seed determines the faults and their
+//! order, but not the state that the processes are in when each fault hits.
 
 mod application;
 mod campaign;
@@ -53,13 +54,13 @@ pub(crate) fn main(options: &Options) -> ExitCode {
     let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| {
         let server = find_server(options.server.clone())?;
         let ran = runtime.block_on(run::run(options, server));
-        // Commands that still run in the background are not awaited.
+        // Don't wait for commands that are still running in the background.
         runtime.shutdown_background();
         ran
     });
     match ran {
         Ok(outcome) => {
-            // Scripts look for the reason of status 2 on the standard error.
+            // Scripts expect the reason for exit status 2 on stderr.
             if let Some(problem) = outcome.problems.iter().rfind(|problem| problem.kind == Kind::Incomplete) {
                 eprintln!("chaos: {}", problem.what);
             }
@@ -72,7 +73,7 @@ pub(crate) fn main(options: &Options) -> ExitCode {
     }
 }
 
-/// Describes each nemesis, and says whether this machine can run it.
+/// Prints a description of each nemesis, and whether this machine can run it.
 fn list(options: &Options) {
     let namespaces = options.namespaces();
     for nemesis in Nemesis::all() {

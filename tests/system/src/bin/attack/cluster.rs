@@ -1,4 +1,4 @@
-//! The attacked cluster: three server processes on loopback, and the directory with their data and output.
+//! The cluster under attack: three server processes on loopback, and the directory that holds their data and logs.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,13 +9,13 @@ use kv_client::{Client, ClusterStatus};
 use kv_tests::harness::{LocalCluster, until};
 use tempfile::TempDir;
 
-/// Number of nodes.
+/// Number of nodes in the cluster under attack.
 pub(crate) const NODES: usize = 3;
 const SHARDS: u32 = 12;
-/// Time until the preferred leaders lead. The run goes on without them after it.
+/// Maximum time to wait for every shard to be led by its preferred leader. On timeout, the run continues anyway.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The program and the files of a run.
+/// The server binary and the temporary directory that an attack run uses.
 #[derive(Debug)]
 pub(crate) struct Layout {
     server: PathBuf,
@@ -23,49 +23,50 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// Makes a temporary directory for the run.
+    /// Creates a temporary directory for a run that uses the `server` binary.
     pub(crate) fn new(server: PathBuf) -> Result<Self, String> {
         let directory = tempfile::Builder::new().prefix("kv-attack-").tempdir();
         let directory = directory.map_err(|error| format!("a temporary directory can't be made: {error}"))?;
         Ok(Self { server, directory })
     }
 
-    /// The program, the number of shards and the directory, for people.
+    /// Returns a human-readable description of the server binary, the shard count and the run directory.
     pub(crate) fn describe(&self) -> String {
         format!("{} with {SHARDS} shards in {}", self.server.display(), self.directory().display())
     }
 
-    /// The directory of the run.
+    /// Returns the path of the run's temporary directory.
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// Keeps the directory, and returns its path.
+    /// Prevents the run's temporary directory from being deleted, and returns its path.
     pub(crate) fn keep(self) -> PathBuf {
         self.directory.keep()
     }
 
-    /// Starts the nodes, with further flags, and waits until they serve.
+    /// Starts a cluster with the given extra server flags, and waits until it serves requests.
     pub(crate) async fn start(&self, flags: &[&str]) -> Result<LocalCluster, String> {
         let shards = SHARDS.to_string();
         LocalCluster::start(&self.server, self.directory(), NODES, &[&["--shards", &shards], flags].concat()).await
     }
 }
 
-/// Waits until every shard has its preferred leader. Later changes are then due to the attack.
+/// Waits until every shard is led by its preferred leader, so that later leader changes can be attributed to the
+/// attack. A timeout is not an error.
 pub(crate) async fn settle(client: &Client) -> Result<(), String> {
     let is_led = |status: &ClusterStatus| {
         status.shards.iter().all(|shard| shard.leader.is_some() && shard.leader == shard.owner)
     };
     let look = async || match client.detailed_status().await {
-        // A new cluster changes some of its preferred leaders after a few seconds.
+        // A new cluster reassigns some preferred leaders after a few seconds.
         Ok(detail) if detail.layout.is_placing_leaders() || !is_led(&detail.status) => Err(()),
         detail => Ok(detail.map(drop).map_err(|error| error.to_string())),
     };
     until(SETTLE_TIMEOUT, look).await.unwrap_or(Ok(()))
 }
 
-/// The sum of all shards' terms, which rises with each election.
+/// Returns the sum of the Raft terms of all shards, which increases with every election.
 pub(crate) fn terms(status: &ClusterStatus) -> u64 {
     status.shards.iter().map(|shard| shard.term).sum()
 }

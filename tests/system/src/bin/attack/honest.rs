@@ -1,4 +1,5 @@
-//! The honest clients: one measures, some have every answer judged, and newcomers connect again and again.
+//! The well-behaved ("honest") clients that run during an attack. One measures latency, several record a history for
+//! the checkers, and short-lived "newcomers" keep opening new connections.
 
 use std::{
     collections::BTreeMap,
@@ -29,28 +30,28 @@ use tokio::{task::JoinHandle, time::sleep};
 
 use crate::options::Options;
 
-/// A key with a large value, for attackers that ask for large answers.
+/// The key of a large value, which attackers read to provoke large responses.
 pub(crate) const LARGE_KEY: &str = "large";
 const LARGE_BYTES: usize = 1024 * 1024;
-/// The deadline of honest calls. The client repeats a failed attempt within it, and its caller notices nothing.
+/// Deadline for the calls of honest clients. Within it, the client retries failed attempts transparently.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Maximum number of outstanding calls of the measuring client.
+/// Maximum number of in-flight calls from the client that measures latency.
 const IN_FLIGHT_MAX: u32 = 512;
-/// Keys of the measuring client.
+/// Number of keys that the latency-measuring client reads and writes.
 const KEYS: u64 = 2_000;
-/// Pause between two newcomers.
+/// Interval at which a new short-lived client (a newcomer) is started.
 const NEWCOMER_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of tasks of the judged clients.
+/// Number of concurrent tasks whose calls are recorded and checked.
 const JUDGED_TASKS: usize = 6;
 const JUDGED_PAUSE: Duration = Duration::from_millis(40);
 const JUDGED_KEYS: u64 = 6;
 const JUDGED_KEY_SECS: u64 = 20;
 
-/// All honest clients at work.
+/// Handles to all the well-behaved clients that run alongside an attack.
 pub(crate) struct HonestClients {
-    /// The measuring client.
+    /// The fixed-rate load whose latency is measured.
     pub(crate) load: load::Load,
-    /// A client for questions about the cluster's status.
+    /// A client for querying the cluster status.
     pub(crate) client: Client,
     judged: workloads::Load,
     recorder: Recorder,
@@ -59,15 +60,17 @@ pub(crate) struct HonestClients {
     newcomer_task: JoinHandle<()>,
 }
 
-/// The newcomers, and the time of each from its first packet to its last answer.
+/// Collects the results of newcomers: short-lived clients that connect, write a key and read it back. Each is timed
+/// from its first packet to its last response.
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers {
     results: Mutex<NewcomerResults>,
-    /// The first read that missed the newcomer's own write. It fails the run, also outside a window or without times.
+    /// Describes the first read that didn't return the newcomer's own write. Such a read fails the run, even outside a
+    /// measurement window or with `--no-times`.
     wrong_read: OnceLock<String>,
 }
 
-/// The results of newcomers in a period.
+/// The latencies and errors of the short-lived clients (newcomers) in one period.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NewcomerResults {
     pub(crate) latencies: Vec<Duration>,
@@ -75,7 +78,7 @@ pub(crate) struct NewcomerResults {
 }
 
 impl Newcomers {
-    /// Takes the results so far.
+    /// Returns the results collected since the last call, and resets them.
     fn take(&self) -> NewcomerResults {
         std::mem::take(&mut *self.lock())
     }
@@ -84,7 +87,8 @@ impl Newcomers {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A newcomer connects, writes, reads its write, and leaves. It knows only the attacked node.
+    /// Runs one short-lived client, which connects, writes a key, reads it back and disconnects. Its only endpoint is
+    /// `address`, the node under attack.
     async fn run_newcomer(self: Arc<Self>, address: String, number: u64) {
         let began = Instant::now();
         let key = format!("newcomer/{number}");
@@ -110,7 +114,7 @@ impl Newcomers {
 }
 
 impl HonestClients {
-    /// Writes all keys, then starts all clients.
+    /// Populates the keys, then starts all the honest clients.
     pub(crate) async fn start(
         cluster: &LocalCluster,
         attacked: usize,
@@ -162,15 +166,15 @@ impl HonestClients {
         Ok(Self { load, client, judged, recorder, path, newcomers, newcomer_task })
     }
 
-    /// Measures for this time.
+    /// Measures the load and the short-lived clients for one window of the given `length`.
     pub(crate) async fn window(&self, length: Duration) -> (load::Window, NewcomerResults) {
         let _before = self.newcomers.take();
         let window = self.load.window(length).await;
         (window, self.newcomers.take())
     }
 
-    /// Stops the clients and reads every key of the judged ones. Returns the broken promises and the failed calls of
-    /// these.
+    /// Stops the clients, reads back every key of the recorded workloads, and checks the history. Returns a message for
+    /// each guarantee that was violated or undecided, and for each kind of failed call.
     pub(crate) async fn judge(mut self) -> Result<Vec<String>, String> {
         self.newcomer_task.abort();
         self.load.stop().await;
@@ -189,7 +193,7 @@ impl HonestClients {
                 Status::Violated(violated) => {
                     broken.push(format!("{}: {}", finding.guarantee.description(), violated.reason))
                 }
-                // An undecided promise has not passed.
+                // A guarantee that couldn't be decided doesn't count as passed.
                 Status::Undecided(why) => broken.push(format!("undecided: {}: {why}", finding.guarantee.description())),
                 _ => {}
             }
@@ -200,7 +204,7 @@ impl HonestClients {
     }
 }
 
-/// Calls that failed for another reason than their own condition.
+/// Counts the failed calls in `run` by error kind and outcome. Conflicts are expected, and are not counted.
 fn failures(run: &Run) -> BTreeMap<String, u64> {
     let mut failures = BTreeMap::new();
     for operation in run.history.operations() {

@@ -1,8 +1,8 @@
-//! The kinds of attack, by port.
+//! The catalogue of attacks, and the port that each one targets.
 
 use std::fmt;
 
-/// The behaviour of attackers on each of their connections.
+/// What an attacker does on each of its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Attack {
     Idle,
@@ -23,7 +23,7 @@ pub(crate) enum Attack {
     Scrapes,
 }
 
-/// The attacked port of the node.
+/// The port of a node that an attack targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Client,
@@ -31,14 +31,14 @@ pub(crate) enum Port {
     Http,
 }
 
-/// A kind of attack.
+/// A kind of attack: the attacker's behaviour, the target port and the number of connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Kind {
     pub(crate) attack: Attack,
     pub(crate) port: Port,
-    /// Number of connections at a time.
+    /// Number of concurrent connections that the attack opens.
     pub(crate) connections: usize,
-    /// Its description.
+    /// A one-line description of the attack, shown by `--list`.
     pub(crate) description: &'static str,
 }
 
@@ -47,17 +47,18 @@ impl Kind {
         Self { attack, port, connections, description }
     }
 
-    /// All of them.
+    /// Returns all kinds of attack.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         KINDS.into_iter()
     }
 
-    /// The kind with this name.
+    /// Looks up a kind of attack by its command-line name.
     pub(crate) fn named(name: &str) -> Option<Self> {
         Self::all().find(|kind| kind.name() == name)
     }
 
-    /// Its name: the attack, and the port if it is not the one for clients.
+    /// Returns the attack's command-line name, which has the suffix `@peer` or `@http` unless it targets the client
+    /// port.
     pub(crate) fn name(&self) -> String {
         self.to_string()
     }

@@ -1,30 +1,34 @@
-//! `attack`: hostile clients against a real cluster of three `kv-server` processes, which honest clients use at the
-//! same time.
+//! `attack` runs hostile clients against a real cluster of three `kv-server` processes, while honest clients use the
+//! same cluster.
 //!
-//! For each kind of attack quiet and attacked windows alternate, which shows the noise of the machine. One node is
-//! attacked. The honest clients use kv-client. One offers puts and gets at an even rate, and measures each from the
-//! time when it was due. Some run the workloads of `chaos`, and every answer is recorded and judged. Every quarter of a
-//! second a newcomer connects, writes and reads. The attackers run in a process of their own with the lowest priority
-//! (nice 19), since they share two cores with the servers. So the test measures the servers' work for them, and not
-//! their share of the CPU. The report states the CPU time of both.
+//! For each kind of attack, measurement windows with and without the attack alternate, which exposes the machine's
+//! noise. Only one node is attacked. The honest clients use kv-client:
 //!
-//! Requirements for each kind (`--list` has the kinds, the table has the figures). If one does not hold, the exit
-//! status is 1.
+//! - One issues puts and gets at a fixed rate, and measures each latency from the time the call was scheduled.
+//! - Several run the `chaos` workloads, and all their responses are recorded and checked.
+//! - Every quarter of a second a new client (a *newcomer*) connects, writes and reads.
 //!
-//! - every answer to an honest client is right, and none of its calls fails; the client may repeat an attempt within
-//!   its deadline;
-//! - honest newcomers are served;
-//! - the honest p99 is at most twice what it is without the attack, or 2 ms more if that is more;
-//! - the attacked node's memory grows by no more than a bound, and it closes the attackers' files afterwards;
-//! - there is no election, and no process has ended.
+//! The attackers share two cores with the servers, so they run in a separate process at the lowest priority (nice 19).
+//! The test therefore measures the work that they cause in the servers, rather than the CPU that they use themselves.
+//! The report shows the CPU time of both.
 //!
-//! With `--no-times` the p99, elections and failed newcomers are reported, and not judged. One newcomer must still be
-//! served while the attack lasts, in at least one round.
+//! Each kind of attack must meet the requirements below, otherwise the exit status is 1. `--list` shows the kinds, and
+//! the printed table has the measurements.
 //!
-//! A line of JSON for each kind goes to a file: see [`report::Line`].
+//! - Every response to an honest client is correct, and none of its calls fails. The client may retry within its
+//!   deadline.
+//! - Newcomers are served.
+//! - The honest p99 latency is at most twice the baseline, or the baseline plus 2 ms, whichever is greater.
+//! - The attacked node's memory growth is bounded, and it closes the attackers' sockets afterwards.
+//! - No election takes place, and no process exits.
 //!
-//! *Caveats*: everything runs on one machine, so an attack by bandwidth alone looks like a slow loopback. All clients
-//! have the address 127.0.0.1, which is the harder case for a bound by address.
+//! With `--no-times`, the p99, elections and failed newcomers are reported but don't fail the run. At least one
+//! newcomer must still be served during the attack, in at least one round.
+//!
+//! With `--out`, one JSON line per kind is appended to a file: see [`report::Line`].
+//!
+//! *Caveats*: everything runs on one machine, so a pure bandwidth attack just looks like a slow loopback interface. All
+//! clients connect from 127.0.0.1, which is the harder case for a per-address limit.
 
 mod attacker;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Sums up the windows of honest load, and the resources of the attacked node in them.
+//! Aggregates the measurement windows of the honest load, and samples the attacked node's resource usage.
 
 use std::{cell::Cell, pin::pin, time::Duration};
 
@@ -11,20 +11,21 @@ use crate::{
     report::{Latency, PhaseStats},
 };
 
-/// Pause between two measurements of the attacked process.
+/// Interval between samples of the attacked process's resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The sum of all windows of one kind, quiet or attacked.
+/// Accumulated measurements of all the windows in one phase: either without the attack or under it.
 #[derive(Debug, Default)]
 pub(crate) struct WindowTotals {
     record: Record,
     newcomers: NewcomerResults,
     elapsed: Duration,
-    /// CPU time of the attacked node.
+    /// CPU time that the attacked node used during the windows.
     cpu: Duration,
-    /// The p99 of each window's puts and gets together, which shows the noise.
+    /// The p99 latency of each window in milliseconds, over both puts and gets. The spread shows how noisy the machine
+    /// is.
     rounds_ms: Vec<f64>,
-    /// Calls that were due and had not begun at the end of a window.
+    /// Number of calls that were due but not yet started when their window ended.
     waiting: u64,
 }
 
@@ -47,7 +48,7 @@ impl WindowTotals {
         self.rounds_ms.push(both.latency.value_at_quantile(0.99) as f64 / 1e3);
     }
 
-    /// The sum as figures.
+    /// Computes the summary statistics of the accumulated windows.
     pub(crate) fn stats(&self) -> PhaseStats {
         let puts = &self.record.puts;
         let gets = &self.record.gets;
@@ -76,7 +77,7 @@ fn latency(side: &Side) -> Latency {
     Latency { p50_ms: ms(0.5), p99_ms: ms(0.99), worst_ms: side.latency.max() as f64 / 1e3 }
 }
 
-/// The maximum resources of a process.
+/// Tracks the peak memory usage and open file count of a process.
 #[derive(Debug, Default)]
 pub(crate) struct Peak {
     peak: Cell<Usage>,
@@ -87,7 +88,7 @@ impl Peak {
         self.peak.get()
     }
 
-    /// Measures once.
+    /// Samples the resource usage of `process`, updates the peak, and returns the sample.
     pub(crate) fn sample(&self, process: u32) -> Result<Usage, String> {
         let usage = usage::usage(process)?;
         let most = self.peak.get();
@@ -99,7 +100,7 @@ impl Peak {
         Ok(usage)
     }
 
-    /// Measures again and again until a future is done.
+    /// Runs the future `what` to completion, while periodically sampling the resource usage of `process`.
     pub(crate) async fn during<F: Future>(&self, process: u32, what: F) -> Result<F::Output, String> {
         let mut what = pin!(what);
         loop {

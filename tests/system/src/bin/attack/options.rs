@@ -1,4 +1,4 @@
-//! The options of a run.
+//! Command-line options of `attack`.
 
 use std::path::PathBuf;
 
@@ -6,54 +6,56 @@ use clap::Parser;
 
 use crate::kinds::Kind;
 
-/// Attacks a cluster of real processes, and measures what its honest clients notice.
+/// Attack a cluster of real server processes, and measure the impact on well-behaved clients.
 ///
-/// Exit status: 0 all held, 1 something did not, 2 the run could not be done.
+/// Exit status: 0 all requirements were met, 1 a requirement was violated, 2 the run could not be completed.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "attack")]
 pub(crate) struct Options {
-    /// List the kinds of attack with their number of connections, and end.
+    /// List the kinds of attack with their connection counts, and exit.
     #[arg(long)]
     pub(crate) list: bool,
-    /// Kinds of attack, joined by commas, or `all`; or `overload`, which has honest clients only.
+    /// Comma-separated kinds of attack, or `all`. Use `overload` to overload the cluster with well-behaved clients
+    /// only.
     #[arg(long, default_value = "all")]
     pub(crate) kind: String,
-    /// Seconds of each measured window.
+    /// Length of each measurement window, in seconds.
     #[arg(long, default_value_t = 5)]
     pub(crate) secs: u64,
-    /// Number of pairs of a quiet and an attacked window.
+    /// Number of rounds. Each has one window without the attack and one under it.
     #[arg(long, default_value_t = 3)]
     pub(crate) rounds: u32,
-    /// The seed of all choices.
+    /// Seed for all random choices.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Operations a second that the measuring honest client offers: half puts, half gets.
+    /// Operations per second of the client that measures latency: half puts, half gets.
     #[arg(long, default_value_t = 300)]
     pub(crate) rate: u32,
-    /// Do not judge the p99, elections or late newcomers. For slow or busy machines. An attack then gets further
-    /// windows, for up to 10 s, until one newcomer is served.
+    /// Don't fail because of p99 latency, elections or new clients that time out. Use this on slow or busy machines.
+    /// Each attack is then extended by more windows, for up to 10 s, until a new client is served.
     #[arg(long)]
     pub(crate) no_times: bool,
-    /// The kv-server to attack. By default cargo builds it; if this program was not started by cargo, it takes the one
-    /// in its own directory.
+    /// The kv-server binary to attack. By default it is built with cargo. If this program was not started by cargo, it
+    /// uses the kv-server in its own directory, or else the one on the PATH.
     #[arg(long)]
     pub(crate) server: Option<PathBuf>,
-    /// Further flags of the server, separated by blanks.
+    /// Extra flags for the server, separated by spaces.
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     pub(crate) server_flags: String,
-    /// Add the results to this file of JSON lines.
+    /// Append the results to this JSON Lines file.
     #[arg(long)]
     pub(crate) out: Option<PathBuf>,
-    /// Run the attackers of this kind until the standard input ends. A run starts this as a process of its own.
+    /// Run as the attacker process for this kind of attack, until stdin is closed. Used internally to spawn the
+    /// attackers.
     #[arg(long, hide = true)]
     pub(crate) attacker: Option<String>,
-    /// The address to attack.
+    /// The socket address that the attacker process connects to.
     #[arg(long, hide = true, default_value = "")]
     pub(crate) target: String,
 }
 
 impl Options {
-    /// The chosen kinds.
+    /// Returns the kinds of attack selected by `--kind`, or an error if a name is unknown.
     pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
         if self.kind == "all" {
             return Ok(Kind::all().collect());

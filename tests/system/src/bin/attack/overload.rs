@@ -1,12 +1,12 @@
-//! `--kind overload`: ten times the load that a cluster can bear, from honest clients.
+//! `--kind overload`: well-behaved clients offer ten times the load that the cluster can sustain.
 //!
-//! First the peak is searched with puts and gets in a closed loop. The number of outstanding calls rises until the
-//! goodput does not. Then ten times the peak's calls are outstanding, from as many clients as that needs. The three
-//! servers share the first core and the clients use the second, so that the servers are the bottleneck.
+//! The test first finds the peak with a closed loop of puts and gets, by raising the number of in-flight calls until
+//! goodput stops increasing. It then keeps ten times that many calls in flight, using as many clients as necessary. The
+//! three servers share the first core and the clients use the second, so that the servers are the bottleneck.
 //!
-//! Requirements: goodput (calls that succeed within their deadline of 5 s) is at least 90 % of the peak's; there is no
-//! election; memory stays within a bound; all nodes live. The reported latency is the caller's, with the time in its
-//! client's queue. It grows with the number of outstanding calls, and is not judged.
+//! Requirements: goodput (calls that succeed within their 5 s deadline) is at least 90 % of the peak, no election takes
+//! place, memory growth is bounded, and no node exits. The reported latency is measured at the caller, so it includes
+//! the time spent in the client's queue. It grows with the number of in-flight calls, and is not checked.
 
 use std::time::Duration;
 
@@ -18,23 +18,24 @@ use crate::{
     options::Options,
 };
 
-/// The numbers of outstanding calls in the search for the peak.
+/// The concurrency levels (numbers of in-flight calls) that are tried in order to find the peak goodput.
 const OUTSTANDING: [u32; 6] = [32, 64, 128, 256, 512, 1_024];
-/// The search goes on while the goodput rises by this factor.
+/// The search for the peak continues as long as each step multiplies goodput by more than this factor.
 const GOODPUT_GAIN_MIN: f64 = 1.05;
-/// The overload as a multiple of the peak's outstanding calls.
+/// Concurrency under overload, as a multiple of the concurrency at peak goodput.
 const OVERLOAD_FACTOR: u32 = 10;
-/// Minimum goodput, as a share of the peak's.
+/// Minimum goodput under overload, as a fraction of the peak goodput.
 const GOODPUT_SHARE_MIN: f64 = 0.9;
-/// Maximum number of outstanding calls of a client. It is below the limit of a stream to one node.
+/// Maximum number of in-flight calls per client. This is below the limit for a single stream to a node.
 const CALLS_PER_CLIENT_MAX: u32 = 512;
-/// Time of load before the measurement.
+/// How long the load runs before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(2);
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Maximum growth of a node's memory: the bounds of queued requests (64 MiB), of tables and of the log's entries.
+/// Maximum growth of a node's resident memory under overload. It covers the limits on queued requests (64 MiB),
+/// memtables and Raft log entries.
 const RESIDENT_GROWTH_MAX_BYTES: u64 = 768 * 1024 * 1024;
 
-/// Measures it. Returns whether all requirements held.
+/// Runs the overload test, and returns whether all requirements were met.
 pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, String> {
     pin_to_core(0)?;
     let flags: Vec<_> = options.server_flags.split_whitespace().collect();
@@ -93,7 +94,7 @@ fn plan(options: &Options, out: u32) -> Plan {
     Plan { out, seed: options.seed, ..Plan::default() }
 }
 
-/// Measures a window with this number of outstanding calls, and prints its line of the table.
+/// Measures one window with `out` calls in flight, and prints the result as a table row.
 async fn measure_load(cluster: &LocalCluster, options: &Options, out: u32, length: Duration) -> Result<Window, String> {
     let mut clients = Vec::new();
     for _ in 0..out.div_ceil(CALLS_PER_CLIENT_MAX) {
@@ -112,7 +113,7 @@ async fn measure_load(cluster: &LocalCluster, options: &Options, out: u32, lengt
     Ok(window)
 }
 
-/// The maximum memory of any node.
+/// Returns the highest resident memory usage among the nodes, in bytes.
 fn resident(cluster: &LocalCluster) -> Result<u64, String> {
     let mut most = 0;
     for node in 1..=NODES {
@@ -122,8 +123,8 @@ fn resident(cluster: &LocalCluster) -> Result<u64, String> {
     Ok(most)
 }
 
-/// Binds this thread, and all that it starts from now on, to one core. On a machine with a single core this has no
-/// effect.
+/// Pins the current thread to `core`, along with all threads and processes that it starts afterwards. Has no effect on
+/// a single-core machine.
 #[cfg(target_os = "linux")]
 fn pin_to_core(core: usize) -> Result<(), String> {
     use rustix::{

@@ -1,4 +1,4 @@
-//! The report on a kind of attack: a line of a table, a line of JSON, and the requirements that did not hold.
+//! Reports the result for one kind of attack: a table row, a JSON line, and any violated requirements.
 
 use std::{collections::BTreeMap, fs::File, io::Write, path::Path};
 
@@ -6,81 +6,83 @@ use serde::Serialize;
 
 use crate::attacker::Tally;
 
-/// The honest p99 may grow by this factor under the attack...
+/// Factor by which the honest clients' p99 latency may grow under attack. See also `P99_FLOOR_MS`.
 const P99_GROWTH_FACTOR: f64 = 2.0;
-/// ...or by this number of milliseconds, if that is more. Attackers and honest clients share two cores with the
-/// cluster. A process that gets a core keeps it for a slice of the scheduler (about 3 ms), and the kernel handles the
-/// attackers' packets in the time of any process. The server can't avoid these delays.
+/// Increase in p99 latency that is always tolerated under attack, in milliseconds, even if it exceeds
+/// `P99_GROWTH_FACTOR`. Attackers and honest clients share two cores with the cluster. A process that gets a core keeps
+/// it for a scheduler time slice (about 3 ms), and the kernel handles the attackers' packets on any process's time. The
+/// server can't avoid these delays.
 const P99_FLOOR_MS: f64 = 2.0;
-/// Maximum growth of the attacked node's memory: 256 MiB that it allows for answers which clients have not read, and
-/// about 20 KiB with buffers for each of 10,000 connections.
+/// Maximum growth of the attacked node's resident memory. The node allows 256 MiB for responses that clients haven't
+/// read, and each of 10,000 connections takes about 20 KiB including buffers.
 const RESIDENT_GROWTH_MAX_BYTES: u64 = 512 * MIB;
-/// Maximum number of additional open files afterwards: log segments, checkpoints and honest clients change their
-/// number.
+/// Maximum number of extra open files on the node after an attack. Some slack is needed because WAL segments,
+/// checkpoints and honest clients also change the count.
 const FILES_LEFT_MAX: u64 = 24;
 const MIB: u64 = 1024 * 1024;
 
-/// The result of a kind of attack, and a line of the file of `--out`, as one JSON object.
+/// The result for one kind of attack. It is serialized as one JSON line in the `--out` file.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Line {
-    /// Its name.
+    /// The name of the kind of attack, as passed to `--kind`.
     pub(crate) kind: String,
-    /// The version of kv.
+    /// The version of kv that the test was built from.
     pub(crate) version: &'static str,
-    /// The seed of all choices.
+    /// The seed that the run used for all random choices.
     pub(crate) seed: u64,
-    /// The number of rounds, and the seconds of a window.
+    /// Number of rounds. Each has a baseline window and an attack window of `secs` seconds.
     pub(crate) rounds: u32,
     pub(crate) secs: u64,
-    /// Offered operations a second.
+    /// Operations per second issued by the client that measures latency.
     pub(crate) rate: u32,
-    /// Measurements without the attack.
+    /// Baseline measurements, taken while no attack was running.
     pub(crate) quiet: PhaseStats,
-    /// Measurements under the attack.
+    /// Measurements taken while the attack was running.
     pub(crate) attacked: PhaseStats,
-    /// Memory of the attacked node before the attack, and its maximum.
+    /// Resident memory of the attacked node before the attack. `resident_peak_bytes` is the peak during it.
     pub(crate) resident_before_bytes: u64,
     pub(crate) resident_peak_bytes: u64,
-    /// Its open files before, their maximum, and their number after the last attack, and the longest time until they
-    /// were back to about the first number.
+    /// Number of files that the attacked node had open before the attack. The next fields are the peak count, the count
+    /// after the last round, and the longest time that the count took to return to about this baseline.
     pub(crate) files_before: u64,
     pub(crate) files_peak: u64,
     pub(crate) files_after: u64,
     pub(crate) files_back_secs: f64,
-    /// The growth of the terms of all shards, added up.
+    /// Number of elections, measured as the total increase in the Raft terms of all shards.
     pub(crate) elections: u64,
-    /// CPU use of the attackers, in cores.
+    /// Average CPU usage of the attacker process, in cores.
     pub(crate) attacker_cores: f64,
-    /// The attackers' work in all rounds.
+    /// The attackers' connection and traffic counters, totalled over all rounds.
     pub(crate) attackers: Tally,
-    /// The requirements that did not hold.
+    /// A message for each requirement that was violated.
     pub(crate) broken: Vec<String>,
 }
 
-/// Windows without an attack, or under it.
+/// Statistics for all the measurement windows of one phase: either the baseline or the attack.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct PhaseStats {
-    /// Calls that succeeded, calls that failed by name, gets that did not find their key, and due calls that had not
-    /// begun.
+    /// Number of successful calls. The next fields count failed calls by error name, gets that didn't find their key,
+    /// and calls that were due but not yet started.
     pub(crate) operations: u64,
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) not_found: u64,
     pub(crate) waiting: u64,
-    /// Latency from the time when calls were due.
+    /// Put latency, measured from the time each call was scheduled. `get` is measured the same way.
     pub(crate) put: Latency,
     pub(crate) get: Latency,
-    /// The p99 of each window.
+    /// The p99 latency of each measurement window, in milliseconds.
     pub(crate) rounds_p99_ms: Vec<f64>,
-    /// Newcomers that were served, the reasons why others were not, and their times.
+    /// Number of short-lived clients (newcomers) that were served. The next fields hold the errors of those that
+    /// failed, and the latencies of those that succeeded.
     pub(crate) newcomers: u64,
     pub(crate) newcomers_failed: Vec<String>,
     pub(crate) newcomer_p50_ms: f64,
     pub(crate) newcomer_worst_ms: f64,
-    /// CPU use of the attacked node, in cores.
+    /// Average CPU usage of the attacked node, in cores.
     pub(crate) node_cores: f64,
 }
 
-/// Latency of calls that succeeded.
+/// Median, p99 and maximum latency of successful calls.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Latency {
     pub(crate) p50_ms: f64,
@@ -89,8 +91,8 @@ pub(crate) struct Latency {
 }
 
 impl Line {
-    /// Finds the requirements that do not hold, and keeps them. Without times it ignores failures that a busy machine
-    /// may cause: newcomers without an answer in time, elections, and the p99.
+    /// Checks the requirements and adds any violations to `broken`. If `judges_times` is false, skips the checks that a
+    /// busy machine can fail: newcomer timeouts, elections and p99 latency.
     pub(crate) fn judge(&mut self, judges_times: bool) {
         let mut broken = Vec::new();
         let attacked = &self.attacked;
@@ -129,7 +131,7 @@ impl Line {
         self.broken.extend(broken);
     }
 
-    /// Adds the line to a file.
+    /// Appends this result to the file at `path` as one line of JSON.
     pub(crate) fn append(&self, path: &Path) -> Result<(), String> {
         let line = serde_json::to_string(self).map_err(|error| error.to_string())?;
         let written =
@@ -137,7 +139,7 @@ impl Line {
         written.map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// The result as a line of the table.
+    /// Prints this result as a table row, followed by any violations.
     pub(crate) fn print(&self) {
         let quiet = &self.quiet;
         let attacked = &self.attacked;
@@ -169,12 +171,13 @@ impl Line {
     }
 }
 
-/// Whether the node has closed all connections of the attackers.
+/// Returns whether the node's open file count is back near its baseline, which means that it closed the attackers'
+/// connections.
 pub(crate) fn files_are_back(before: u64, now: u64) -> bool {
     now <= before + FILES_LEFT_MAX
 }
 
-/// The heading of the table.
+/// Prints the header rows of the results table.
 pub(crate) fn print_head() {
     println!(
         "{:<18} {:>12}  {:>12}  {:>12}  {:>6}  {:>10}  {:>18}  {:>16}  {:>14}",

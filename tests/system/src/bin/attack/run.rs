@@ -1,4 +1,4 @@
-//! A run: a cluster, honest clients, and one kind of attack after the other.
+//! Drives an attack run: starts a cluster and the honest clients, then runs each kind of attack in turn.
 
 use std::{
     io::{BufRead, BufReader},
@@ -24,24 +24,25 @@ use crate::{
     report::{self, Line, files_are_back},
 };
 
-/// The attacked node.
+/// Number of the node that all attacks target.
 const ATTACKED: usize = 1;
-/// Maximum time until an attack has begun.
+/// Maximum time to wait for the attacker process to report that it is ready.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time between the beginning of an attack and the first measurement. The kernel makes thousands of connections at
-/// first, which is not part of the test.
+/// Delay between the start of an attack and the first measurement. It excludes the initial burst in which the kernel
+/// sets up thousands of connections.
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
-/// With `--no-times`, an attack goes on for up to this time until a newcomer is served. A newcomer queues behind the
-/// attackers' first calls, which can take a slow build longer than a window. A much longer wait would prove nothing,
-/// because the server closes silent connections after 15 s.
+/// With `--no-times`, the maximum time that an attack runs while waiting for a new client to be served. New clients
+/// queue behind the attackers' first calls, which can take longer than a window on a slow build. A much longer wait
+/// would prove nothing, because the server closes unresponsive connections after 15 s.
 const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time until an attack's connections are closed. The server pings silent ones every 10 s, and waits 5 s for
-/// the answer.
+/// Maximum time for the server to close an attack's connections. It pings idle connections every 10 s, and waits 5 s
+/// for the reply.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the attackers to end after they were told to.
+/// Maximum time to wait for the attacker process's summary after closing its stdin.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes a run. Returns whether all requirements held.
+/// Runs the selected attacks or the overload test, and returns whether all requirements were met. The run directory is
+/// kept on failure.
 pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<bool, String> {
     let is_overload = options.kind == "overload";
     let kinds = if is_overload { Vec::new() } else { options.kinds()? };
@@ -144,7 +145,7 @@ async fn try_kind(
             Ok(now) if !files_are_back(before.files, now.files) => Err(()),
             looked => Ok(looked.map(drop)),
         };
-        // Files that are not back by then count against the node, in `Line::judge`.
+        // A timeout is not an error here. `Line::judge` reports any files that are still open.
         until(CLOSE_TIMEOUT, look).await.unwrap_or(Ok(()))?;
         back_secs = back_secs.max(ended.elapsed().as_secs_f64());
         if let Err(ended) = cluster.check_running() {
@@ -177,10 +178,10 @@ async fn try_kind(
     Ok(line)
 }
 
-/// The attackers' process. Dropping it ends it.
+/// A handle to the attacker child process. Dropping it kills the process.
 struct Attackers {
     process: Process,
-    /// They attack until this pipe is closed.
+    /// The attacker process's stdin. Closing it stops the attack.
     input: Option<ChildStdin>,
     output: Option<BufReader<ChildStdout>>,
 }
@@ -198,7 +199,7 @@ impl Attackers {
         Ok(Self { process, input, output: output.map(BufReader::new) })
     }
 
-    /// The next line of their output.
+    /// Reads the next line from the attacker process's stdout, with a timeout of `wait`.
     async fn line(&mut self, wait: Duration) -> Result<String, String> {
         let mut output = self.output.take().ok_or("the attackers say nothing any more")?;
         let read = tokio::task::spawn_blocking(move || {
@@ -214,7 +215,7 @@ impl Attackers {
         line.map_err(|error| error.to_string())
     }
 
-    /// Waits until the attack has begun.
+    /// Waits until the attacker process reports that the attack has started.
     async fn wait_ready(&mut self) -> Result<(), String> {
         match self.line(START_TIMEOUT).await?.trim() {
             "ready" => Ok(()),
@@ -226,7 +227,7 @@ impl Attackers {
         usage::usage(self.process.id()).map(|usage| usage.cpu)
     }
 
-    /// Tells them to end, and returns their summary.
+    /// Stops the attack, and returns the attacker process's counters.
     async fn end(mut self) -> Result<Tally, String> {
         drop(self.input.take());
         let line = self.line(EXIT_TIMEOUT).await?;

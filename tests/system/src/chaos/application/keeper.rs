@@ -1,8 +1,9 @@
-//! A *keeper* is a second process of this program. It runs one command, and ends all processes that descend from it.
+//! A *keeper* is a supervisor process, started from this same binary. It runs one command, and kills all of that
+//! command's descendants afterwards.
 //!
-//! The keeper adopts orphans, so even a daemon stays its descendant. Its standard input is a socket to the run. There it
-//! reports the command's status, and the end of that socket tells it to clean up. So it also cleans up after a run that
-//! was killed.
+//! The keeper is a subreaper that adopts orphans, so even daemons remain its descendants. Its stdin is a socket
+//! connected to the chaos process. The keeper reports the command's exit status on that socket, and cleans up when the
+//! socket closes. Cleanup therefore also happens if the chaos process is killed.
 
 use std::{
     env,
@@ -30,12 +31,14 @@ use crate::{
     harness::{Interrupts, Process},
 };
 
-/// With this variable the program is a keeper, and its arguments are the command.
+/// If this environment variable is set, the binary acts as a keeper (a supervisor process) and runs its arguments as
+/// the command.
 pub(crate) const VARIABLE: &str = "KV_TEST_KEEPER";
-/// The keeper leaves processes behind that it can't end within this time, such as those of `sudo`.
+/// Maximum time that the keeper spends killing the command's processes. Any that it can't kill, such as those started
+/// with `sudo`, are left running.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A command under its keeper. Dropping it kills all of the command's processes.
+/// A command that runs under a supervisor process (its keeper). Dropping this kills all of the command's processes.
 pub(super) struct SupervisedCommand {
     keeper: Process,
     socket: UnixStream,
@@ -44,34 +47,34 @@ pub(super) struct SupervisedCommand {
 }
 
 impl SupervisedCommand {
-    /// Starts a keeper. `set_up` gives it the command as its arguments, and the command's variables. The command's output
-    /// is appended to the file `output`.
+    /// Spawns a keeper process to supervise a command. `set_up` must add the command as the keeper's arguments, and set
+    /// its environment variables. The command's output is appended to the file `output`.
     pub(super) fn spawn(output: &Path, set_up: impl FnOnce(&mut Command)) -> Result<Self, String> {
         let failed = |error: io::Error| format!("the command can't be started: {error}");
         let (socket, theirs) = UnixStream::pair().map_err(failed)?;
         socket.set_nonblocking(true).map_err(failed)?;
 
-        // This link still leads to the program after a build or an upgrade has replaced its file.
+        // This link still points to the running binary after a build or an upgrade replaced the file.
         let program =
             if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe().map_err(failed)? };
         let mut keeper = Command::new(program);
         keeper.arg0("kv-test-keeper");
 
-        // A signal to the run's process group must not hit the keeper.
+        // Use a separate process group, so that signals sent to the chaos process's group don't reach the keeper.
         set_up(keeper.env(VARIABLE, "1").process_group(0).stdin(OwnedFd::from(theirs)));
         let capture = Capture::attach(&mut keeper, output).map_err(|error| format!("{}: {error}", output.display()))?;
         let spawned = Process::spawn(&mut keeper);
-        // The `Command` holds the pipes open, and dropping the capture waits until they close.
+        // Drop the `Command` first. It holds the pipes open, and dropping the capture waits for them to close.
         drop(keeper);
         Ok(Self { keeper: spawned?, socket, status: None, _capture: capture })
     }
 
-    /// The keeper's process id.
+    /// Returns the process id of the keeper that supervises the command.
     pub(super) fn id(&self) -> u32 {
         self.keeper.id()
     }
 
-    /// The command's exit status, once it has ended.
+    /// Returns the command's exit status, or `None` if it is still running.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.status = self.status.or_else(|| self.read_status());
         self.status
@@ -94,7 +97,7 @@ impl Drop for SupervisedCommand {
     }
 }
 
-/// The keeper's program.
+/// Entry point of the keeper process, which runs and supervises `command`.
 pub(crate) fn main(command: &[OsString]) -> ExitCode {
     match supervise(command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -114,19 +117,20 @@ fn supervise(command: &[OsString]) -> io::Result<()> {
     let mut from_run = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut to_run = from_run.try_clone()?;
 
-    // CI may signal every process of a job. The run gets that signal too, and then has the keeper clean up.
+    // CI may signal every process in a job. Ignore the signal here: the chaos process receives it too, and then
+    // triggers the cleanup.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let _caught = runtime.block_on(async { Interrupts::catch() }).map_err(io::Error::other)?;
 
-    // If the keeper is killed too, the kernel kills at least the command's first process.
+    // If the keeper itself is killed, have the kernel kill at least the command's top-level process.
     let setpriv = Tool::Setpriv.path().map(|path| [path.into(), "--pdeathsig".into(), "KILL".into(), "--".into()]);
     let mut words = setpriv.iter().flatten().chain(command);
     let mut child = Command::new(words.next().ok_or(io::ErrorKind::NotFound)?);
-    // A script that cleans up with `kill 0` must not hit its keeper.
+    // Use a separate process group, so that a script that cleans up with `kill 0` doesn't kill its keeper.
     let child = child.args(words).env_remove(VARIABLE).process_group(0).stdin(Stdio::null()).spawn()?;
     let first = Pid::from_child(&child);
 
-    // This ends when no descendant is left.
+    // This thread finishes when no descendants are left.
     let reaping = thread::spawn(move || {
         while let Ok(Some((process, status))) = wait(WaitOptions::empty()) {
             if process == first {

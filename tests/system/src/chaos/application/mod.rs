@@ -1,5 +1,5 @@
-//! Runs the user's commands against the cluster of a run: the copies of the application, and then the script of
-//! `--verify`. Each runs under a [`keeper`], so none of their processes outlives the run.
+//! Runs the user's commands against the test cluster: first the copies of the application, then the `--verify` script.
+//! Each runs under a [`keeper`], so none of their processes outlives the run.
 
 pub(crate) mod keeper;
 mod output;
@@ -20,7 +20,7 @@ use self::keeper::SupervisedCommand;
 use super::options::Options;
 use crate::harness::until;
 
-/// The user's commands, and what they learn of the run.
+/// The user's application under test: its running copies, and the environment variables that describe the run to them.
 pub(crate) struct Application {
     options: Options,
     directory: PathBuf,
@@ -28,27 +28,28 @@ pub(crate) struct Application {
     copies: Vec<RefCell<State>>,
 }
 
-/// How the commands reach the cluster.
+/// The addresses and credentials that the user's commands need to connect to the test cluster.
 pub(super) struct ConnectionInfo {
     pub(super) url: String,
-    /// The URL of each node's HTTP port.
+    /// The base URL of each node's HTTP port.
     pub(super) http: Vec<String>,
     pub(super) token: Option<String>,
 }
 
-/// The state of a copy.
+/// The state of one copy of the user's application.
 enum State {
     Running(SupervisedCommand),
-    /// A nemesis has killed it, and will start it again.
+    /// The copy was killed by a nemesis, which will restart it.
     Killed,
-    /// Its command has not begun, or has ended. Its background processes may still run.
+    /// The copy's command has not started yet or has exited. Its background processes may still be running.
     Idle {
         _supervised: Option<SupervisedCommand>,
     },
 }
 
 impl Application {
-    /// The commands of a run whose faults begin now.
+    /// Prepares the user's commands without starting them. Call this when fault injection starts, since the end time in
+    /// `KV_TEST_END` is computed from the current time.
     pub(super) fn new(options: &Options, directory: &Path, contacts: ConnectionInfo) -> Self {
         let end = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_add(options.secs());
         let mut variables = vec![
@@ -65,8 +66,8 @@ impl Application {
         Self { options: options.clone(), directory: directory.to_owned(), variables, copies }
     }
 
-    /// Runs the copies of the command after `--`, each again for as long as `repeats` says so. The error says how the first
-    /// one failed; the others are killed then.
+    /// Runs all copies of the command given after `--`, rerunning each one for as long as `repeats` returns true. If a
+    /// copy fails, kills the others and returns an error that describes the failure.
     pub(super) async fn run(&self, repeats: impl Fn() -> bool) -> Result<(), String> {
         let run_copy = async |copy| loop {
             if let Err(how) = self.run_once(copy).await {
@@ -78,7 +79,7 @@ impl Application {
         };
         let Err((copy, how)) = try_join_all((1..=self.copies.len()).map(run_copy)).await else { return Ok(()) };
 
-        // Dropping a copy also waits for the rest of its output.
+        // Dropping a copy also waits for its remaining output.
         self.copies.iter().for_each(|state| drop(state.replace(State::Idle { _supervised: None })));
         let message = match self.copies.len() {
             1 => format!("the command failed: {how}"),
@@ -102,22 +103,23 @@ impl Application {
         Ok(())
     }
 
-    /// Runs the command of `--verify`, if there is one.
+    /// Runs the `--verify` script, if one was given.
     pub(super) async fn verify(&self) -> Result<(), String> {
         let Some(script) = &self.options.verify else { return Ok(()) };
         let mut supervised = self.spawn(&["sh".into(), "-c".into(), script.into()], None)?;
         let result = self.wait_for(|| supervised.exit_status()).await;
-        // Dropping the command also waits for the rest of its output.
+        // Dropping the command also waits for its remaining output.
         drop(supervised);
         result.map_err(|how| output::with_tail(format!("--verify failed: {how}"), &self.output_path(None)))
     }
 
-    /// Returns the file for the output of a copy, or for that of `--verify` if `copy` is `None`.
+    /// Returns the path of the output file for a copy of the application, or for the `--verify` script if `copy` is
+    /// `None`.
     fn output_path(&self, copy: Option<usize>) -> PathBuf {
         self.directory.join(copy.map_or("verify.output".to_owned(), |copy| format!("command-{copy}.output")))
     }
 
-    /// The copies that run, each with the process id of its keeper.
+    /// Returns the number and the keeper's process id of each running copy of the application.
     pub(crate) fn running(&self) -> Vec<(usize, u32)> {
         let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &mut *state.borrow_mut() {
             State::Running(supervised) => supervised.exit_status().is_none().then(|| (copy, supervised.id())),
@@ -126,24 +128,24 @@ impl Application {
         running.collect()
     }
 
-    /// Kills all processes of a copy that runs.
+    /// Kills all processes of the given copy of the application.
     pub(crate) fn kill(&self, copy: usize) {
         self.copies[copy - 1].replace(State::Killed);
     }
 
-    /// Starts a killed copy again, unless another copy has failed meanwhile.
+    /// Restarts a copy of the application that was killed. Does nothing if another copy failed in the meantime.
     pub(crate) fn restart(&self, copy: usize) -> Result<(), String> {
         let is_killed = matches!(*self.copies[copy - 1].borrow(), State::Killed);
         if is_killed { self.start(copy) } else { Ok(()) }
     }
 
-    /// The lengths of the pauses of copies, which take turns.
+    /// Returns the lengths of the successive application pauses in seconds, from `--app-pause-secs`.
     pub(crate) fn pause_secs(&self) -> &[u64] {
         &self.options.app_pause_secs
     }
 
     fn start(&self, copy: usize) -> Result<(), String> {
-        // The background processes of an earlier start end first.
+        // First kill any background processes left over from the previous start.
         self.kill(copy);
         self.copies[copy - 1].replace(State::Running(self.spawn(&self.options.command, Some(copy))?));
         Ok(())
@@ -151,7 +153,7 @@ impl Application {
 
     fn spawn(&self, words: &[OsString], copy: Option<usize>) -> Result<SupervisedCommand, String> {
         SupervisedCommand::spawn(&self.output_path(copy), |command| {
-            // The user's own context and token are those of another cluster.
+            // The user's own context and token belong to a different cluster.
             command.args(words).env_remove("KV_CONTEXT").env_remove(TOKEN_VARIABLE);
             command.envs(self.variables.clone()).envs(copy.map(|copy| ("KV_TEST_COPY", copy.to_string())));
         })

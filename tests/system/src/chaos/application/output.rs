@@ -1,4 +1,4 @@
-//! Saves the output of a user's command to a file, while still passing it to this process's stdout and stderr.
+//! Saves the output of a user's command to a file, and also forwards it to this process's stdout and stderr.
 
 use std::{
     fs::File,
@@ -12,18 +12,21 @@ use std::{
 
 use tokio::net::unix::pipe;
 
-/// The default capacity of a pipe. Draining it in one read keeps the lines of concurrent copies intact.
+/// Size of the read buffer, which equals the default capacity of a pipe. Draining a pipe in one read keeps lines from
+/// concurrent copies of the command intact.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Timeout for the remaining output. A process that can't be killed, such as one under `sudo`, keeps its pipes open.
+/// Maximum time to wait for a command's remaining output. A process that can't be killed, such as one under `sudo`,
+/// keeps its pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of lines of output in a report.
+/// Maximum number of lines of a command's output to include in its failure message.
 const TAIL_LINES_MAX: usize = 20;
-/// Maximum size of those lines together.
+/// Maximum number of bytes of a command's output to include in its failure message.
 const TAIL_BYTES_MAX: u64 = 4 * 1024;
 
-/// The thread that copies a command's output. Dropping this waits until it has copied all of it.
+/// A handle to the thread that copies a command's output. Dropping it waits, up to a timeout, until all output is
+/// copied.
 pub(super) struct Capture {
-    /// Disconnects when the thread has finished.
+    /// A channel that disconnects when the copying thread finishes.
     finished: Receiver<()>,
 }
 
@@ -54,7 +57,8 @@ impl Drop for Capture {
     }
 }
 
-/// Copies both pipes until they are closed. If both have data, stdout goes first, so that a final error stays last.
+/// Copies a command's stdout and stderr to `file` and to the terminal until both pipes close. If both have data, stdout
+/// is copied first, so that a final error message stays last.
 async fn tee(stdout: PipeReader, stderr: PipeReader, file: &File) -> io::Result<()> {
     let stdout = pipe::Receiver::from_owned_fd(stdout.into())?;
     let stderr = pipe::Receiver::from_owned_fd(stderr.into())?;

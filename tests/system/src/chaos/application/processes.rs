@@ -1,4 +1,4 @@
-//! Finds the descendants of a process and their connections, on Linux.
+//! Finds a process's descendants and their TCP connections. Only works on Linux.
 
 use std::{
     collections::BTreeMap,
@@ -10,19 +10,20 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Socket, Type};
 
-// These are from netlink(7) and sock_diag(7).
+// Constants from netlink(7) and sock_diag(7).
 const AF_NETLINK: i32 = 16;
 const NETLINK_SOCK_DIAG: i32 = 4;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const AF_INET: u8 = 2;
 const IPPROTO_TCP: u8 = 6;
-/// The length of a `nlmsghdr` with an `inet_diag_req_v2`.
+/// Size of a netlink request: an `nlmsghdr` followed by an `inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 72;
-/// The place of `idiag_inode` in the answer.
+/// Byte offset of `idiag_inode` in the kernel's response.
 const INODE_OFFSET: usize = 84;
 
-/// The children of a process, then their children, and so on.
+/// Returns the process ids of the descendants of `ancestor`, grouped by depth: children first, then grandchildren, and
+/// so on.
 pub(crate) fn generations(ancestor: u32) -> Vec<Vec<u32>> {
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -44,18 +45,19 @@ pub(crate) fn generations(ancestor: u32) -> Vec<Vec<u32>> {
 
 fn parent_of(process: u32) -> Option<u32> {
     let stat = fs::read(format!("/proc/{process}/stat")).ok()?;
-    // The name in brackets may hold anything. The state and the parent follow it.
+    // The process name in parentheses can contain any character. It is followed by the state and the parent's id.
     String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Sends a signal to those of the processes that still exist.
+/// Sends `signal` to each of the processes, ignoring any that no longer exist.
 pub(crate) fn signal(processes: &[u32], signal: Signal) {
     for process in processes.iter().filter_map(|process| Pid::from_raw(i32::try_from(*process).ok()?)) {
         let _gone = kill_process(process, signal);
     }
 }
 
-/// Whether this process or one of its descendants has the TCP connection from one address to the other.
+/// Returns whether the process `ancestor` or one of its descendants owns the TCP socket with local address `own` and
+/// remote address `other`.
 pub(crate) fn has_connection(ancestor: u32, own: SocketAddr, other: SocketAddr) -> bool {
     let Some(inode) = inode_of(own, other) else { return false };
 
@@ -67,7 +69,8 @@ pub(crate) fn has_connection(ancestor: u32, own: SocketAddr, other: SocketAddr) 
     files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket.as_str()))
 }
 
-/// Whether the kernel tells who has a connection. Some sandboxes lack that call.
+/// Returns whether the kernel can look up the socket of a TCP connection. Some sandboxes don't support the sock_diag
+/// call that this needs.
 pub(crate) fn can_find_connections() -> bool {
     let find_own = || {
         let listener = TcpListener::bind(("127.0.0.1", 0)).ok()?;
@@ -77,17 +80,18 @@ pub(crate) fn can_find_connections() -> bool {
     find_own().is_some()
 }
 
-/// Asks the kernel for one socket. `/proc/net/tcp` would list all of the machine, which takes too long on a busy one.
+/// Looks up the inode of the TCP socket from `own` to `other` with sock_diag. Reading `/proc/net/tcp` instead would
+/// list every socket, which is too slow on a busy machine.
 fn inode_of(own: SocketAddr, other: SocketAddr) -> Option<u32> {
     let mut request = Vec::new();
     request.extend(REQUEST_BYTES.to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     request.extend(NLM_F_REQUEST.to_ne_bytes());
-    request.extend([0; 8]); // The sequence number and the sender.
+    request.extend([0; 8]); // Sequence number and sender id.
 
-    // This also finds a socket of IPv6 that is connected to an address of IPv4, as those of Java are.
+    // This also finds IPv6 sockets that are connected to an IPv4 address, which is what Java uses.
     request.extend([AF_INET, IPPROTO_TCP, 0, 0]);
-    request.extend([0xff; 4]); // In any state.
+    request.extend([0xff; 4]); // Match any TCP state.
     request.extend(own.port().to_be_bytes());
     request.extend(other.port().to_be_bytes());
     for address in [own, other] {
@@ -95,15 +99,15 @@ fn inode_of(own: SocketAddr, other: SocketAddr) -> Option<u32> {
         request.extend(address.octets());
         request.extend([0; 12]);
     }
-    request.extend([0; 4]); // On any interface.
-    request.extend([0xff; 8]); // With any cookie.
+    request.extend([0; 4]); // Match any interface.
+    request.extend([0xff; 8]); // Match any cookie.
 
     let mut kernel = Socket::new(AF_NETLINK.into(), Type::DGRAM, Some(NETLINK_SOCK_DIAG.into())).ok()?;
     kernel.write_all(&request).ok()?;
     let mut answer = [0; 1024];
     let length = kernel.read(&mut answer).ok()?;
 
-    // An error has another type.
+    // An error response has a different message type.
     if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
         return None;
     }

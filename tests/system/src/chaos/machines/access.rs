@@ -1,6 +1,6 @@
-//! How a run reaches its nodes: in plain text, or with TLS and users.
+//! How a chaos run connects to its nodes: in plaintext, or with TLS and authentication.
 //!
-//! With TLS, the nemeses use the certificate of the user `admin`. The workloads use the token of the user `app`.
+//! With TLS, the nemeses use the certificate of the user `admin`, and the workloads use the token of the user `app`.
 
 use std::{
     net::SocketAddr,
@@ -25,9 +25,9 @@ use tonic::transport::Channel;
 
 use super::tools;
 
-/// Longest wait for a connection, with its handshake.
+/// Timeout for connecting to a node, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Deadline of a change of users.
+/// Deadline for the admin calls that set up authentication and users.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -37,7 +37,8 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    /// Makes the certificates in this new directory. All nodes share one, which names all hosts.
+    /// Sets up TLS access by generating certificates in the new directory `certificates`. All nodes share one
+    /// certificate, which is valid for all of `hosts`.
     pub(crate) fn secure(server: &Path, certificates: PathBuf, hosts: Vec<String>) -> Result<Self, String> {
         let names = format!("localhost,{}", hosts.join(","));
         tools::run(Command::new(server).arg("certificates").arg(&certificates).args(["--host", &names]))?;
@@ -54,7 +55,8 @@ impl Access {
         files.map(|(flag, file)| format!("--tls-{flag}={}", certificates.join(file).display())).into()
     }
 
-    /// The builder of an administrator's client, without endpoints. It ignores `KV_TOKEN`, which is for another cluster.
+    /// Returns a builder for an admin client, with no endpoints set. With TLS, it ignores `KV_TOKEN`, which is meant
+    /// for a different cluster.
     pub(crate) fn admin(&self) -> ClientBuilder {
         let Self::Secure { certificates, .. } = self else { return Client::builder() };
         let file = |name| certificates.join(name);
@@ -63,14 +65,15 @@ impl Access {
             .tls(Tls::new(file("ca.pem")).certificate(file("user-admin.pem"), file("user-admin.key")))
     }
 
-    /// The cluster's address for a client without a certificate.
+    /// Returns the cluster URL for a client that has no certificate of its own.
     pub(crate) fn url(&self, endpoints: &[String]) -> String {
         let Self::Secure { certificates, .. } = self else { return endpoints.join(",") };
         let authority = certificates.join("ca.pem").display().to_string();
         format!("{}?tls={}", endpoints.join(","), authority.replace('%', "%25").replace('&', "%26"))
     }
 
-    /// With TLS: switches authentication on, lets new nodes join, and returns the token of `app`.
+    /// Enables authentication, allows new nodes to join, creates the user `app`, and returns that user's token. Without
+    /// TLS, does nothing and returns `None`.
     pub(crate) async fn add_users(&self, endpoints: &[String]) -> kv_client::Result<Option<String>> {
         let Self::Secure { hosts, .. } = self else { return Ok(None) };
         let admin = self.admin().endpoints(endpoints).deadline(ADMIN_TIMEOUT).connect().await?.admin();
@@ -82,7 +85,7 @@ impl Access {
         Ok(Some(added.token.reveal().to_owned()))
     }
 
-    /// An administrator's connection to one node.
+    /// Opens a gRPC channel to the node at `address`, with admin credentials.
     pub(crate) async fn channel(&self, address: SocketAddr) -> Result<Channel, String> {
         let connect = async {
             let endpoint = transport::endpoint(&address.to_string())?;
@@ -95,7 +98,7 @@ impl Access {
         connected.map_err(|error| format!("{address} does not answer: {error}"))
     }
 
-    /// A node's answer to `GET /metrics`, if it gives one.
+    /// Returns a node's raw HTTP response to `GET /metrics`, or `None` if the request fails.
     pub(crate) async fn metrics(&self, address: SocketAddr) -> Option<Vec<u8>> {
         let Self::Secure { admin, .. } = self else {
             return get_metrics(TcpStream::connect(address).await.ok()?).await;

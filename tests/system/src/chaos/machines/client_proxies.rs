@@ -1,8 +1,9 @@
-//! Proxies before the nodes' ports for clients and for HTTP, which can hold back the traffic of one copy of the application,
-//! or the calls that one node forwards to the others.
+//! Proxies in front of the nodes' client and HTTP ports. They can hold back the traffic of one copy of the application,
+//! or the calls that one node forwards to other nodes.
 //!
-//! Addresses of its own would not isolate a copy: a client that gets no answer tries the address that the node announces.
-//! So all copies share the proxies, the nodes announce them, and a proxy asks the kernel whose connection it carries.
+//! Giving each copy its own proxy addresses would not isolate it, because a client that gets no response falls back to
+//! the address that the node advertises. Instead, all copies share the same proxies, the nodes advertise the proxy
+//! addresses, and a proxy queries the kernel to find which process owns each connection.
 
 use std::{
     collections::BTreeMap,
@@ -25,43 +26,45 @@ use tokio::{
 
 use crate::chaos::application::processes::has_connection;
 
-/// Maximum number of bytes that are passed on at a time. A proxy holds no more in each direction of a connection.
+/// Maximum number of bytes forwarded at a time. This is also all that a proxy buffers in each direction of a
+/// connection.
 const PIECE_BYTES: usize = 32 * 1024;
-/// Delay after the first piece that a stall releases. The sender has usually closed the connection by then, and the
-/// receiver would discard a request that arrives together with that close.
+/// Delay after forwarding the first chunk that a stall held back. By then the sender has usually closed the connection,
+/// and the receiver would discard a request that arrived together with the close.
 const RELEASE_GAP: Duration = Duration::from_millis(200);
 
-/// The effect of a fault on the connections of a copy or a node.
+/// How a proxy fault affects the connections of an application copy or a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Nothing passes. The bytes arrive when the fault ends, as after a partition.
+    /// All traffic is held back, and is delivered when the fault ends, as after a network partition.
     Partitioned,
-    /// Requests pass. A connection on which an answer comes is silent, and is closed when the fault ends.
+    /// Requests are delivered, but responses are lost. A connection hangs as soon as a response arrives, and is closed
+    /// when the fault ends.
     AnswersLost,
-    /// Like `Partitioned`, but connections that are opened during the fault work.
+    /// Like `Partitioned`, except that connections opened during the fault are not affected.
     Stall,
 }
 
-/// A fault that lasts.
+/// An active fault in the client proxies, which affects the connections of one process tree.
 #[derive(Debug)]
 pub(crate) struct Fault {
-    /// The process whose connections are affected, together with those of its descendants.
+    /// Id of the target process. The fault affects its connections and those of its descendants.
     keeper: u32,
     effect: Effect,
-    /// How often bytes were held back.
+    /// Number of times that this fault held back a chunk of data.
     held: AtomicU64,
 }
 
-/// The proxies of all nodes.
+/// The fault-injecting proxies in front of all nodes' client and HTTP ports.
 #[derive(Debug, Default)]
 pub(crate) struct ClientProxies {
-    /// By the address behind each.
+    /// The listen address of each proxy, keyed by the node address that it forwards to.
     addresses: BTreeMap<SocketAddr, SocketAddr>,
     faults: watch::Sender<Vec<Arc<Fault>>>,
 }
 
 impl ClientProxies {
-    /// Puts a proxy before an address. Must be called in a runtime.
+    /// Starts a proxy that forwards to `target`. Must be called from within a Tokio runtime.
     pub(crate) fn add(&mut self, target: SocketAddr) -> io::Result<()> {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0))?;
         listener.set_nonblocking(true)?;
@@ -80,37 +83,38 @@ impl ClientProxies {
         Ok(())
     }
 
-    /// The proxy before an address, if it has one.
+    /// Returns the address of the proxy that forwards to `target`, if there is one.
     pub(crate) fn proxy_for(&self, target: SocketAddr) -> Option<SocketAddr> {
         self.addresses.get(&target).copied()
     }
 
-    /// Begins a fault for a process and its descendants.
+    /// Starts a fault on the connections of the process `keeper` and its descendants.
     pub(crate) fn begin(&self, keeper: u32, effect: Effect) -> Arc<Fault> {
         let fault = Arc::new(Fault { keeper, effect, held: AtomicU64::new(0) });
         self.faults.send_modify(|faults| faults.push(Arc::clone(&fault)));
         fault
     }
 
-    /// Ends a fault, and returns how often it has held bytes back.
+    /// Removes a fault, and returns the number of times that it held back data.
     pub(crate) fn end(&self, fault: &Arc<Fault>) -> u64 {
         self.faults.send_modify(|faults| faults.retain(|other| !Arc::ptr_eq(other, fault)));
         fault.held.load(Ordering::Relaxed)
     }
 }
 
-/// A client's connection to a proxy.
+/// The state of one client connection that goes through a proxy.
 struct Connection {
     client: SocketAddr,
     proxy: SocketAddr,
     faults: watch::Receiver<Vec<Arc<Fault>>>,
     /// The faults that were active when the connection was opened.
     earlier_faults: Vec<Arc<Fault>>,
-    /// Whether it is of the descendants of each of these processes. A look takes milliseconds, so only faults cause one.
+    /// Caches, by process id, whether that process or one of its descendants owns this connection. A lookup takes
+    /// milliseconds, so it is only done when a fault needs it.
     owners: Mutex<BTreeMap<u32, bool>>,
 }
 
-/// Carries a connection until either end closes it.
+/// Forwards data between `client` and `target` until either side closes the connection.
 async fn proxy_connection(
     mut client: TcpStream,
     target: SocketAddr,
@@ -137,7 +141,8 @@ async fn proxy_connection(
 }
 
 impl Connection {
-    /// Passes the bytes of one direction on, which these effects hold back.
+    /// Forwards data in one direction of the connection, holding it back while a fault with one of the given `effects`
+    /// applies.
     async fn forward(
         &self,
         mut from: impl AsyncRead + Unpin,
@@ -168,7 +173,7 @@ impl Connection {
                 was_stalled |= is_stall;
             }
 
-            // A failed write closes both directions, so it too must wait until the other one has delivered its piece.
+            // A failed write closes both directions, so even then, wait for the other direction to deliver its chunk.
             let written = to.write_all(&piece[..length]).await;
             if was_stalled {
                 sleep(RELEASE_GAP).await;

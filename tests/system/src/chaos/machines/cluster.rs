@@ -1,6 +1,7 @@
-//! The harness' cluster on the machines of a run: their networks, disks and clocks, and which server each runs.
+//! Extends the harness's cluster with the environment of each node: its network, disk and clock, and which server
+//! binary it runs.
 //!
-//! A node that ends by itself is a violation, unless a fault was made that has to end it.
+//! If a node exits on its own, that is a violation, unless an injected fault was supposed to make it exit.
 
 use std::{
     fs,
@@ -20,50 +21,51 @@ use super::{
 };
 use crate::harness::{Addresses, LocalCluster, SyscallInjector, last_lines};
 
-/// Ports inside a namespace, where nobody else listens.
+/// The client port of a node in a network namespace. Ports can be fixed there, because nothing else is listening.
 const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
 const HTTP_PORT: u16 = 7401;
-/// The port of a proxy inside a namespace is this plus the number of the node behind it.
+/// Base port for the peer proxies inside a network namespace. Each proxy listens on this port plus the number of its
+/// target node.
 const PROXY_PORT: u16 = 7300;
-/// Number of lines of a node's output that are shown if it ended by itself.
+/// Number of lines from the end of a node's log to show when it exits.
 const SHOWN_LINES: usize = 2;
 
-/// The settings of a cluster.
+/// Configuration of the cluster for a chaos run.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) server: PathBuf,
-    /// The server that all nodes run at first, if not that one.
+    /// An older server binary that all nodes run initially, instead of `server`.
     pub(crate) older: Option<PathBuf>,
-    /// The directory of the run, with all of its files.
+    /// The directory that holds all files of the run.
     pub(crate) directory: PathBuf,
-    /// Number of founders.
+    /// Number of nodes that bootstrap the cluster.
     pub(crate) nodes: usize,
-    /// Number of further machines, for nodes that join.
+    /// Number of spare machines, for nodes that join later.
     pub(crate) spares: usize,
     pub(crate) shards: u32,
-    /// Whether each node has a network namespace.
+    /// Whether each node runs in its own network namespace.
     pub(crate) namespaces: bool,
     /// Whether connections between nodes go through proxies.
     pub(crate) proxies: bool,
-    /// Whether the user's command and forwarded calls reach the nodes through proxies.
+    /// Whether the user's command and the calls that nodes forward go through proxies in front of the client ports.
     pub(crate) client_proxies: bool,
-    /// Whether the nodes serve keys over HTTP.
+    /// Whether the nodes allow reading and writing keys over HTTP.
     pub(crate) http_data: bool,
-    /// Whether each node has a disk of its own.
+    /// Whether each node has its own disk image, mounted through a loop device.
     pub(crate) disks: bool,
     /// Whether nodes get their wall clock from libfaketime.
     pub(crate) clocks: bool,
-    /// Whether all syncs of all logs only pretend to sync. Power cuts must expose this planted bug.
+    /// Whether every WAL sync is replaced by a no-op that reports success. Power cuts must expose this deliberate bug.
     pub(crate) fake_syncs: bool,
-    /// Whether nodes require TLS and users.
+    /// Whether the nodes require TLS and authentication.
     pub(crate) secure: bool,
-    /// Further flags of the server.
+    /// Extra command-line flags for every server.
     pub(crate) flags: Vec<String>,
 }
 
-/// All nodes, with the methods of [`LocalCluster`] for their processes and files. Dropping it kills them, unmounts
-/// their disks and removes their network.
+/// The nodes of a chaos run. Dereferences to [`LocalCluster`], which manages their processes and files. Dropping it
+/// kills the nodes, unmounts their disks and removes their network.
 pub(crate) struct Cluster {
     setup: Setup,
     pub(crate) access: Access,
@@ -71,22 +73,23 @@ pub(crate) struct Cluster {
     local: LocalCluster,
     nodes: Vec<Node>,
     disks: Vec<Disk>,
-    /// Dropped after the processes in the namespaces have ended.
+    /// The nodes' network namespaces, if any. Must be dropped after the processes in them have exited.
     namespaces: Option<Namespaces>,
 }
 
 struct Node {
     fake_syncs: Option<SyscallInjector>,
-    /// It runs the older server.
+    /// Whether the node runs the older server binary.
     is_older: bool,
-    /// Its id in the cluster; 0 while it joins. A founder's is its number here.
+    /// The node's id in the cluster, or 0 while it is joining. An initial member's id equals its machine number.
     id: u64,
-    /// The machine has no node now.
+    /// Whether the machine is a spare, which currently has no node.
     is_spare: bool,
 }
 
 impl Cluster {
-    /// Prepares a cluster whose nodes don't run yet, with the links between them. Must be called in a runtime.
+    /// Sets up a cluster and the links between its nodes, without starting the nodes. Must be called from within a
+    /// Tokio runtime.
     pub(crate) fn prepare(setup: Setup) -> Result<(Self, Links), String> {
         let machines = setup.nodes + setup.spares;
         let namespaces = setup.namespaces.then(|| Namespaces::new(machines)).transpose()?;
@@ -145,7 +148,8 @@ impl Cluster {
         Ok(Addresses { client: address(CLIENT_PORT)?, peer: address(PEER_PORT)?, http: address(HTTP_PORT)? })
     }
 
-    /// Gives every founder the addresses of the others, with proxies in between if they are asked for.
+    /// Configures each initial member with the peer addresses of the others, going through proxies if those are
+    /// enabled.
     fn link(&mut self) -> Result<Links, String> {
         let mut links = Links::default();
         for from in self.numbers() {
@@ -158,7 +162,7 @@ impl Cluster {
         Ok(links)
     }
 
-    /// The address at which a node reaches another.
+    /// Returns the address that node `from` uses to reach node `to`. If proxies are enabled, starts one for that link.
     fn link_from(&self, from: usize, to: usize, links: &mut Links) -> Result<SocketAddr, String> {
         let target = self.local.addresses(to).peer;
         let port = u16::try_from(to).map_err(|error| error.to_string())? + PROXY_PORT;
@@ -166,62 +170,64 @@ impl Cluster {
         match &self.namespaces {
             _ if !self.setup.proxies => Ok(target),
             Some(namespaces) => {
-                // The address is the same on all nodes, since a node also tells the others the address that it has for
-                // itself.
+                // The address must be the same on all nodes, because each node also advertises the address that it has
+                // for itself.
                 if from != to {
                     links.add((from, to), loopback(port), target, Some(namespaces.network().file(from)))?;
                 }
                 Ok(loopback(port))
             }
             None if from != to => links.add((from, to), loopback(0), target, None),
-            // A node announces this address of itself to the others. Nothing listens there, so that no connection
-            // bypasses a proxy.
+            // This is the address that the node advertises to the others. Nothing listens on it, so no connection can
+            // bypass a proxy.
             None => Ok(loopback(1)),
         }
     }
 
-    /// The numbers of all machines, from 1.
+    /// Returns the numbers of all machines, including spares. Numbers start at 1.
     pub(crate) fn machines(&self) -> std::ops::RangeInclusive<usize> {
         1..=self.nodes.len()
     }
 
-    /// The numbers of the machines that have a node. This program knows a node by that number.
+    /// Returns the numbers of the machines that currently have a node. The chaos runner identifies nodes by these
+    /// numbers, rather than by their cluster ids.
     pub(crate) fn numbers(&self) -> Vec<usize> {
         self.machines().filter(|node| !self.nodes[node - 1].is_spare).collect()
     }
 
-    /// A machine without a node.
+    /// Returns the number of a machine that has no node, if there is one.
     pub(crate) fn spare(&self) -> Option<usize> {
         self.machines().find(|node| self.nodes[node - 1].is_spare)
     }
 
-    /// The node has ended for good, and its machine is a spare one.
+    /// Marks a machine as a spare, after its node exited permanently.
     pub(crate) fn vacate(&mut self, node: usize) {
         self.nodes[node - 1].is_spare = true;
     }
 
-    /// The addresses at which the user's command reaches one of the ports of each machine.
+    /// Returns, for each machine, the address that the user's command should use for the port selected by `port`. This
+    /// is the proxy's address if the port has a proxy.
     pub(crate) fn for_command(&self, port: fn(Addresses) -> SocketAddr) -> Vec<String> {
         let targets = self.machines().map(|node| port(self.addresses(node)));
         targets.map(|target| self.client_proxies.proxy_for(target).unwrap_or(target).to_string()).collect()
     }
 
-    /// The settings.
+    /// Returns the cluster's configuration.
     pub(crate) fn setup(&self) -> &Setup {
         &self.setup
     }
 
-    /// The network, if nodes have one.
+    /// Returns the namespaced network, or `None` if the nodes run on loopback.
     pub(crate) fn network(&self) -> Option<Network> {
         self.namespaces.as_ref().map(|namespaces| namespaces.network().clone())
     }
 
-    /// A node's disk, if nodes have disks of their own.
+    /// Returns a node's disk image, or `None` if the nodes don't have their own disks.
     pub(crate) fn disk(&self, node: usize) -> Option<Disk> {
         self.disks.get(node - 1).cloned()
     }
 
-    /// The file in which strace records a node's system calls.
+    /// Returns the path of the file in which strace records a node's system calls.
     pub(crate) fn trace_file(&self, node: usize) -> PathBuf {
         self.setup.directory.join(format!("trace-{node}"))
     }
@@ -230,24 +236,24 @@ impl Cluster {
         self.setup.directory.join(format!("clock-{node}"))
     }
 
-    /// Sets a node's wall clock off by this many seconds.
+    /// Offsets a node's wall clock from real time by `seconds`.
     pub(crate) fn set_clock(&self, node: usize, seconds: i64) -> Result<(), String> {
         let file = self.clock_file(node);
         fs::write(&file, format!("{seconds:+}s\n")).map_err(|error| format!("{}: {error}", file.display()))
     }
 
-    /// Whether a node runs with libfaketime; `None` if it does not run.
+    /// Returns whether a node's process has libfaketime loaded, or `None` if the node isn't running.
     pub(crate) fn has_clock(&self, node: usize) -> Option<bool> {
         let maps = fs::read_to_string(Path::new("/proc").join(self.process(node)?.to_string()).join("maps")).ok()?;
         Some(maps.contains("libfaketime"))
     }
 
-    /// Starts a node that does not run.
+    /// Starts the process for a node, which must not be running.
     pub(crate) fn spawn(&mut self, node: usize) -> Result<(), String> {
         let older = self.setup.older.as_ref().filter(|_| self.nodes[node - 1].is_older);
         let server = older.unwrap_or(&self.setup.server).clone();
 
-        // If this program is killed, the kernel kills its nodes.
+        // Have the kernel kill the node if this process is killed.
         let (program, words) = match Tool::Setpriv.path() {
             Some(setpriv) => (setpriv, ["--pdeathsig", "KILL", "--"].as_slice()),
             None => (server.clone(), [].as_slice()),
@@ -261,7 +267,7 @@ impl Cluster {
             command.arg(&server);
         }
 
-        // As variables, since an older server would refuse a flag that it does not know.
+        // Pass these as environment variables, because an older server would reject unknown flags.
         if self.setup.http_data {
             command.env("KV_HTTP_DATA", "true");
         }
@@ -285,17 +291,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// The id of a node in the cluster; 0 while it joins.
+    /// Returns the cluster id of the node on machine `node`, or 0 while it is joining.
     pub(crate) fn id(&self, node: usize) -> u64 {
         self.nodes[node - 1].id
     }
 
-    /// The node that has this id in the cluster.
+    /// Returns the machine number of the node with the given cluster id.
     pub(crate) fn node_of(&self, id: u64) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == id && !node.is_spare).map(|position| position + 1)
     }
 
-    /// From its next start on the node is a new one, which joins the cluster.
+    /// Configures a machine to join the cluster as a new node the next time it starts.
     pub(crate) fn reset_as_joiner(&mut self, node: usize) {
         let others: Vec<_> = self.machines().filter(|other| *other != node).collect();
         self.local.make_joiner(node, &others);
@@ -306,22 +312,22 @@ impl Cluster {
         place.is_spare = false;
     }
 
-    /// Notes the id that a new node has got.
+    /// Records the id that the cluster assigned to a node that joined.
     pub(crate) fn set_id(&mut self, node: usize, id: u64) {
         self.nodes[node - 1].id = id;
     }
 
-    /// Whether a node runs the older server.
+    /// Returns whether a node is set to run the older server binary.
     pub(crate) fn is_older(&self, node: usize) -> bool {
         self.nodes[node - 1].is_older
     }
 
-    /// From its next start on the node runs the older server, or the newer one.
+    /// Selects whether a node runs the older or the newer server binary, from its next start.
     pub(crate) fn set_older(&mut self, node: usize, is_older: bool) {
         self.nodes[node - 1].is_older = is_older;
     }
 
-    /// The last lines of a node's output.
+    /// Returns the last few lines of a node's log.
     pub(crate) fn log_tail(&self, node: usize) -> String {
         last_lines(&self.log_file(node), SHOWN_LINES)
     }

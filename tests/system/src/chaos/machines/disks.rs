@@ -1,14 +1,14 @@
-//! Gives each node a file system of its own, in an image behind a loop device. It can be filled, and its power can be
-//! cut.
+//! Gives each node its own file system, in an image file mounted through a loop device. This makes it possible to fill
+//! the disk and to simulate power cuts.
 //!
-//! *A power cut.* The node is stopped, the image is copied as it is at that moment, the node is killed, and the copy
-//! replaces the image. The copy holds the writes that the file system had passed to its device. Unsynced writes, and
-//! changes of directories that are not in the journal yet, are lost unless the kernel had written them back by itself.
-//! The interval of the journal is set to five minutes, so that this is rare. A copy counts only if the device took no
-//! write during it, so that it shows one moment.
+//! *Power cuts.* The node is suspended, its image is copied, the node is killed, and the copy replaces the image. The
+//! copy contains the writes that the file system had passed to the device. Unsynced writes, and directory changes that
+//! aren't in the journal yet, are lost unless the kernel happened to write them back. The journal commit interval is
+//! set to five minutes to make that rare. A copy is only used if the device received no writes while it was made, so it
+//! reflects a single point in time.
 //!
-//! *Can't produce* writes that reached the device and not its medium (a disk's own cache), nor torn sectors. The
-//! simulator does both.
+//! *Limitations:* this can't lose writes that reached the device but not its medium (a volatile disk cache), or tear
+//! sectors. The simulator covers both.
 
 use std::{
     fs,
@@ -20,18 +20,18 @@ use std::{
 
 use super::tools::{Tool, is_alive, run};
 
-/// The file in a run's directory that holds the id of the process that made it.
+/// Name of the file in a run's directory that holds the id of the process that created it.
 pub(crate) const PID_FILE: &str = "pid";
-/// Size of an image. Sparse: only what is written takes room.
+/// Size of a disk image. Images are sparse, so only written blocks use space.
 pub(crate) const IMAGE_BYTES: u64 = 1536 * 1024 * 1024;
-/// The content of a file that is written, and not synced, before a cut.
+/// Contents of the canary file that is written without syncing just before a power cut.
 const UNSYNCED: &[u8] = b"written, and not synced";
-/// How often the image is copied if it was written to during the copy.
+/// Maximum number of attempts to copy a disk image without a concurrent write to it.
 const COPY_ATTEMPTS: u32 = 20;
-/// Pause between two copies.
+/// Delay between attempts to copy a disk image.
 const COPY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The image of one node and where it is mounted. Dropping it unmounts it.
+/// A node's disk image and its mount point. Dropping this does not unmount the image.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     image: PathBuf,
@@ -39,7 +39,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Makes an image and mounts it.
+    /// Creates an ext4 image at `image`, and mounts it at `mounted_at`.
     pub(crate) fn new(image: PathBuf, mounted_at: PathBuf) -> Result<Self, String> {
         let named = |error: std::io::Error| format!("{}: {error}", image.display());
         fs::File::create_new(&image).and_then(|file| file.set_len(IMAGE_BYTES)).map_err(named)?;
@@ -50,7 +50,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// The directory for files.
+    /// Returns the disk's mount point.
     pub(crate) fn directory(&self) -> &Path {
         &self.mounted_at
     }
@@ -59,13 +59,13 @@ impl Disk {
         run(Command::new("mount").args(["-o", "loop,commit=300,noatime"]).arg(&self.image).arg(&self.mounted_at))
     }
 
-    /// Unmounts it, which writes all pending changes.
+    /// Unmounts the disk, which flushes all pending writes to the image.
     pub(crate) fn unmount(&self) -> Result<(), String> {
         run(Command::new("umount").arg(&self.mounted_at))
     }
 
-    /// Copies the image as it is now. No process may write to its files. If the kernel writes by itself, the copy is
-    /// made again.
+    /// Copies the disk image in its current state, and returns the path of the copy. No process may write to the file
+    /// system meanwhile. If the kernel writes back data during the copy, it is retried.
     pub(crate) fn copy(&self) -> Result<PathBuf, String> {
         let copy = self.image.with_extension("cut");
         for _ in 0..COPY_ATTEMPTS {
@@ -79,26 +79,26 @@ impl Disk {
         Err(format!("{} was written to during each of {COPY_ATTEMPTS} copies", self.image.display()))
     }
 
-    /// Replaces the image with a copy. The node must have ended.
+    /// Replaces the disk image with `copy`, and remounts it. The node must not be running.
     pub(crate) fn replace_with(&self, copy: &Path) -> Result<(), String> {
         self.unmount()?;
         fs::rename(copy, &self.image).map_err(|error| format!("{}: {error}", copy.display()))?;
         self.mount()
     }
 
-    /// Writes a file without syncing it. The next power cut must lose it.
+    /// Writes a canary file without syncing it. The next power cut should lose the file.
     pub(crate) fn write_unsynced(&self) -> Result<(), String> {
         let file = self.unsynced();
         fs::write(&file, UNSYNCED).map_err(|error| format!("{}: {error}", file.display()))
     }
 
-    /// Whether the unsynced file is gone. If it is not, this removes it.
+    /// Returns whether the unsynced canary file lost its contents or disappeared. Removes the file if it still exists.
     pub(crate) fn has_lost_unsynced(&self) -> Result<bool, String> {
         let found = fs::read(self.unsynced());
         if found.is_ok() {
             fs::remove_file(self.unsynced()).map_err(|error| format!("{}: {error}", self.unsynced().display()))?;
         }
-        // The name may have survived without the content.
+        // The directory entry may have survived without the contents.
         Ok(found.ok().as_deref() != Some(UNSYNCED))
     }
 
@@ -106,7 +106,7 @@ impl Disk {
         self.mounted_at.join("unsynced")
     }
 
-    /// The number of writes that the device has finished, and of requests in progress.
+    /// Returns the loop device's number of completed writes, and its number of in-flight requests.
     fn writes(&self) -> Result<(u64, u64), String> {
         let device = rustix::fs::stat(&self.mounted_at).map_err(|error| error.to_string())?.st_dev;
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -120,16 +120,17 @@ impl Disk {
     }
 }
 
-/// Unmounts the disks of runs that were killed. A run's directory holds the id of its process, which no longer exists.
+/// Unmounts the disks left behind by killed runs. A run counts as killed if the process named in its directory's pid
+/// file no longer exists.
 pub(crate) fn clear_leftovers() {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for mounted_at in leftovers(&mounts, |directory| owner_pid(directory).is_some_and(|id| !is_alive(id))) {
-        // The loop device is removed with it, once no process has an open file there.
+        // The loop device is removed too, once no process has a file open on it.
         let _gone = run(Command::new("umount").arg("--lazy").arg(&mounted_at));
     }
 }
 
-/// The mount points of disks whose run is over.
+/// Returns the mount points in `mounts` of node disks whose run directory is abandoned, according to `is_left`.
 fn leftovers(mounts: &str, is_left: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let loops = mounts.lines().filter(|line| line.starts_with("/dev/loop"));
     let places = loops.filter_map(|line| Some(PathBuf::from(line.split(' ').nth(1)?)));
@@ -140,7 +141,7 @@ fn leftovers(mounts: &str, is_left: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     places.filter(is_of_a_left_run).collect()
 }
 
-/// The id of the process that made a run's directory.
+/// Returns the id of the process that created the run directory, read from its pid file.
 fn owner_pid(directory: &Path) -> Option<u32> {
     fs::read_to_string(directory.join(PID_FILE)).ok()?.trim().parse().ok()
 }
@@ -158,7 +159,7 @@ mod tests {
             fs::write(run.join(PID_FILE), maker).unwrap();
             run
         };
-        // No process has an id beyond 2^22.
+        // Process ids never exceed 2^22.
         let left = run("left", "99999999\n");
         let runs = run("runs", &std::process::id().to_string());
         let mounts = format!(

@@ -1,7 +1,7 @@
-//! Flips bits in the files of a node that is down, and flips them back.
+//! Flips bits in the files of a node that is down, and reverts the flips.
 //!
-//! Either any bit in use is equally likely, or the bit is one in the middle of the log, which the node must detect at
-//! its start. *Left out*: flips under a running node, in memory, or in bytes that were never written.
+//! A flip hits either a random bit of the data in use, or a bit in the middle of the WAL, which the node must detect at
+//! startup. *Not covered:* flips while a node is running, in memory, or in bytes that were never written.
 
 use std::{
     fs::{self, File},
@@ -9,33 +9,33 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The unit in which a log is written.
+/// Size of a sector, the unit in which the WAL is written.
 const SECTOR_BYTES: usize = 512;
 
-/// A bit that was flipped.
+/// The location of a flipped bit in a file, which allows the flip to be checked and undone.
 #[derive(Debug)]
 pub(crate) struct Flip {
-    /// The file.
+    /// Path of the corrupted file.
     pub(crate) path: PathBuf,
-    /// The byte with the bit.
+    /// File offset of the byte that contains the flipped bit.
     pub(crate) offset: usize,
     bit: u8,
-    /// The value of the byte after the flip.
+    /// Value of the corrupted byte after the flip.
     flipped_byte: u8,
 }
 
 impl Flip {
-    /// The file's name.
+    /// Returns the name of the corrupted file, without its directory.
     pub(crate) fn name(&self) -> String {
         self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// Flips the bit back.
+    /// Flips the bit back to its original value.
     pub(crate) fn undo(self) -> Result<(), String> {
         Self::make(&self.path, self.offset, self.bit).map(drop)
     }
 
-    /// Whether the file still holds the flipped bit.
+    /// Returns whether the file still contains the corrupted byte.
     pub(crate) fn is_present(&self) -> Result<bool, String> {
         let mut byte = [0];
         let read = File::open(&self.path).and_then(|file| file.read_exact_at(&mut byte, self.offset as u64));
@@ -53,7 +53,8 @@ impl Flip {
     }
 }
 
-/// Flips a bit of a byte that is not zero. Each such byte of all files is equally likely. `None` if there is none.
+/// Flips a random bit in a non-zero byte, chosen uniformly across all `files`. Returns `None` if there is no non-zero
+/// byte.
 pub(crate) fn flip_somewhere(files: &[PathBuf], random: &mut fastrand::Rng) -> Result<Option<Flip>, String> {
     let mut chosen = None;
     let mut so_far = 0;
@@ -69,12 +70,11 @@ pub(crate) fn flip_somewhere(files: &[PathBuf], random: &mut fastrand::Rng) -> R
     Flip::make(path, offset, random.u8(0..8)).map(Some)
 }
 
-/// Flips a bit in the middle of the newest segment of a log. That block is in use, and others follow it. `None` if the
-/// log is empty.
+/// Flips a bit in the middle of the newest non-empty WAL segment, so that the corrupted block is in use and is followed
+/// by other blocks. Returns `None` if the WAL is empty.
 ///
-/// Every sector begins with the number of the segment that it was written for, which is also the file's name. Sectors
-/// from an earlier use of the file, and segments that were given up, may be damaged without harm, so they are left
-/// alone.
+/// Every sector starts with the number of the segment that it was written for, which is also the file name. Sectors
+/// left from an earlier use of the file, and discarded segments, are skipped because corrupting them is harmless.
 pub(crate) fn flip_in_the_log(files: &[PathBuf]) -> Result<Option<Flip>, String> {
     for path in files.iter().rev() {
         let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
@@ -90,7 +90,7 @@ pub(crate) fn flip_in_the_log(files: &[PathBuf]) -> Result<Option<Flip>, String>
     Ok(None)
 }
 
-/// All files in a directory and its subdirectories, by name.
+/// Returns all files under `directory`, recursively, sorted by path.
 pub(crate) fn files_below(directory: &Path) -> Result<Vec<PathBuf>, String> {
     let named = |error: std::io::Error| format!("{}: {error}", directory.display());
     let mut files = Vec::new();
@@ -102,7 +102,7 @@ pub(crate) fn files_below(directory: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(files)
 }
 
-/// The total size of the files in a directory.
+/// Returns the total size in bytes of all files under `directory`, recursively.
 pub(crate) fn bytes_below(directory: &Path) -> Result<u64, String> {
     let sizes = files_below(directory)?.into_iter().map(|path| fs::metadata(path).map_or(0, |metadata| metadata.len()));
     Ok(sizes.sum())
@@ -130,7 +130,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let below = directory.path().join("log");
         fs::create_dir(&below).unwrap();
-        // The newest segment has no sector of its own yet.
+        // The newest segment only contains sectors from the file's previous use.
         for (number, written) in [(2, 2), (3, 3), (4, 3)] {
             fs::write(below.join(format!("{number:020}.log")), segment(written)).unwrap();
         }

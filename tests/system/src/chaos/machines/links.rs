@@ -1,9 +1,9 @@
-//! Proxies between nodes. Each node's connections to each other node go through a proxy of their own, which can hold
-//! bytes back, delay them, or cut the connection.
+//! Proxies between nodes. The connections from each node to each other node go through a separate proxy, which can hold
+//! back data, delay it, or close the connection.
 //!
-//! A proxy runs in the network namespace of the dialling node, if there is one. So packets between namespaces carry the
-//! addresses of their nodes, and rules that drop them also affect proxied connections. Bytes that are held back stay in
-//! order, since this is TCP: the proxies *can't produce* messages that overtake, repeat or are damaged.
+//! A proxy runs in the network namespace of the dialling node, if there is one. Packets between namespaces therefore
+//! carry their nodes' addresses, and firewall rules also apply to proxied connections. Since this is TCP, data that is
+//! held back stays in order: the proxies *can't* reorder, duplicate or corrupt messages.
 
 use std::{
     collections::BTreeMap,
@@ -24,28 +24,29 @@ use tokio::{
     time::sleep,
 };
 
-/// Maximum number of bytes that are passed on at a time. A link holds no more in each direction, besides the sockets'
-/// buffers.
+/// Maximum number of bytes forwarded at a time. Apart from socket buffers, this is all that a link buffers in each
+/// direction.
 const PIECE_BYTES: usize = 32 * 1024;
-/// Time to connect to the node behind the proxy.
+/// Timeout for a proxy to connect to its target node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of accepted connections that wait for a task. More wait in the kernel's queue.
+/// Maximum number of accepted connections waiting for a forwarding task. Any others wait in the kernel's listen
+/// backlog.
 const WAITING_MAX: usize = 64;
 
-/// The current behaviour of a link.
+/// The faults that currently apply to a proxied link from one node to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Link {
-    /// The number of faults that hold back the bytes of the dialling node. The bytes go on when it is 0.
+    /// Number of active faults that block data sent by the dialling node. Data flows again when this drops to 0.
     pub(crate) outbound_blocks: u32,
-    /// The same for the bytes of the other node.
+    /// Number of active faults that block data sent back to the dialling node.
     pub(crate) inbound_blocks: u32,
-    /// Delay of each piece.
+    /// Delay added before each chunk of data is forwarded.
     pub(crate) delay: Duration,
-    /// The number of cuts so far. A connection ends when it rises.
+    /// Number of times the link was cut. Incrementing this closes all of its open connections.
     pub(crate) cuts: u64,
 }
 
-/// All links, by dialling and dialled node.
+/// The proxied links between nodes, keyed by source and destination node.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     links: BTreeMap<(usize, usize), watch::Sender<Link>>,
@@ -53,8 +54,8 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// Adds a link: a proxy that listens where `from` will dial, and connects to the address of `to`. Must be called in
-    /// a runtime.
+    /// Starts a proxy for connections from node `from` to node `to`. It listens on `listen`, inside `namespace` if one
+    /// is given, and forwards to `target`. Returns the bound address. Must be called from within a Tokio runtime.
     pub(crate) fn add(
         &mut self,
         (from, to): (usize, usize),
@@ -66,14 +67,14 @@ impl Links {
         let (accepted, mut carried) = mpsc::channel(WAITING_MAX);
         let (bound, is_bound) = std::sync::mpsc::channel();
 
-        // A network namespace is entered per thread, so the listener needs a thread of its own.
+        // Entering a network namespace is per thread, so the listener needs its own thread.
         thread::spawn(move || {
             let listener = enter(namespace.as_deref()).and_then(|()| TcpListener::bind(listen));
             let address = listener
                 .as_ref()
                 .map_err(|error| error.to_string())
                 .and_then(|listener| listener.local_addr().map_err(|error| error.to_string()));
-            // `add` waits for this address.
+            // `add` is blocked waiting for this address.
             let _asked = bound.send(address);
             if let Ok(listener) = listener {
                 accept_all(&listener, target, &accepted);
@@ -91,25 +92,25 @@ impl Links {
         Ok(address)
     }
 
-    /// How often bytes were held back or delayed, or a connection was cut. A fault that does not change this number had
-    /// no effect.
+    /// Returns the total number of times that any link held back data, delayed it, or cut a connection. A fault that
+    /// doesn't change this counter had no effect.
     pub(crate) fn touched(&self) -> u64 {
         self.touched.load(Ordering::Relaxed)
     }
 
-    /// Holds back all bytes from one node to another, on the connections of both.
+    /// Holds back all data from node `from` to node `to`, regardless of which node opened the connection.
     pub(crate) fn block(&self, from: usize, to: usize) {
         self.change((from, to), |link| link.outbound_blocks += 1);
         self.change((to, from), |link| link.inbound_blocks += 1);
     }
 
-    /// Undoes one such call.
+    /// Undoes one call to `block` with the same arguments.
     pub(crate) fn unblock(&self, from: usize, to: usize) {
         self.change((from, to), |link| link.outbound_blocks = link.outbound_blocks.saturating_sub(1));
         self.change((to, from), |link| link.inbound_blocks = link.inbound_blocks.saturating_sub(1));
     }
 
-    /// Changes the link on which `from` dials `to`.
+    /// Applies `change` to the link that `from` uses to dial `to`, if that link exists.
     pub(crate) fn change(&self, (from, to): (usize, usize), change: impl FnOnce(&mut Link)) {
         if let Some(link) = self.links.get(&(from, to)) {
             link.send_modify(change);
@@ -117,7 +118,8 @@ impl Links {
     }
 }
 
-/// Moves this thread into a network namespace. Sockets that it makes belong there, whichever thread uses them.
+/// Moves the current thread into `namespace`, if one is given. Sockets that the thread creates stay in that network
+/// namespace, whichever thread uses them.
 #[cfg(target_os = "linux")]
 fn enter(namespace: Option<&str>) -> io::Result<()> {
     let Some(namespace) = namespace else { return Ok(()) };
@@ -133,9 +135,9 @@ fn enter(namespace: Option<&str>) -> io::Result<()> {
 
 fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sender<(StdStream, StdStream)>) {
     for near in listener.incoming().flatten() {
-        // If the node can't be reached, the dialling node learns it because the connection is dropped.
+        // If the target is unreachable, drop the connection so that the dialling node notices.
         let Ok(far) = StdStream::connect_timeout(&target, CONNECT_TIMEOUT) else { continue };
-        // Small messages are sent at once. The connection also works if this fails.
+        // Send small messages immediately. Errors are ignored, since the connection still works without this.
         let _ = near.set_nodelay(true);
         let _ = far.set_nodelay(true);
         if accepted.blocking_send((near, far)).is_err() {
@@ -144,7 +146,7 @@ fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sende
     }
 }
 
-/// Carries a connection until either end closes it or it is cut.
+/// Forwards data between `near` and `far` until either side closes the connection or the link is cut.
 async fn proxy_connection(near: StdStream, far: StdStream, seen: watch::Receiver<Link>, touched: Arc<AtomicU64>) {
     let cuts = seen.borrow().cuts;
     let asynchronous = |stream: StdStream| {

@@ -1,4 +1,5 @@
-//! The machines that the nodes run on, and the means to harm them: processes, disks, networks and the system's tools.
+//! The environment that the nodes run in, and the means to inject faults into it: processes, disks, networks and system
+//! tools.
 
 pub(crate) mod access;
 pub(crate) mod client_proxies;

@@ -1,8 +1,9 @@
-//! Gives each node a network namespace, joined by a bridge, so that packets can be dropped between any two nodes.
+//! Gives each node its own network namespace, connected by a bridge, so that packets can be dropped between any two
+//! nodes.
 //!
-//! The clients stay in the namespace of this process and reach the nodes over the bridge. All names contain this
-//! process' id, so that concurrent runs do not collide. The next run removes what a killed run left. Dropping the
-//! namespaces removes them.
+//! The clients stay in this process's namespace, and reach the nodes over the bridge. All names contain the process id,
+//! so concurrent runs don't collide. The namespaces are removed on drop. If a run is killed, the next run cleans up
+//! after it.
 
 use std::{
     fs,
@@ -13,28 +14,31 @@ use std::{
 
 use super::tools::{Tool, capture_output, is_alive, run};
 
-/// The beginning of all names. With process id and node they stay below the 15 letters of a link's name.
+/// Prefix for all namespace and interface names. It is short, so that names with a process id and a node number fit the
+/// 15-character limit for interface names.
 const PREFIX: &str = "kvc";
 
-/// The namespaces of a run. Dropping it removes them.
+/// Owns the network namespaces of a run, and removes them on drop.
 #[derive(Debug)]
 pub(crate) struct Namespaces {
     network: Network,
 }
 
-/// The names of a run's namespaces, and a way to drop packets in them.
+/// A handle to a run's namespaced network. It provides the nodes' addresses, and manages the firewall rules that drop
+/// packets.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     nodes: usize,
-    /// The first three bytes of all addresses.
+    /// The first three octets of the /24 subnet that all addresses are in.
     network: String,
-    /// Held while a rule changes. iptables finds a rule and then removes it by its number, so that two concurrent
-    /// removals may miss it.
+    /// Serializes changes to firewall rules. iptables looks up a rule and then deletes it by position, so concurrent
+    /// deletions could miss their rule.
     rules: Arc<Mutex<()>>,
 }
 
 impl Namespaces {
-    /// Whether namespaces can be made here, or why not. Root in a container may lack the right.
+    /// Checks that network namespaces and firewall rules work on this machine, by trying them out. Even root may not
+    /// have the permission inside a container.
     pub(crate) fn check_available() -> Result<(), String> {
         let tried = Self::new(1)?;
         let network = tried.network();
@@ -42,11 +46,11 @@ impl Namespaces {
         network.add_rule(&rule).and_then(|()| network.remove_rule(&rule))
     }
 
-    /// Makes the namespaces.
+    /// Creates a network namespace for each of `nodes` nodes, and a bridge that connects them.
     pub(crate) fn new(nodes: usize) -> Result<Self, String> {
         clear_leftovers();
         let id = std::process::id();
-        // From the range that is reserved for measurements of networks (RFC 2544).
+        // Use a subnet from the range reserved for network benchmarks (RFC 2544).
         let network = format!("198.{}.{}", 18 + id / 256 % 2, id % 256);
         let made = Self { network: Network { nodes, network, rules: Arc::default() } };
         let bridge = bridge(id);
@@ -59,20 +63,20 @@ impl Namespaces {
         Ok(made)
     }
 
-    /// Ends all processes in them.
+    /// Kills all processes in the run's network namespaces.
     pub(crate) fn kill_all(&self) {
         for node in 1..=self.network.nodes {
             kill_all_in(&self.network.name(node));
         }
     }
 
-    /// Their names and rules.
+    /// Returns the handle to the namespaces' addresses and firewall rules.
     pub(crate) fn network(&self) -> &Network {
         &self.network
     }
 }
 
-/// A rule by which a node drops packets.
+/// An iptables rule that drops packets in one node's network namespace.
 #[derive(Clone, Debug)]
 pub(crate) struct Rule {
     node: usize,
@@ -95,7 +99,7 @@ impl Network {
         ip(&["-n", &name, "link", "set", "lo", "up"])
     }
 
-    /// A node's address.
+    /// Returns a node's IP address.
     pub(crate) fn address(&self, node: usize) -> String {
         format!("{}.{}", self.network, 10 + node)
     }
@@ -104,19 +108,21 @@ impl Network {
         name(std::process::id(), node)
     }
 
-    /// The file of a node's namespace.
+    /// Returns the path of the file that refers to a node's network namespace.
     pub(crate) fn file(&self, node: usize) -> String {
         format!("/var/run/netns/{}", self.name(node))
     }
 
-    /// A command that runs in a node's namespace. Its process is the program's own.
+    /// Returns a command that runs `program` in a node's network namespace. No wrapper process remains, so the child's
+    /// process id is that of `program`.
     pub(crate) fn command(&self, node: usize, program: &Path) -> Command {
         let mut command = Command::new(Tool::Nsenter.path().unwrap_or_else(|| "nsenter".into()));
         command.arg(format!("--net={}", self.file(node))).arg("--").arg(program);
         command
     }
 
-    /// Drops all packets that go from a node to another; `None` stands for the clients.
+    /// Builds a rule that drops all packets from `from` to `to`, where `None` stands for the clients. Returns `None` if
+    /// both are `None`.
     pub(crate) fn block_rule(&self, from: Option<usize>, to: Option<usize>) -> Option<Rule> {
         let address =
             |node: Option<usize>| node.map_or_else(|| format!("{}.1", self.network), |node| self.address(node));
@@ -128,19 +134,19 @@ impl Network {
         Some(Rule { node, words: [chain, flag, &other, "-j", "DROP"].map(str::to_owned).to_vec() })
     }
 
-    /// Drops each packet that comes to a node with this probability.
+    /// Builds a rule that drops each incoming packet at `node` with the given probability.
     pub(crate) fn loss_rule(&self, node: usize, probability: f64) -> Rule {
         let probability = format!("{probability:.3}");
         let words = ["INPUT", "-m", "statistic", "--mode", "random", "--probability", &probability, "-j", "DROP"];
         Rule { node, words: words.map(str::to_owned).to_vec() }
     }
 
-    /// Begins to drop packets.
+    /// Installs a firewall rule, which starts dropping packets.
     pub(crate) fn add_rule(&self, rule: &Rule) -> Result<(), String> {
         self.iptables("-A", rule)
     }
 
-    /// Removes a rule.
+    /// Removes a firewall rule that was installed with `add_rule`.
     pub(crate) fn remove_rule(&self, rule: &Rule) -> Result<(), String> {
         self.iptables("-D", rule)
     }
@@ -151,7 +157,8 @@ impl Network {
         run(self.command(rule.node, &program).args(["-w", what]).args(&rule.words))
     }
 
-    /// The number of packets that a rule dropped, or an identical rule. Packets go to the first in the kernel's list.
+    /// Returns the number of packets dropped by `rule` and any identical rules. Those are included because the kernel
+    /// counts each packet against the first rule that matches.
     pub(crate) fn dropped(&self, rule: &Rule) -> Result<u64, String> {
         let program = Tool::Iptables.path().ok_or_else(|| Tool::Iptables.missing().unwrap_or_default())?;
         let listed = capture_output(self.command(rule.node, &program).args(["-w", "-nvxL"]).args(&rule.words[..1]))?;
@@ -159,7 +166,8 @@ impl Network {
     }
 }
 
-/// The packets of a rule in the output of iptables: `packets bytes DROP all -- in out source destination and more`.
+/// Sums the packet counters for `rule` in an iptables listing, whose lines have the form
+/// `packets bytes DROP all -- in out source destination ...`.
 fn dropped_in(listed: &str, rule: &[String]) -> u64 {
     let is_random = rule.iter().any(|word| word == "statistic");
     let packets = listed.lines().filter_map(|line| {
@@ -189,36 +197,38 @@ fn bridge(id: u32) -> String {
     format!("{PREFIX}{id}b")
 }
 
-/// Removes the namespaces and links of a run. Those that are gone already do not matter.
+/// Removes the namespaces and interfaces of the run with process id `id`, ignoring any that are already gone.
 fn remove(id: u32, nodes: usize) {
     for node in 1..=nodes {
-        // The pair of links is removed with the namespace, but only once the last process in it has ended.
+        // Deleting the namespace would also remove the veth pair, but only after the last process in it exits.
         let _gone = ip(&["link", "del", &format!("{}o", name(id, node))]);
         let _gone = ip(&["netns", "del", &name(id, node)]);
     }
     let _gone = ip(&["link", "del", &bridge(id)]);
 }
 
-/// Removes the remains of killed runs: namespaces with the processes in them, and links.
+/// Cleans up after killed runs, by killing the processes in their namespaces and removing the namespaces and
+/// interfaces.
 pub(crate) fn clear_leftovers() {
     for name in leftovers_in("/var/run/netns") {
         kill_all_in(&name);
         let _gone = ip(&["netns", "del", &name]);
     }
-    // The namespace may have removed the pair of links already.
+    // The veth pair may already have been removed along with its namespace.
     for link in leftovers_in("/sys/class/net") {
         let _gone = ip(&["link", "del", &link]);
     }
 }
 
-/// The names in a directory that belong to runs whose process has ended.
+/// Returns the names of the entries in `directory` that were created by runs whose process no longer exists.
 fn leftovers_in(directory: &str) -> Vec<String> {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = names.filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| owner_pid(name).is_some_and(|id| !is_alive(id))).collect()
 }
 
-/// The process id in a name of ours: `kvc7-1` and its links `kvc7-1o` and `kvc7-1i`, or the bridge `kvc7b`.
+/// Extracts the process id from a name that a run created, such as the namespace `kvc7-1`, its interfaces `kvc7-1o` and
+/// `kvc7-1i`, or the bridge `kvc7b`. Returns `None` for any other name.
 fn owner_pid(name: &str) -> Option<u32> {
     let rest = name.strip_prefix(PREFIX)?;
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,6 +1,6 @@
-//! The system's programs that make faults: finds and runs them.
+//! Finds and runs the system tools that are used to inject faults.
 //!
-//! The message for a missing program names its Debian package. Nothing here runs through a shell.
+//! The error message for a missing tool names its Debian package. No command is run through a shell.
 
 use std::{
     env,
@@ -8,7 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// A program that some fault needs.
+/// An external program or library that is needed to inject some kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tool {
     Ip,
@@ -21,7 +21,7 @@ pub(crate) enum Tool {
     Libfaketime,
 }
 
-/// The directory of the library in Debian, by the machine's triplet.
+/// Paths of libfaketime on Debian, one for each supported architecture.
 const LIBFAKETIME: [&str; 2] =
     ["/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1", "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1"];
 
@@ -51,13 +51,13 @@ impl Tool {
         }
     }
 
-    /// The path of the program.
+    /// Returns the tool's path, or `None` if it isn't installed.
     pub(crate) fn path(self) -> Option<PathBuf> {
         if self == Self::Libfaketime {
             return LIBFAKETIME.iter().map(PathBuf::from).find(|path| path.is_file());
         }
         let path = env::var_os("PATH").unwrap_or_default();
-        // The PATH of ordinary users often lacks the directories for administration.
+        // The PATH of unprivileged users often doesn't include the sbin directories.
         let further = ["/usr/sbin", "/sbin"].map(PathBuf::from);
         env::split_paths(&path)
             .chain(further)
@@ -65,35 +65,35 @@ impl Tool {
             .find(|file| file.is_file())
     }
 
-    /// The message if the program is missing.
+    /// Returns an error message with an install hint if the tool is missing, or `None` if it is installed.
     pub(crate) fn missing(self) -> Option<String> {
         let lacks = self.path().is_none();
         lacks.then(|| format!("{} is missing: apt-get install {}", self.program(), self.package()))
     }
 
-    /// Runs it and waits for its end. An error holds its output.
+    /// Runs the tool to completion. If it fails, the error includes its stderr.
     pub(crate) fn run(self, arguments: &[&str]) -> Result<(), String> {
         let program = self.path().ok_or_else(|| self.missing().unwrap_or_default())?;
         run(Command::new(program).args(arguments))
     }
 }
 
-/// Whether this process runs as root.
+/// Returns whether this process is running as root.
 pub(crate) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Whether there is a process of this id.
+/// Returns whether a process with the given id exists.
 pub(crate) fn is_alive(id: u32) -> bool {
     Path::new("/proc").join(id.to_string()).exists()
 }
 
-/// Runs a command and waits for its end.
+/// Runs a command to completion, discarding its stdout. If it fails, the error includes its stderr.
 pub(crate) fn run(command: &mut Command) -> Result<(), String> {
     capture_output(command).map(drop)
 }
 
-/// Runs a command, waits for its end, and returns its output.
+/// Runs a command to completion, and returns its stdout. If it fails, the error includes its stderr.
 pub(crate) fn capture_output(command: &mut Command) -> Result<String, String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
@@ -103,7 +103,7 @@ pub(crate) fn capture_output(command: &mut Command) -> Result<String, String> {
     Err(format!("{command:?} failed: {}", said.trim()))
 }
 
-/// Runs a blocking function without blocking the clients.
+/// Runs `work` on Tokio's blocking thread pool, so that it doesn't stall the workload clients.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

@@ -1,7 +1,9 @@
-//! Pauses, kills and disconnects copies of the user's application. These faults know only its processes and connections.
+//! Nemeses that pause, kill and disconnect copies of the user's application. They treat the application as a black box,
+//! and act only on its processes and connections.
 //!
-//! *Can't produce* a lost answer at will for a client that lives for one call, such as `kv` in a script. While answers
-//! are lost, its handshake fails, so it sends no write. HTTP without TLS has no handshake.
+//! *Limitations:* these can't reliably lose a response for a client that only lives for one call, such as `kv` in a
+//! script. While responses are being lost, its handshake fails, so it never sends the write. This doesn't apply to
+//! plain HTTP, which has no handshake.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +17,19 @@ use crate::chaos::{
     world::World,
 };
 
-/// Milliseconds that a killed copy stays away.
+/// How long a killed copy of the application stays down, in milliseconds.
 const DOWNTIME_MS: std::ops::Range<u64> = 100..1_500;
-/// Milliseconds that a copy is cut off.
+/// How long a copy of the application is partitioned from the cluster, in milliseconds.
 const PARTITIONED_MS: std::ops::Range<u64> = 1_000..7_000;
-/// Milliseconds for which its answers are lost. A client repeats a write by itself for 5 s, and only then tells its caller.
+/// How long responses to a copy of the application are lost, in milliseconds. This is longer than the 5 s for which a
+/// client retries a write before it returns an error.
 const ANSWERS_LOST_MS: std::ops::Range<u64> = 5_500..7_000;
-/// Time for which each generation of a paused copy's processes runs before its parents do.
+/// When a paused copy of the application is resumed, how long each level of its process tree runs before the parent
+/// processes are resumed.
 const HEAD_START: Duration = Duration::from_millis(300);
 
-/// The copies that run and are not paused, each with its keeper, in a random order.
+/// Returns the application copies that are running and not paused, in random order, each with the process id of its
+/// keeper.
 fn unpaused_copies(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
     let mut copies = world.application.get().map(|application| application.running()).unwrap_or_default();
     copies.retain(|(copy, _)| !world.paused_copies.borrow().contains(copy));
@@ -32,16 +37,17 @@ fn unpaused_copies(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32
     copies
 }
 
-/// Copies that stand still.
+/// A group of application copies that were stopped with SIGSTOP.
 struct PausedCopies {
     copies: Vec<usize>,
-    /// Their processes, by generation.
+    /// The ids of the stopped processes, grouped by depth in the process tree.
     processes: Vec<Vec<u32>>,
     from_micros: u64,
 }
 
-/// Stops all copies but one, and then lets the two groups take turns. So each pause hits all copies that have worked
-/// just before it, and with them the holder of a lock or a job, while others are there to take over.
+/// Pauses all copies of the application but one, then alternates which of the two groups is paused. Each pause
+/// therefore hits every copy that was just working, including the holder of any lock or job, while other copies are
+/// available to take over.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(application) = world.application.get() else { return Ok(false) };
     let mut paused = None;
@@ -59,7 +65,8 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
         let (mut copies, keepers): (Vec<_>, Vec<_>) = victims.into_iter().unzip();
         copies.sort_unstable();
         world.paused_copies.borrow_mut().extend(&copies);
-        // This thread also runs the proxies. If it searched, the copies would all be stopped in the middle of a call.
+        // Search for the processes on another thread, because this one runs the proxies. Blocking it would cause every
+        // copy to be stopped in the middle of a call.
         let processes = spawn_blocking(move || stop(&keepers)).await.map_err(|error| error.to_string())?;
         if let Some(earlier) = paused.replace(PausedCopies { copies, processes, from_micros }) {
             resume(world, earlier).await;
@@ -77,8 +84,8 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
 }
 
 async fn resume(world: &World, PausedCopies { copies, processes, from_micros }: PausedCopies) {
-    // A supervisor such as `kv lock` ends its command once it sees that its lease is over. No scheduler promises that it
-    // runs first, so here it runs last.
+    // A supervisor such as `kv lock` kills its command when it notices that its lease expired. No scheduler guarantees
+    // that the supervisor runs first, so resume it last.
     for (depth, generation) in processes.iter().enumerate().rev() {
         signal(generation, Signal::CONT);
         if depth > 0 && !world.is_interrupted.get() {
@@ -92,9 +99,11 @@ async fn resume(world: &World, PausedCopies { copies, processes, from_micros }: 
     }
 }
 
-/// Whether this nemesis must leave the rest of a pause calm, so that the next pause finds the application at work.
+/// Returns whether `nemesis` must wait for the current application pause to finish, so that the application is working
+/// again when the next pause starts.
 ///
-/// After a fault of its own, the application may wait for a lock's time to live. The cluster recovers sooner.
+/// Faults in the application are only allowed in the first third of a pause, because it may then have to wait for a
+/// lock's TTL. The cluster recovers faster, so its faults are allowed in the first two thirds.
 pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
     let Some((began, length)) = world.pause.get() else { return false };
     let hits_copies = matches!(nemesis, Nemesis::AppKill | Nemesis::AppCut | Nemesis::AppAnswers);
@@ -102,10 +111,10 @@ pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
     began.elapsed() > time_for_faults
 }
 
-/// Stops all descendants of these processes, and returns them by generation.
+/// Sends SIGSTOP to all descendants of the `keepers` processes, and returns their ids grouped by depth.
 fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
     let mut stopped = Vec::new();
-    // A process may fork just before it stops.
+    // Repeat until no new processes appear, since a process may fork just before it stops.
     loop {
         let mut found: Vec<Vec<u32>> = Vec::new();
         for (depth, generation) in keepers.iter().flat_map(|keeper| generations(*keeper).into_iter().enumerate()) {
@@ -122,7 +131,8 @@ fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
     }
 }
 
-/// Kills all processes of a copy, and starts its command again.
+/// Kills all processes of a random copy of the application, and restarts it after a delay. Returns whether there was a
+/// copy to kill.
 pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let (Some(application), Some((copy, _))) = (world.application.get(), unpaused_copies(world, random).pop()) else {
         return Ok(false);
@@ -136,7 +146,8 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(true)
 }
 
-/// Cuts a copy off, or loses the answers to it.
+/// Partitions a random copy of the application from the cluster or drops the responses to it, depending on `effect`.
+/// Returns whether any traffic was affected.
 pub(super) async fn disconnect(world: &World, random: &mut fastrand::Rng, effect: Effect) -> Result<bool, String> {
     let Some((copy, keeper)) = unpaused_copies(world, random).pop() else { return Ok(false) };
     let (name, millis) = match effect {

@@ -1,6 +1,8 @@
-//! Takes a backup under the other faults, restores it on five new nodes, and judges them.
+//! A nemesis that takes a backup while other faults are active, restores it to a new five-node cluster, and checks the
+//! restored data.
 //!
-//! *Can't produce* the loss of the run's own cluster, whose history goes on, nor faults of the new nodes.
+//! *Limitations:* this doesn't destroy the original cluster, whose history is still being recorded, or inject faults
+//! into the new nodes.
 
 use std::time::Duration;
 
@@ -12,10 +14,11 @@ use crate::{
     workloads::drill::Drill,
 };
 
-/// Pause after a drill, since five more nodes take much of a small machine.
+/// Cool-down after a backup drill, because five extra nodes put a heavy load on a small machine.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// The drill counts once the new nodes are judged. Under other faults a backup may fail, but never be wrong.
+/// Takes a backup, restores it to a new cluster and checks the data. Returns whether the drill got as far as the
+/// restore. While other faults are active, a backup may fail, but must never be incorrect.
 pub(super) async fn drill(world: &World) -> Result<bool, String> {
     let (server, directory, has_older) = {
         let cluster = world.cluster.borrow();

@@ -1,13 +1,16 @@
-//! Files of a node that are deleted or damaged while it is down.
+//! Nemeses that delete or corrupt a node's files while it is down.
 //!
-//! The node must refuse to start where its data can't be trusted, and must repair itself where nothing is lost. The other nodes have to
-//! serve all the while. Once the node is back it has to answer for every key of its shards from its own replicas. These checks are made only if no
-//! other fault was at work at the same time, since that could excuse a failure.
+//! The node must refuse to start if its data can't be trusted, and must repair itself if nothing was lost. The other
+//! nodes must keep serving throughout. Once the node is back, it must serve every key of its shards from its own
+//! replicas. These checks only apply if no other fault was active at the same time, since that could explain a failure.
 //!
-//! Only nodes of a fixed minority are damaged, so that of everything a majority stays whole. The log of one of them is damaged for good
-//! at most once in a run (`flip`); that node must refuse to start, and stays out.
-//! A flip counts if the file holds it when the node starts. If nothing reads that place of the file, it may stay unnoticed.
-//! *Can't produce* bits that flip under a running node, in memory, or between a check and a use.
+//! Only a fixed minority of the nodes is ever corrupted, so a quorum of intact copies always remains. At most once per
+//! run, `flip` corrupts the WAL of one of them permanently. That node must refuse to start, and stays down.
+//!
+//! A bit flip counts as a fault if it is in the file when the node starts. It may go unnoticed if nothing reads that
+//! part of the file.
+//!
+//! *Limitations:* this can't flip bits while a node is running, in memory, or between verifying data and using it.
 
 use std::{
     fs,
@@ -25,34 +28,36 @@ use crate::{
     workloads::{Load, own_reads},
 };
 
-/// How long a node may take to refuse its start.
+/// Maximum time for a node with corrupt or missing data to exit after it is started.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a cluster may take to be whole after the damaged node was started.
+/// Maximum time for the cluster to become healthy after the corrupted node is restarted.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
-/// One flip in so many is one of the log, until there was one.
+/// One in this many bit flips targets the WAL, as long as no node is permanently down yet.
 const LOG_FLIP_ONE_IN: u8 = 6;
-/// How often a node with a damaged log is started: the first refusal must not have changed anything.
+/// Number of times that a node with a corrupt WAL is started. Repeating the start checks that the first refusal didn't
+/// change anything.
 const REFUSALS: u32 = 2;
-/// The exit code of a node whose data directory is not its own any more.
+/// Exit code of a node whose data directory no longer belongs to it, for example because it was wiped.
 const EXIT_DATA_DIRECTORY: i32 = 3;
-/// The exit code of a node whose data is damaged.
+/// Exit code of a node that detects corrupt data.
 const EXIT_CORRUPT: i32 = 4;
 
-/// A node of the minority that was killed, so that its files can be changed.
+/// A node that was killed so that its files can be tampered with. It is always chosen from the same minority of nodes.
 struct Victim<'a> {
     world: &'a World,
     reservation: NodeReservation<'a>,
     sole_fault: SoleFault,
     data: PathBuf,
-    /// When it was killed, in microseconds since the run began.
+    /// Time at which the node was killed, in microseconds since the start of the run.
     from: u64,
 }
 
-/// Flips a bit in the key index, the checkpoints or the log.
+/// Flips a bit in a node's key index, checkpoint files or WAL. After a flip in the WAL, the node stays down
+/// permanently. Returns whether a bit was flipped.
 pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
 
-    // A node that stays out while another one leaves would be one too many.
+    // Taking a node down permanently while another one is leaving would lose one node too many.
     let leaving = world.changes.leaving.try_lock();
     let wants_log = random.u8(0..LOG_FLIP_ONE_IN) == 0 && world.permanently_down.borrow().is_empty() && leaving.is_ok();
     let what = if wants_log {
@@ -89,7 +94,8 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(true)
 }
 
-/// Flips a bit of the log, and flips it back after the node has refused to start.
+/// Flips a bit in a node's WAL, checks that the node refuses to start, then reverts the flip and restarts it. Returns
+/// whether a bit was flipped.
 pub(super) async fn log_flip(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
     let Some(flip) = flip_in_the_log(&files_below(&victim.data.join("log"))?)? else {
@@ -107,14 +113,15 @@ pub(super) async fn log_flip(world: &World, random: &mut fastrand::Rng) -> Resul
     Ok(true)
 }
 
-/// Takes a node's data directory away, and puts it back after the node has refused to start.
+/// Moves a node's data directory away, checks that the node refuses to start, then restores the directory and restarts
+/// it. Returns whether the fault was injected.
 pub(super) async fn wipe(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
     let aside = victim.data.with_extension("aside");
     rename(&victim.data, &aside)?;
     victim.expect_start_refused(EXIT_DATA_DIRECTORY, "wiped").await?;
     victim.check_others_serve().await;
-    // The refused start has made a directory of its own.
+    // The failed start may have created a new data directory.
     if victim.data.exists() {
         fs::remove_dir_all(&victim.data).map_err(|error| format!("{}: {error}", victim.data.display()))?;
     }
@@ -124,7 +131,7 @@ pub(super) async fn wipe(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(true)
 }
 
-/// Deletes a node's key index, which it has to build anew.
+/// Deletes a node's key index, which the node must then rebuild. Returns whether there was an index to delete.
 pub(super) async fn index_lost(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
     let index = victim.data.join("index");
@@ -138,14 +145,15 @@ pub(super) async fn index_lost(world: &World, random: &mut fastrand::Rng) -> Res
 }
 
 impl<'a> Victim<'a> {
-    /// Kills a node of the minority. `None` if none can be had.
+    /// Reserves and kills a random node from the fixed minority. Returns `None` if that node is unavailable or the run
+    /// is stopping.
     async fn kill(world: &'a World, random: &mut fastrand::Rng) -> Option<Self> {
         let sole_fault = world.sole_fault().await;
         if world.is_stopping.get() {
             return None;
         }
         let nodes = world.cluster.borrow().setup().nodes;
-        // The last nodes are the minority: places on the ring do not depend on a node's number.
+        // Use the highest-numbered nodes as the minority. A node's number doesn't affect its place on the ring.
         let reservation = world.reserve(nodes - random.usize(0..(nodes - 1) / 2))?;
         let data = world.cluster.borrow().data(reservation.node);
         let from = world.recorder.micros();
@@ -153,7 +161,7 @@ impl<'a> Victim<'a> {
         Some(Self { world, reservation, sole_fault, data, from })
     }
 
-    /// Whether nothing but this fault can excuse a failure.
+    /// Returns whether this has been the only fault so far, so that no other fault can explain a failure.
     fn is_sole_fault(&self) -> bool {
         self.sole_fault.still_holds(self.world) && self.world.permanently_down.borrow().is_empty()
     }
@@ -162,7 +170,7 @@ impl<'a> Victim<'a> {
         self.world.record(name, self.from, &[self.reservation.node], detail);
     }
 
-    /// The written keys of which the node has a replica.
+    /// Returns the keys written by the workloads whose shards have a replica on the victim node.
     async fn keys(&self) -> Vec<String> {
         let Ok(status) = self.world.status().await else { return Vec::new() };
         let is_here = |replica: &kv_client::ReplicaStatus| {
@@ -175,7 +183,8 @@ impl<'a> Victim<'a> {
         keys
     }
 
-    /// Starts the node, which must end with this exit code and say this word.
+    /// Starts the victim node, and records a violation unless it exits with `code` and the end of its log contains
+    /// `word`.
     async fn expect_start_refused(&self, code: i32, word: &str) -> Result<(), String> {
         let world = self.world;
         let node = self.reservation.node;
@@ -192,7 +201,7 @@ impl<'a> Victim<'a> {
         Ok(())
     }
 
-    /// Every shard has to take a write without the node.
+    /// Checks that every shard accepts a write while the victim node is down.
     async fn check_others_serve(&self) {
         let shards = self.world.arcs.borrow().shards();
         let took = join_all(shards.iter().map(|shard| self.world.probe(*shard))).await;
@@ -206,7 +215,8 @@ impl<'a> Victim<'a> {
         }
     }
 
-    /// Starts the node. It has to be ready in time, and to answer for every key of its shards from its own replicas.
+    /// Restarts the victim node. If no other fault is active, checks that it becomes ready in time, and serves every
+    /// key of its shards from its own replicas.
     async fn restart_and_check(self) -> Result<(), String> {
         let world = self.world;
         let node = self.reservation.node;

@@ -1,6 +1,6 @@
-//! Fills a disk with a file.
+//! A nemesis that fills a node's disk with a large file.
 //!
-//! *Can't produce* a file system without free inodes, or quotas.
+//! *Limitations:* this can't exhaust inodes or quotas.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -9,14 +9,16 @@ use crate::chaos::{
     world::World,
 };
 
-/// Below this many free bytes a node takes no writes (the server's default).
+/// The server's default disk reserve. A node rejects writes when it has less free space than this.
 const RESERVE_BYTES: u64 = 256 * 1024 * 1024;
-/// A disk counts as full with this much more left, since the file system needs some blocks to record those of the file.
+/// How far free space may exceed the target for the disk to still count as full. The file system needs some blocks for
+/// the filler file's metadata.
 const SLACK_BYTES: u64 = 16 * 1024 * 1024;
-/// Milliseconds that a disk is full.
+/// How long the disk stays full, in milliseconds.
 const FULL_MS: std::ops::Range<u64> = 3_000..10_000;
 
-/// Fills a node's disk, below its reserve or entirely.
+/// Fills a random node's disk for a while, either until free space is below the reserve or completely. Returns whether
+/// the disk became full.
 pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let disk = world.cluster.borrow().disk(taken.node).ok_or("nodes have no disks of their own")?;
@@ -25,7 +27,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let from = world.recorder.micros();
 
     if left == 0 {
-        // A node that can't write at all may end with an error.
+        // A node that can't write at all is allowed to exit with an error.
         world.may_exit.borrow_mut().insert(taken.node);
     }
     let path = filler.clone();
@@ -38,7 +40,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
     let named = |error: std::io::Error| format!("{}: {error}", filler.display());
     fs::remove_file(&filler).map_err(named)?;
-    // Without this sync a later power cut brings the file back, and the disk stays full.
+    // Sync the directory, otherwise a later power cut could bring the file back and leave the disk full.
     fs::File::open(disk.directory()).and_then(|directory| directory.sync_all()).map_err(named)?;
 
     let ended = world.cluster.borrow_mut().take_exit_status(taken.node);
@@ -59,7 +61,8 @@ fn free_bytes(directory: &Path) -> Result<u64, String> {
     Ok(status.f_bavail * status.f_frsize)
 }
 
-/// Fills the disk until this many bytes are left, and returns how many really are.
+/// Allocates the file at `path` so that about `left` bytes remain free on the disk mounted at `directory`. Returns the
+/// actual number of free bytes.
 fn fill(path: &Path, directory: &Path, left: u64) -> Result<u64, String> {
     let free = free_bytes(directory)?.saturating_sub(left);
     for bytes in [free, free.saturating_sub(1024 * 1024), free.saturating_sub(8 * 1024 * 1024)] {
@@ -72,7 +75,7 @@ fn fill(path: &Path, directory: &Path, left: u64) -> Result<u64, String> {
             Err(error) => return Err(error),
         }
     }
-    // Makes the file if it does not exist, so that it can be removed.
+    // Create the file if it doesn't exist, so that the caller can always remove it.
     fs::File::options().create(true).append(true).open(path).map_err(|error| error.to_string())?;
     free_bytes(directory)
 }

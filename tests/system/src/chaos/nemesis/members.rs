@@ -1,7 +1,8 @@
-//! Nodes join, leave, are drained and are replaced. Other faults also hit a node while it joins or is drained.
+//! Nemeses that change the cluster's membership by adding, removing, draining and replacing nodes. Other faults can hit
+//! a node while it is joining or draining.
 //!
-//! *Can't produce* two nodes that leave at once, the loss of a disk while a shard has fewer than three replicas, or a
-//! fault of the process of a node that leaves.
+//! *Limitations:* these never remove two nodes concurrently, lose a disk while a shard has fewer than three replicas,
+//! or inject a process fault into a node that is leaving.
 
 use std::{
     fs,
@@ -19,10 +20,11 @@ use crate::chaos::world::{
     changes::{self, Change},
 };
 
-/// Milliseconds after which a drain is cancelled, however far it is.
+/// Time after which a drain is cancelled regardless of its progress, in milliseconds.
 const DRAINED_MS: std::ops::Range<u64> = 2_000..20_000;
 
-/// A node joins on a spare machine. Once the cluster has grown, any node may leave instead.
+/// Adds a node on a spare machine. If the cluster is already larger than it was initially, may remove a random node
+/// instead. Returns whether the change completed.
 pub(super) async fn join(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let has_grown = world.nodes().len() > world.cluster.borrow().setup().nodes;
     let spare = world.cluster.borrow().spare().filter(|_| !has_grown || random.bool());
@@ -44,7 +46,7 @@ pub(super) async fn join(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(changes::record(world, "join", from, &[node], joined.await))
 }
 
-/// Any node leaves, and its machine becomes a spare one.
+/// Removes a random node from the cluster, and turns its machine into a spare. Returns whether the removal completed.
 async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let _leaving = world.changes.leaving.lock().await;
     let Some((taken, mut change, _)) = reserve_removable_node(world, random).await else { return Ok(false) };
@@ -59,7 +61,7 @@ async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String
     Ok(changes::record(world, "leave", from, &[node], left.await))
 }
 
-/// Replaces any node by a new one at the same addresses.
+/// Replaces a random node with a new one at the same addresses. Returns whether the replacement completed.
 pub(super) async fn replace(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let _leaving = world.changes.leaving.lock().await;
     let Some((taken, mut change, layout)) = reserve_removable_node(world, random).await else { return Ok(false) };
@@ -76,7 +78,8 @@ pub(super) async fn replace(world: &World, random: &mut fastrand::Rng) -> Result
     Ok(changes::record(world, "replace", from, &[node], replaced.await))
 }
 
-/// Drains any node for a while. The fault counts if it lost a replica, or its place as a preferred leader.
+/// Drains a random node for a while, then reactivates it. The fault only counts if the node lost a replica, or stopped
+/// being the preferred leader of a shard.
 pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let Some(node) = random.choice(world.nodes()) else { return Ok(false) };
@@ -112,12 +115,12 @@ pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<b
     Ok(drained.await.transpose().is_some_and(|drained| changes::record(world, "drain", from, &[node], drained)))
 }
 
-/// Whether each shard bears the loss of a disk, now and after its plan.
+/// Returns whether every shard has enough replicas to survive the loss of a disk, both now and after its planned moves.
 fn has_all_replicas(layout: &Layout) -> bool {
     layout.shards.iter().all(|shard| shard.replicas.len().min(shard.planned_nodes().len()) >= REPLICAS)
 }
 
-/// Reserves any node, if the cluster can do without one.
+/// Reserves a random node for removal, if the cluster can currently afford to lose one.
 async fn reserve_removable_node<'a>(
     world: &'a World,
     random: &mut fastrand::Rng,
@@ -128,7 +131,8 @@ async fn reserve_removable_node<'a>(
     Some((taken, change, layout))
 }
 
-/// Requests the removal of a node. It is killed before, or else has to end by itself. Returns its id and its fate.
+/// Requests the removal of a node. If `is_lost` is true, the node is killed first. Otherwise it must exit on its own
+/// once it is removed. Returns the node's id and a description of how it left.
 async fn remove_node(
     world: &World,
     change: &mut Change<'_>,
@@ -157,7 +161,7 @@ fn is_staying(layout: &Layout, id: NodeId) -> bool {
     layout.node(id).is_some_and(|node| node.standing != Standing::Leaving)
 }
 
-/// Looks at the cluster, and asks a node to leave unless it does.
+/// Polls the cluster layout, and requests the removal of node `id` unless it is already leaving or gone.
 async fn poll_leaving(change: &mut Change<'_>, id: NodeId, aim: &str) -> Result<Layout, String> {
     let layout = change.poll(aim).await?;
     if is_staying(&layout, id) {
@@ -176,7 +180,7 @@ async fn until_removed(change: &mut Change<'_>, id: NodeId) -> Result<(), String
     }
 }
 
-/// Starts a node with an empty directory, so that it joins.
+/// Wipes a machine's data directory, and starts a new node on it that joins the cluster.
 fn start_as_joiner(world: &World, node: usize) -> Result<(), String> {
     let mut cluster = world.cluster.borrow_mut();
     let data = cluster.data(node);
@@ -187,7 +191,8 @@ fn start_as_joiner(world: &World, node: usize) -> Result<(), String> {
     cluster.spawn(node)
 }
 
-/// Waits until the map has a member at the node's address that it had not `before`, and notes its id.
+/// Waits until the shard map has a member at the machine's address that wasn't in `before`, then records and returns
+/// its id.
 async fn until_member(world: &World, change: &mut Change<'_>, node: usize, before: &Layout) -> Result<NodeId, String> {
     let address = world.cluster.borrow().addresses(node).client.to_string();
     loop {

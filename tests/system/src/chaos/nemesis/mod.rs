@@ -1,7 +1,8 @@
-//! The nemeses. Each makes a fault, holds it for a while, and undoes it. Any of them can be active at the same time.
+//! The nemeses, or fault injectors. Each one injects a fault, holds it for a while, and undoes it. Any of them can be
+//! active concurrently.
 //!
-//! A fault of a process or its disk reserves the node, so that no two such faults affect it at once. Faults of the
-//! network add up. Every nemesis undoes its fault, also if the run ends meanwhile.
+//! A process or disk fault reserves its node, so that only one such fault affects a node at a time. Network faults can
+//! overlap. Every nemesis undoes its fault, even if the run ends in the meantime.
 
 mod application;
 mod backup;
@@ -32,7 +33,7 @@ use crate::chaos::{
     world::World,
 };
 
-/// A nemesis.
+/// A fault injector, named as in Jepsen. Each variant injects one kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Nemesis {
     Kill,
@@ -72,40 +73,40 @@ pub(crate) enum Nemesis {
     AppAnswers,
 }
 
-/// A requirement of a nemesis.
+/// Something that a nemesis needs from the machine or the cluster setup in order to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Requirement {
     Root,
-    /// A network namespace for each node.
+    /// Each node must run in its own network namespace.
     Namespaces,
-    /// Proxies between nodes.
+    /// Connections between nodes must go through proxies.
     Proxies,
-    /// A disk image for each node.
+    /// Each node must have its own disk image.
     Disks,
-    /// Wall clocks by libfaketime.
+    /// The nodes must get their wall clock from libfaketime.
     Clocks,
-    /// strace.
+    /// strace must be installed.
     Strace,
-    /// A checkpoint every second, so that faults meet checkpoint files and their indexes.
+    /// The nodes must take a checkpoint every second, so that faults hit checkpoint files and their indexes.
     Checkpoints,
-    /// The program of an older server.
+    /// An older server binary must be given with `--older`.
     Older,
-    /// Nodes that reach each other without proxies.
+    /// The nodes must connect to each other directly, without proxies.
     Direct,
-    /// Links that can be blocked: between namespaces, or else by proxies.
+    /// It must be possible to block traffic between nodes, either with network namespaces or with proxies.
     Links,
-    /// A command after `--`.
+    /// The user must supply an application command after `--`.
     Command,
-    /// Proxies in front of the nodes' client ports, for that command and for forwarded calls.
+    /// The nodes' client ports must be behind proxies, which carry the application's traffic and forwarded calls.
     ClientProxies,
 }
 
 impl Nemesis {
-    /// Those of `--application-faults`.
+    /// The nemeses that `--application-faults` enables.
     pub(crate) const OF_APPLICATION: [Self; 5] =
         [Self::Isolate, Self::AppPause, Self::AppKill, Self::AppCut, Self::AppAnswers];
 
-    /// Those of `--nemesis all`.
+    /// The nemeses that `--nemesis all` enables.
     pub(crate) const OF_CLUSTER: [Self; 29] = [
         Self::Kill,
         Self::KillAll,
@@ -138,12 +139,13 @@ impl Nemesis {
         Self::SlowNode,
     ];
 
-    /// All nemeses. `Stall` is not part of `--nemesis all`, because its proxies rule out network namespaces.
+    /// Returns all nemeses. This includes `Stall`, which is not part of `--nemesis all` because its proxies can't be
+    /// combined with network namespaces.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         Self::OF_CLUSTER.into_iter().chain([Self::Stall]).chain(Self::OF_APPLICATION)
     }
 
-    /// Its name on the command line and in histories.
+    /// Returns the nemesis's name, as used on the command line and in histories.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
@@ -194,7 +196,7 @@ impl Nemesis {
         Self::all().find(|nemesis| nemesis.name() == name)
     }
 
-    /// A description in one line.
+    /// Returns a one-line description of the nemesis, for `--list`.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Kill => "kill -9 of the node that leads most shards; the time to the next write is measured",
@@ -245,7 +247,7 @@ impl Nemesis {
         }
     }
 
-    /// Its requirements.
+    /// Returns what the nemesis needs from the machine and the cluster setup.
     pub(crate) fn requirements(self) -> &'static [Requirement] {
         match self {
             Self::Kill | Self::KillAll | Self::Pause | Self::Starve | Self::Transfer => &[],
@@ -254,7 +256,7 @@ impl Nemesis {
             Self::Upgrade => &[Requirement::Older],
             Self::Replace | Self::Join => &[Requirement::Direct],
             Self::Drain | Self::Split | Self::Backup => &[],
-            // Packets are dropped between namespaces. Without namespaces proxies hold bytes back.
+            // With namespaces, these drop packets. Otherwise, proxies hold back the data.
             Self::Partition | Self::OneWay | Self::Bridge | Self::Flap | Self::Isolate => &[Requirement::Links],
             Self::Loss => &[Requirement::Root, Requirement::Namespaces],
             Self::Slow | Self::Cut => &[Requirement::Proxies],
@@ -268,13 +270,13 @@ impl Nemesis {
         }
     }
 
-    /// The reason why it can't run here, if there is one.
+    /// Returns the reason the nemesis can't run on this machine, or `None` if it can.
     pub(crate) fn unavailable_reason(self, namespaces: bool) -> Option<String> {
         self.requirements().iter().find_map(|need| need.unavailable_reason(namespaces))
     }
 
-    /// Makes its fault once, holds it and undoes it. Returns `false` if there was nothing to do or the fault had no
-    /// effect. Such a fault is not counted.
+    /// Injects the nemesis's fault once, holds it, and undoes it. Returns `false` if there was nothing to do or the
+    /// fault had no effect, in which case it is not counted.
     async fn round(self, world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
         match self {
             Self::Kill => process::kill(world, random).await,
@@ -343,10 +345,11 @@ impl Requirement {
     }
 }
 
-/// Pause before a nemesis looks again whether it can make its fault.
+/// Delay before a nemesis checks again whether it can inject its fault.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Repeats a nemesis' fault until the run's time is over.
+/// Runs `nemesis` repeatedly until the run stops. Before each round, waits for a random number of milliseconds from the
+/// range `pause`.
 pub(crate) async fn repeat(
     nemesis: Nemesis,
     world: &World,
@@ -359,7 +362,8 @@ pub(crate) async fn repeat(
             return Ok(());
         }
         if application::must_wait(nemesis, world) {
-            // A whole pause between faults follows, in which the copies that are resumed do what they were about to.
+            // Afterwards, wait a full interval between faults, so that the resumed copies can finish what they were
+            // about to do.
             while application::must_wait(nemesis, world) {
                 sleep(RETRY_DELAY).await;
             }
@@ -370,7 +374,7 @@ pub(crate) async fn repeat(
         let did = nemesis.round(world, &mut random).await;
         world.end_round();
         if did.is_err() {
-            // Without this nemesis the run is not the one that was asked for, so it ends.
+            // Stop the run, because without this nemesis it no longer tests what was requested.
             world.is_stopping.set(true);
         }
         if !did.map_err(|error| format!("{nemesis}: {error}"))? {

@@ -1,34 +1,35 @@
-//! Breaks links between nodes, in one direction or both, and drops packets at random.
+//! Nemeses that block the links between nodes, in one or both directions, and drop packets at random.
 //!
-//! In network namespaces packets are dropped when they come in, so that connections stay open and silent. If only one
-//! direction is dropped, the other stops too once a window is full, since TCP's acknowledgements are dropped. Without
-//! namespaces proxies hold the bytes back, for each direction separately, and nothing is lost when the link heals.
-//! *Can't produce* reordered or repeated messages. Clients are cut off only with namespaces.
+//! With network namespaces, packets are dropped on arrival, so connections stay open but hang. If only one direction is
+//! blocked, the other also stops once the TCP window fills, because the acknowledgements are dropped. Without
+//! namespaces, proxies hold back the data in each direction independently, and nothing is lost when the link heals.
+//!
+//! *Limitations:* these can't reorder or duplicate messages. Clients can only be partitioned when namespaces are used.
 
 use std::time::Duration;
 
 use crate::chaos::world::World;
 
-/// Milliseconds that a partition holds.
+/// How long a partition or a period of packet loss lasts, in milliseconds.
 const HELD_MS: std::ops::Range<u64> = 1_000..10_000;
-/// Milliseconds that a leader is isolated: long enough for an election among the others.
+/// How long a leader is isolated, in milliseconds. This is long enough for the other replicas to elect a new leader.
 const ISOLATED_MS: std::ops::Range<u64> = 2_000..3_000;
-/// Longest wait for a whole cluster before that.
+/// Maximum time to wait for a healthy cluster before isolating a leader.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Milliseconds between two changes of a flapping link.
+/// How long a flapping link stays down or up before it changes state, in milliseconds.
 const FLAP_MS: std::ops::Range<u64> = 60..900;
-/// Number of changes.
+/// Number of times that a flapping link goes down and comes back in one round.
 const FLAPS: std::ops::Range<u32> = 6..20;
 
 type Pairs = Vec<(Option<usize>, Option<usize>)>;
 
-/// Both directions between two sets of nodes.
+/// Returns all directed links between the nodes in `one` and the nodes in `other`, in both directions.
 fn between(one: &[usize], other: &[usize]) -> Pairs {
     let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (Some(*a), Some(*b))));
     pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
 }
 
-/// Records a fault if it stopped any traffic. Otherwise it had no effect.
+/// Records a network fault if it stopped any traffic, and returns whether it did.
 fn record(world: &World, name: &str, from: u64, nodes: &[usize], stopped: u64, detail: String) -> bool {
     if stopped > 0 {
         let what = if world.network.is_some() { "packets dropped" } else { "times bytes were held back" };
@@ -43,14 +44,15 @@ fn shuffled(world: &World, random: &mut fastrand::Rng) -> Vec<usize> {
     nodes
 }
 
-/// Blocks these links for a while, and returns how much traffic was stopped.
+/// Blocks the given links for a random time. Returns the number of packets dropped, or of times that data was held
+/// back.
 async fn hold(world: &World, random: &mut fastrand::Rng, pairs: &Pairs) -> Result<u64, String> {
     let blocked = world.block(pairs).await?;
     world.hold(Duration::from_millis(random.u64(HELD_MS))).await;
     world.unblock(blocked).await
 }
 
-/// Splits the nodes in two.
+/// Partitions the nodes into two random groups for a while. Returns whether any traffic was blocked.
 pub(super) async fn partition(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = shuffled(world, random);
     let (minority, majority) = nodes.split_at(random.usize(1..=nodes.len() / 2));
@@ -65,10 +67,10 @@ pub(super) async fn partition(world: &World, random: &mut fastrand::Rng) -> Resu
     Ok(record(world, "partition", from, minority, stopped, format!("{minority:?} | {majority:?}{clients}")))
 }
 
-/// Cuts the leader of some shard from all other nodes. It acknowledges async writes until it notices, and its successor
-/// lacks them.
+/// Partitions the leader of a random shard from all other nodes. It keeps acknowledging async writes until it notices,
+/// and those writes are lost because the new leader doesn't have them.
 pub(super) async fn isolate(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    // Without a healthy majority there is no successor, and the writes survive.
+    // Without a healthy quorum no new leader is elected, and the writes would survive.
     if world.wait_healthy(HEALTHY_TIMEOUT).await.is_err() || world.is_stopping.get() {
         return Ok(false);
     }
@@ -89,7 +91,8 @@ pub(super) async fn isolate(world: &World, random: &mut fastrand::Rng) -> Result
     Ok(record(world, "isolate", from, &[leader], stopped, format!("[{leader}] | {others:?}")))
 }
 
-/// One node does not hear the others, or is not heard.
+/// Creates an asymmetric partition, by blocking either all peer traffic to a random node or all peer traffic from it.
+/// Returns whether any traffic was blocked.
 pub(super) async fn one_way(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = shuffled(world, random);
     let (one, others) = (nodes[0], &nodes[1..]);
@@ -102,7 +105,8 @@ pub(super) async fn one_way(world: &World, random: &mut fastrand::Rng) -> Result
     Ok(record(world, "one-way", from, &[one], stopped, format!("node {one} {what}")))
 }
 
-/// Two halves that share one node.
+/// Partitions the cluster into two halves, except for one node that can still reach both. Returns whether any traffic
+/// was blocked.
 pub(super) async fn bridge(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = shuffled(world, random);
     let (shared, others) = (nodes[0], &nodes[1..]);
@@ -112,7 +116,8 @@ pub(super) async fn bridge(world: &World, random: &mut fastrand::Rng) -> Result<
     Ok(record(world, "bridge", from, &nodes, stopped, format!("{left:?} - {shared} - {right:?}")))
 }
 
-/// One node's links break and heal again and again.
+/// Repeatedly blocks and unblocks the links between a random node and its peers. Returns whether any traffic was
+/// blocked.
 pub(super) async fn flap(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = shuffled(world, random);
     let (one, others) = nodes.split_at(1);
@@ -132,7 +137,7 @@ pub(super) async fn flap(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(record(world, "flap", from, one, stopped, format!("up to {flaps} times")))
 }
 
-/// Drops packets at random.
+/// Drops a random fraction of the packets sent to every node, for a while. Returns whether any were dropped.
 pub(super) async fn loss(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let network = world.network.clone().ok_or("there are no network namespaces")?;
     let probability = f64::from(random.u32(20..400)) / 1_000.0;

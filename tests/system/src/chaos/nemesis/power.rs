@@ -1,6 +1,8 @@
-//! Cuts the power of one node or of all. They come back with their disk as it was at the moment of the cut. `disks`
-//! describes how, and what *can't be produced*. Before the cut a file is written beside the node's files and not
-//! synced. A disk that still has it afterwards lost nothing, and the cut does not count for it.
+//! Nemeses that cut the power to one node or to all nodes. The nodes restart with their disks as they were at the
+//! moment of the cut. The `disks` module describes the mechanism and its limitations.
+//!
+//! Just before the cut, a canary file is written next to the node's files without syncing. If it survives, the disk
+//! lost nothing, and the cut doesn't count for that disk.
 
 use std::time::Duration;
 
@@ -11,25 +13,26 @@ use crate::chaos::{
     world::{NodeReservation, World},
 };
 
-/// Milliseconds without power.
+/// How long the power stays off, in milliseconds.
 const OUTAGE_MS: std::ops::Range<u64> = 100..3_000;
-/// How long the next cut waits for the cluster to be whole.
+/// Maximum time to wait for a healthy cluster after cutting the power to all nodes, before the next cut.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Cuts the power of one node.
+/// Cuts the power to one random node, then restarts it. Returns whether unsynced data was lost.
 pub(super) async fn one(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     cut(world, random, "power", vec![taken]).await
 }
 
-/// Cuts the power of all nodes.
+/// Cuts the power to all running nodes that no other nemesis has reserved, then restarts them. Returns whether unsynced
+/// data was lost.
 pub(super) async fn all(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let taken = world.reserve_all();
     if taken.is_empty() {
         return Ok(false);
     }
     let did = cut(world, random, "power-all", taken).await;
-    // The cluster should take some writes before the next cut.
+    // Give the cluster a chance to accept some writes before the next cut.
     let _whole = world.wait_healthy(HEALTHY_TIMEOUT).await;
     did
 }
@@ -43,7 +46,7 @@ async fn cut(
     let nodes: Vec<_> = taken.iter().map(|taken| taken.node).collect();
     let from = world.recorder.micros();
 
-    // The nodes stand still while their disks are copied, so that each copy shows a single moment.
+    // Suspend the nodes while their disks are copied, so that each copy reflects a single point in time.
     for node in &nodes {
         world.cluster.borrow_mut().stop(*node);
     }

@@ -1,9 +1,10 @@
-//! Kills, stops and starves processes.
+//! Nemeses that kill, pause and starve node processes.
 //!
-//! *Can't produce* the loss of unsynced writes: those of a killed process stay in the kernel (see `power`). The clock
-//! of a stopped process goes on, and its kernel still answers on the network. `starve` stops the process many times a
-//! second, so that all of its threads stand still at the same moments. Both count only if the kernel's records of the
-//! node's threads and CPU prove the effect.
+//! `starve` stops the process many times per second, so all of its threads are suspended at the same moments. Pausing
+//! and starving only count as faults if the kernel's thread states and CPU accounting confirm the effect.
+//!
+//! *Limitations:* these can't lose unsynced writes, because a killed process's writes remain in the page cache (see
+//! `power`). While a process is stopped, its clock keeps running and its kernel still responds on the network.
 
 use std::{
     collections::BTreeMap,
@@ -21,29 +22,33 @@ use crate::{
     harness::usage::{cpu, is_stopped},
 };
 
-/// How long the next kill of all nodes waits for the cluster to be whole.
+/// Maximum time to wait for a healthy cluster after killing all nodes, before the next kill.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Milliseconds that a killed node stays away.
+/// How long a killed node stays down, in milliseconds.
 const DOWNTIME_MS: std::ops::Range<u64> = 500..4_000;
-/// Milliseconds that a node is stopped: up to eight times the longest election timeout.
+/// How long a node is paused, in milliseconds. The upper bound is eight times the longest election timeout.
 const STOPPED_MS: std::ops::Range<u64> = 300..8_000;
-/// A stop of this length outlasts an election, so it shows the time of a failover.
+/// Minimum length of a pause that is used to measure failover time. A pause this long exceeds the time that an election
+/// takes.
 const FREEZE: Duration = Duration::from_secs(2);
-/// All threads of a stopped node must stand still within this time. A thread that waits for a disk stops afterwards.
+/// Maximum time for all of a node's threads to stop after SIGSTOP. A thread that is waiting for the disk only stops
+/// once its IO completes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two checks of the threads.
+/// Interval between checks of whether all of a node's threads have stopped.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Milliseconds that a node is starved.
+/// How long a node is starved of CPU, in milliseconds.
 const STARVED_MS: std::ops::Range<u64> = 3_000..10_000;
-/// Milliseconds for which a starved node is stopped at a time, and for which it runs in between.
+/// How long a starved node is stopped in each cycle, in milliseconds. In between, it runs for `STARVED_RUNS_MS`.
 const STARVED_STOPPED_MS: std::ops::Range<u64> = 45..95;
 const STARVED_RUNS_MS: u64 = 5;
-/// The fault counts if the node stood still in this percentage of the checks.
+/// Minimum percentage of cycles in which a starved node must be observed as stopped for the fault to count.
 const STARVED_SEEN_PERCENT: usize = 90;
-/// Maximum error of the kernel's CPU time: a tick for user and for system time, before and after.
+/// Maximum measurement error in the kernel's CPU accounting: one clock tick each for user and system time, in both the
+/// first and the last sample.
 const CPU_SLACK: Duration = Duration::from_millis(40);
 
-/// Kills the node that leads most shards, and measures when each of them takes a write again.
+/// Kills and restarts the node that leads the most shards, and measures how long each of those shards takes to accept a
+/// write again.
 pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     if world.is_stopping.get() {
@@ -51,8 +56,8 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     }
 
     let (victim, led) = busiest(world, &world.status().await?);
-    // With other faults active there may be no leader, or the busiest node may be reserved. Then any other node is
-    // killed.
+    // While other faults are active, there may be no leader, or the busiest node may be reserved. In that case, kill
+    // any other node.
     let taken = victim.and_then(|node| world.reserve(node)).or_else(|| world.reserve_any(random));
     let Some(taken) = taken else { return Ok(false) };
     let led = if victim == Some(taken.node) { led } else { Vec::new() };
@@ -61,7 +66,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     world.kill(&[taken.node]);
     let back = async {
         world.hold(Duration::from_millis(random.u64(DOWNTIME_MS))).await;
-        // The probes may take much longer than the fault.
+        // Record the fault now, since the probe writes may take much longer than the fault itself.
         world.record("kill", from, &[taken.node], format!("SIGKILL; it led {} shards", led.len()));
         world.cluster.borrow_mut().spawn(taken.node)
     };
@@ -69,14 +74,14 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     is_back?;
 
     let took: Vec<_> = waits.into_iter().flatten().collect();
-    // With another fault at the same time this would not measure the kill.
+    // Only keep the times if no other fault was active, otherwise they don't measure the kill.
     if !took.is_empty() && alone.still_holds(world) {
         world.failovers.borrow_mut().kills.push(took);
     }
     Ok(true)
 }
 
-/// Kills all nodes at once.
+/// Kills all running nodes that no other nemesis has reserved, simultaneously, then restarts them after random delays.
 pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let taken = world.reserve_all();
     let nodes: Vec<_> = taken.iter().map(|taken| taken.node).collect();
@@ -93,13 +98,13 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
         }
     }
     world.record("kill-all", from, &nodes, "SIGKILL of all".to_owned());
-    // The cluster should take some writes before the next kill.
+    // Give the cluster a chance to accept some writes before the next kill.
     let _whole = world.wait_healthy(HEALTHY_TIMEOUT).await;
     Ok(true)
 }
 
-/// Stops a node for a while. The fault counts if no thread of it ran meanwhile. If it is the busiest node, this measures
-/// when each of its shards takes a write again.
+/// Pauses a node with SIGSTOP for a while. The fault only counts if none of its threads ran during the pause. If the
+/// node leads the most shards, also measures how long each of them takes to accept a write again.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     let (busy, led) = if random.bool() { busiest(world, &world.status().await?) } else { (None, Vec::new()) };
@@ -130,7 +135,7 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
     Ok(stood)
 }
 
-/// The CPU time of a node once all of its threads stand still; `None` if they don't.
+/// Waits until all threads of `process` are stopped, and returns its CPU time. Returns `None` on timeout.
 async fn wait_stopped(process: u32) -> Option<Duration> {
     let began = Instant::now();
     while began.elapsed() < STOP_TIMEOUT {
@@ -147,8 +152,8 @@ fn cpu_time_if_stopped(process: u32) -> Option<Duration> {
     if is_stopped(process) == Ok(true) { cpu(process).ok() } else { None }
 }
 
-/// Lets a node run only a small part of the time. The fault counts if the node stood still in between, and used some
-/// CPU time, but no more than it could in the time that it ran.
+/// Starves a random node of CPU by repeatedly stopping and briefly resuming it. The fault only counts if the node was
+/// observed as stopped, and used some CPU time, but no more than was possible while it was allowed to run.
 pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
@@ -186,10 +191,10 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
     Ok(is_starved)
 }
 
-/// The node that leads most shards, and these shards.
+/// Returns the node that leads the most data shards, together with those shards.
 pub(super) fn busiest(world: &World, status: &ClusterStatus) -> (Option<usize>, Vec<ShardId>) {
     let mut leads: BTreeMap<u64, Vec<ShardId>> = BTreeMap::new();
-    // Clients do not write to the meta shard.
+    // Skip the meta shard, which clients don't write to.
     for shard in status.shards.iter().filter(|shard| shard.shard.0 > 0) {
         if let Some(leader) = shard.leader {
             leads.entry(leader.0).or_default().push(shard.shard);

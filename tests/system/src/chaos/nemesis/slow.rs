@@ -1,8 +1,8 @@
-//! Slows, stalls or cuts links with proxies.
+//! Nemeses that use proxies to delay, stall or close connections.
 //!
-//! *Can't produce* late packets below TCP (the kernel may lack netem). Each piece of up to 32 KiB waits before the next
-//! is read, so that a late link also has little bandwidth. A cut closes the connection properly; `partition` makes
-//! connections silent.
+//! *Limitations:* these can't delay individual packets below the TCP layer, since the kernel may not have netem. Each
+//! chunk of up to 32 KiB is delayed before the next is read, so a slow link also has low bandwidth. `cut` closes
+//! connections cleanly, whereas `partition` makes them hang.
 
 use std::time::Duration;
 
@@ -10,17 +10,18 @@ use tokio::time::sleep;
 
 use crate::chaos::{machines::client_proxies::Effect, world::World};
 
-/// Milliseconds that links are slow.
+/// How long links stay slow, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 2_000..10_000;
-/// Milliseconds of delay of a piece.
+/// Delay added to each chunk of data on a slow link, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 2..400;
-/// Milliseconds that connections stall. A node replaces a silent connection after 3 s, and the stall must then outlast
-/// the deduplication window of the workload `publishes`.
+/// How long connections stall, in milliseconds. A node replaces an unresponsive connection after 3 s, and the rest of
+/// the stall must be longer than the deduplication window of the `publishes` workload.
 const STALL_MS: std::ops::Range<u64> = 10_000..12_000;
-/// Number of cuts in a round.
+/// Number of times that all connections are closed in one round of the `cut` nemesis.
 const CUTS: std::ops::Range<u32> = 1..12;
 
-/// Makes links slow.
+/// Adds latency between a random node and either one peer or all of its peers, for a while. Returns whether any data
+/// was delayed.
 pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let mut nodes = world.nodes();
     random.shuffle(&mut nodes);
@@ -40,8 +41,8 @@ pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(late > 0)
 }
 
-/// Stalls the open connections on which one node forwards calls, and then delivers their bytes. Raft's connections and
-/// new connections keep working.
+/// Stalls the open connections that a random node uses to forward calls, then delivers the delayed data. Raft
+/// connections and new connections are not affected.
 pub(super) async fn stall(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(node) = random.choice(world.nodes()) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(node) else { return Ok(false) };
@@ -57,7 +58,7 @@ pub(super) async fn stall(world: &World, random: &mut fastrand::Rng) -> Result<b
     Ok(held > 0)
 }
 
-/// Cuts all connections between nodes.
+/// Closes all connections between nodes, several times in a row. Returns whether any connection was affected.
 pub(super) async fn cut(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = world.nodes();
     let from = world.recorder.micros();

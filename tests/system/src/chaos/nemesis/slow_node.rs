@@ -1,7 +1,8 @@
-//! Makes the disk of the busiest node slow, until the node has given its leaderships away.
+//! A nemesis that slows down the disk of the node that leads the most shards, until the node has transferred all of its
+//! leaderships.
 //!
-//! `sync-slow` and `starve` end after a few seconds, whatever the cluster does. This fault waits for the reaction, so the
-//! hand-overs happen under load, and it measures how long they take.
+//! `sync-slow` and `starve` stop after a few seconds, regardless of how the cluster reacts. This fault waits for the
+//! reaction, so the leadership transfers happen under load, and it measures how long they take.
 
 use std::time::{Duration, Instant};
 
@@ -11,16 +12,17 @@ use kv_core::level::Level;
 use super::{process::busiest, sync::SYNCS};
 use crate::{chaos::world::World, harness::SyscallInjector};
 
-/// Additional milliseconds of each sync. They are too few for the node to count as stalled.
+/// Delay added to each sync, in milliseconds. It is too short for the node to be considered stalled.
 const DELAY_MS: std::ops::Range<u64> = 80..200;
-/// A slow node that still leads after this time has failed.
+/// Maximum time for a node with a slow disk to transfer all of its leaderships.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause between two looks at the leaders.
+/// Interval between checks of the shards' leaders.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Milliseconds for which the disk stays slow after the hand-overs.
+/// How long the disk stays slow after the leadership transfers, in milliseconds.
 const STAYS_SLOW_MS: std::ops::Range<u64> = 500..5_000;
 
-/// Delays each sync of the node that leads most shards.
+/// Delays every sync on the node that leads the most shards, and checks that it transfers its leaderships in time.
+/// Returns whether any sync was delayed.
 pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     let (victim, led) = busiest(world, &world.status().await?);
@@ -55,12 +57,14 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     Ok(true)
 }
 
-/// Whether the nodes judge each other, and all of them are fit to take leaderships.
+/// Returns whether the cluster's level supports slow node detection and no node is currently marked as slow, so that
+/// any node can take over leaderships.
 fn can_spare_a_leader(layout: &Layout) -> bool {
     layout.level >= Level::SLOW_NODES.0 && layout.nodes.iter().all(|node| !node.is_slow)
 }
 
-/// The time until a node leads no shard; `None` if it still does after [`LEADER_TRANSFER_TIMEOUT`], or at the end of the run.
+/// Waits until every shard is led by a node other than `node`, and returns how long that took. Returns `None` after
+/// [`LEADER_TRANSFER_TIMEOUT`], or if the run stops first.
 async fn wait_for_leader_transfers(world: &World, node: usize) -> Result<Option<Duration>, String> {
     let began = Instant::now();
     while began.elapsed() < LEADER_TRANSFER_TIMEOUT && !world.is_stopping.get() {

@@ -1,6 +1,6 @@
-//! Splits shards, with the call that operators use.
+//! A nemesis that splits shards, using the same admin call as operators.
 //!
-//! *Can't produce* a copy that takes long, since the workloads keep little data.
+//! *Limitations:* this doesn't exercise long-running data copies, since the workloads store little data.
 
 use std::time::Duration;
 
@@ -9,11 +9,12 @@ use crate::chaos::world::{
     changes::{self, Change},
 };
 
-/// Pause after a split, for each shard that there is. Shards are never merged, and each one makes the changes of
-/// members longer: ten minutes end with about 50.
+/// Delay after a split, per existing shard. Shards are never merged, and each one slows down membership changes, so
+/// this limits a ten-minute run to about 50 shards.
 const PAUSE_PER_SHARD: Duration = Duration::from_millis(300);
 
-/// Splits the shard of a random position. The fault counts once its arc is shorter and the new shard goes on by itself.
+/// Splits the shard that owns a random ring position. The fault counts once the shard's arc has shrunk and the new
+/// shard operates independently.
 pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let position = random.u64(..);
@@ -30,7 +31,7 @@ pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<b
             if now.arc != before.arc {
                 return Ok(format!("shard {shard}; there are {} shards", layout.shards.len() - 1));
             }
-            // The cluster rightly refuses while replicas of the shard are moved.
+            // The cluster legitimately rejects a split while the shard's replicas are being moved.
             if let Err(error) = world.client.admin().split(shard).await {
                 aim = format!("shard {shard} is split (an operation was not taken: {error})");
             }

@@ -1,7 +1,7 @@
-//! Lets syncs fail or take long, with strace on the running node.
+//! Nemeses that make syncs fail or take longer, by attaching strace to a running node.
 //!
-//! *Can't produce* a sync that fails after it lost data: the kernel never receives the call, and the writes are still
-//! in its memory. While strace is attached it slows all system calls of the node a little.
+//! *Limitations:* a failed sync doesn't lose any data, because the kernel never receives the call and the writes remain
+//! in the page cache. While strace is attached, it slows down all of the node's system calls slightly.
 
 use std::time::{Duration, Instant};
 
@@ -9,24 +9,25 @@ use tokio::time::sleep;
 
 use crate::{chaos::world::World, harness::SyscallInjector};
 
-/// The system calls that sync.
+/// The system calls that flush data to disk, as a list for strace.
 pub(super) const SYNCS: &str = "fdatasync,fsync";
-/// The system call that syncs the log.
+/// The system call that the server uses to sync the WAL.
 const LOG_SYNC: &str = "fdatasync";
-/// The exit code of a node whose disk failed.
+/// Exit code of a node after a disk failure.
 const EXIT_DISK: i32 = 6;
-/// How long a node may take to end after a sync that failed.
+/// Maximum time to wait for a node to exit while its syncs are failing.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time to end if a sync failed just before the last check.
+/// Extra time for a node to exit, in case a sync failed just before the first timeout expired.
 const FINAL_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Milliseconds that syncs are slow.
+/// How long syncs stay slow, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 3_000..10_000;
-/// Additional milliseconds of each sync.
+/// Delay added to each sync, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 5..700;
-/// Milliseconds that a node stays away after it ended.
+/// How long a node stays down after it exited because of a failed sync, in milliseconds.
 const DOWNTIME_MS: std::ops::Range<u64> = 300..3_000;
 
-/// The node's next sync fails: it must end, and come back.
+/// Makes a random node's syncs fail with EIO, after letting a random number of them succeed. The node must exit with
+/// the disk failure code, and is then restarted. Returns whether the node was affected.
 pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
@@ -48,7 +49,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     }
     let failed = tampered.detach(LOG_SYNC);
     if ended.is_none() && failed > 0 {
-        // The last sync may have failed just now.
+        // The last sync may have failed only a moment ago.
         sleep(FINAL_EXIT_TIMEOUT).await;
         ended = world.cluster.borrow_mut().take_exit_status(taken.node);
     }
@@ -74,7 +75,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     world.may_exit.borrow_mut().remove(&taken.node);
 
     let how = ended.map_or("it goes on".to_owned(), |status| format!("it ended with {status}"));
-    // A node that synced nothing, or to which strace could not attach, was not harmed.
+    // The fault had no effect if the node didn't sync, or if strace couldn't attach.
     let is_harmed = ended.is_some() || failed > 0;
     if is_harmed {
         world.record("sync-fails", from, &[taken.node], format!("EIO from sync {skipped} on; {how}"));
@@ -82,7 +83,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     Ok(is_harmed)
 }
 
-/// The node's syncs take long.
+/// Delays every sync on a random node for a while. Returns whether any sync was delayed.
 pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };

@@ -1,6 +1,6 @@
-//! Transfers many leaderships at once, with the call that operators use.
+//! A nemesis that transfers the leadership of many shards in quick succession, using the same admin call as operators.
 //!
-//! *Can't produce* a transfer to a replica that is not up to date: the leader refuses it.
+//! *Limitations:* this can't transfer leadership to a lagging replica, because the leader rejects that.
 
 use std::time::Duration;
 
@@ -9,10 +9,11 @@ use tokio::time::timeout;
 
 use crate::chaos::world::World;
 
-/// Longest wait for one transfer.
+/// Timeout for one leadership transfer request.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Transfers several shards' leaderships to other replicas.
+/// Requests leadership transfers to random replicas for several random shards. Returns whether any request was
+/// accepted.
 pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let status = world.status().await?;
     let from = world.recorder.micros();
@@ -31,7 +32,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
         let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
         let request = TransferLeaderRequest { shard: shard.shard.0, to: to.0 };
         asked += 1;
-        // The node rightly refuses if the leader has changed or the other replica lags.
+        // The node legitimately rejects the transfer if the leader changed or the target replica is lagging.
         if let Ok(Ok(())) = timeout(TRANSFER_TIMEOUT, transfer_leadership(world, node, request)).await {
             done += 1;
         }

@@ -1,7 +1,11 @@
-//! Upgrades the nodes one by one, as an operator does, and now and then puts one back while an older one is left.
+//! A nemesis that performs a rolling upgrade, as an operator would. While at least one node still runs the older
+//! version, it occasionally rolls back an upgraded node.
 //!
-//! All nodes begin as the server of `--older`. *Can't produce* the way back once the last node is upgraded: a node of the
-//! older version then refuses to start. From then on the cluster must rise to the level of this build.
+//! All nodes start with the `--older` binary. Once the last node is upgraded, the cluster must raise its level to that
+//! of this build.
+//!
+//! *Limitations:* this can't roll back after the last node is upgraded, because the older version then refuses to
+//! start.
 
 use std::time::Duration;
 
@@ -9,14 +13,15 @@ use kv_core::level::Level;
 
 use crate::chaos::world::{World, changes::Change};
 
-/// A node that is told to end must have ended within this time.
+/// Maximum time for a node to exit after SIGTERM.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The cluster must be whole this long after a node was exchanged.
+/// Maximum time for the cluster to become healthy after a node restarts with a different binary.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The cluster leaves this time to go back before it raises its level.
+/// How long the cluster waits before raising its level after an upgrade, to leave time for a rollback.
 const LEVEL_RAISE_DELAY: Duration = Duration::from_secs(60);
 
-/// Exchanges the server of one node. Nothing is left to do once all nodes are upgraded.
+/// Restarts one node with the newer server binary, or occasionally rolls one back to the older binary. Does nothing
+/// once all nodes are upgraded.
 pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let (older, newer): (Vec<usize>, Vec<usize>) =
         world.nodes().into_iter().partition(|node| world.cluster.borrow().is_older(*node));
@@ -24,7 +29,8 @@ pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Re
         return Ok(false);
     }
 
-    // If the last older node left meanwhile, the level could rise and shut out the one that goes back.
+    // Don't roll back while a node is leaving. If that were the last older node, the level could rise and lock out the
+    // node being rolled back.
     let nobody_leaves = world.changes.leaving.try_lock().ok().filter(|_| !newer.is_empty() && random.u8(..4) == 0);
     let goes_back = nobody_leaves.is_some();
     let nodes = if goes_back { newer } else { older };
@@ -54,7 +60,7 @@ pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Re
     drop(taken);
     if is_done
         && let Err(why) = wait_for_level_raise(world).await
-        // A node that stays out can hold the rise up for ever.
+        // A node that is permanently down can block the level raise forever.
         && world.permanently_down.borrow().is_empty()
     {
         world.record_missed_deadline(format!("upgrade: {why}"));
@@ -62,7 +68,7 @@ pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Re
     Ok(true)
 }
 
-/// Waits until the cluster has the level of this build.
+/// Waits until the cluster's level reaches the newest one that this build supports.
 async fn wait_for_level_raise(world: &World) -> Result<(), String> {
     let mut change = Change::new(world).after(LEVEL_RAISE_DELAY);
     let aim = format!("the cluster has level {}", Level::NEWEST);
@@ -71,7 +77,7 @@ async fn wait_for_level_raise(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Tells a node to end, and waits until it has.
+/// Sends SIGTERM to a node and waits for it to exit. On timeout, records a missed deadline and kills the node.
 async fn shut_down(world: &World, node: usize) {
     world.cluster.borrow_mut().terminate(node);
     if world.wait_for_exit(node, EXIT_TIMEOUT).await.is_none() {

@@ -1,4 +1,4 @@
-//! Calls that use a server's memory: oversized or unfinished messages, open streams, unread answers.
+//! gRPC calls that consume server memory: oversized or incomplete messages, idle streams and unread responses.
 
 use std::{io, time::Duration};
 
@@ -18,36 +18,37 @@ use super::{
 use crate::{honest::LARGE_KEY, kinds::Port};
 
 const MIB: usize = 1024 * 1024;
-/// Length of the frames that carry messages. Every server accepts it.
+/// Payload size of the DATA frames that carry messages. Every HTTP/2 server accepts frames of this size.
 const FRAME_BYTES: usize = 16 * 1024;
-/// A window that never fills, for data from the server.
+/// Flow control window for data from the server, large enough that it never fills up.
 const WINDOW_BYTES: u32 = 1 << 30;
-/// Number of answers per connection that are requested and not read.
+/// Number of responses that each connection requests and never reads.
 const UNREAD_RESPONSES: u32 = 200;
 
-/// The number of streams that the server allows on a connection.
+/// Returns the maximum number of concurrent streams per connection that the server allows on `port`.
 fn streams_max(port: Port) -> u32 {
     if port == Port::Peer { 256 } else { 1_280 }
 }
 
-/// The numbers of a client's streams.
+/// Returns the first `count` client-initiated stream ids, which are the odd numbers.
 fn streams(count: u32) -> impl Iterator<Item = u32> {
     (0..count).map(|number| 2 * number + 1)
 }
 
-/// The prefix of a message of this length.
+/// Returns the gRPC length prefix for an uncompressed message of `length` bytes.
 fn prefix(length: u32) -> [u8; 5] {
     let length = length.to_be_bytes();
     [0, length[0], length[1], length[2], length[3]]
 }
 
-/// A call whose message is never complete, for attackers that send it byte by byte.
+/// Returns the bytes of a handshake and of a call whose message is never completed. The attacker sends them one byte at
+/// a time.
 pub(super) fn slow_call(port: Port) -> Vec<u8> {
     let headers = frame(HEADERS, END_HEADERS, 1, &call_headers(streaming(port)));
     [handshake(WINDOW_BYTES), headers, frame(DATA, 0, 1, &prefix(1_000))].concat()
 }
 
-/// Opens the maximum number of calls without sending a message in any of them.
+/// Returns the frames that open the maximum number of streams without sending a message on any of them.
 pub(super) fn open_streams(port: Port) -> Vec<u8> {
     let mut frames = frame(HEADERS, END_HEADERS, 1, &indexed_call_headers(streaming(port)));
     for stream in streams(streams_max(port)).skip(1) {
@@ -56,12 +57,13 @@ pub(super) fn open_streams(port: Port) -> Vec<u8> {
     frames
 }
 
-/// The maximum length of a message at a port.
+/// Returns the maximum message size that the server accepts on `port`, in bytes.
 fn message_bytes_max(port: Port) -> usize {
     if port == Port::Peer { 8 * MIB } else { 4 * MIB }
 }
 
-/// A correct handshake. The server's windows apply only after its settings, its first frame, are acknowledged.
+/// Performs a valid HTTP/2 handshake. This includes acknowledging the server's SETTINGS (its first frame), because the
+/// server's flow control windows only apply after that.
 async fn complete_handshake(mut stream: TcpStream) -> io::Result<TcpStream> {
     stream.write_all(&handshake(WINDOW_BYTES)).await?;
     let mut header = [0; HEADER_BYTES];
@@ -70,8 +72,8 @@ async fn complete_handshake(mut stream: TcpStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends the longest allowed message on every stream, except for its last byte. The server's windows are ignored: the
-/// server extends them as it reads, and data that it does not accept waits here.
+/// Sends a message of nearly the maximum size on every stream, but withholds its last byte. Flow control is ignored:
+/// the server extends its windows as it reads, and data that it doesn't accept waits on the sending side.
 pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let length = message_bytes_max(crowd.port) - 1024;
@@ -86,7 +88,7 @@ pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Re
                 write.write_all(&vec![7; piece]).await?;
                 crowd.sent(piece);
                 left -= piece;
-                // Other connections get their turn, and the server has time to extend its windows.
+                // Let other connections run, and give the server time to extend its windows.
                 tokio::task::yield_now().await;
             }
             sleep(Duration::from_millis(5)).await;
@@ -99,7 +101,8 @@ pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Re
     }
 }
 
-/// Sends messages over the limit, and messages that claim 4 GiB, on one stream after the other.
+/// Starts an oversized message on one stream after another. Depending on the attacker's `number`, the length prefix
+/// either exceeds the limit by 1 MiB or claims 4 GiB.
 pub(super) async fn big_messages(crowd: &AttackState, stream: TcpStream, number: usize) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let send = async {
@@ -122,7 +125,7 @@ pub(super) async fn big_messages(crowd: &AttackState, stream: TcpStream, number:
     }
 }
 
-/// Asks for large answers with the maximum window, and reads none of them.
+/// Requests many large responses with a huge flow control window, and never reads them.
 pub(super) async fn never_reads(crowd: &AttackState, stream: TcpStream) -> io::Result<()> {
     let mut get = vec![0x0a, u8::try_from(LARGE_KEY.len()).unwrap_or(0)];
     get.extend(LARGE_KEY.as_bytes());
@@ -136,7 +139,8 @@ pub(super) async fn never_reads(crowd: &AttackState, stream: TcpStream) -> io::R
     let (read, mut write) = stream.into_split();
     write.write_all(&bytes).await?;
     crowd.sent(bytes.len());
-    // Only a failed write shows that the connection is over, so an empty settings frame is sent now and then.
+    // Without reading, a closed connection can only be detected by a failed write, so send an empty SETTINGS frame
+    // periodically.
     loop {
         sleep(Duration::from_secs(1)).await;
         write.write_all(&frame(SETTINGS, 0, 0, &[])).await?;
@@ -146,7 +150,7 @@ pub(super) async fn never_reads(crowd: &AttackState, stream: TcpStream) -> io::R
     }
 }
 
-/// Whether the other side has ended a connection, without reading from it.
+/// Detects whether the peer closed a connection, without reading from the socket.
 trait PeerClosed {
     fn is_closed_by_peer(&self) -> io::Result<bool>;
 }

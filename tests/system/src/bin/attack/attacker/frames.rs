@@ -1,8 +1,8 @@
-//! Builds HTTP/2 frames by hand, valid or not, and headers that need no state.
+//! Builds raw HTTP/2 frames, both valid and invalid, and HPACK header blocks without keeping any encoder state.
 
 use crate::kinds::Port;
 
-/// The preface of every HTTP/2 connection of a client.
+/// The connection preface that an HTTP/2 client sends first.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(super) const DATA: u8 = 0;
@@ -13,53 +13,56 @@ pub(super) const PING: u8 = 6;
 pub(super) const WINDOW_UPDATE: u8 = 8;
 pub(super) const CONTINUATION: u8 = 9;
 
-/// The flag that marks settings and pings as acknowledgements.
+/// The flag that marks a SETTINGS or PING frame as an acknowledgement.
 pub(super) const ACK: u8 = 1;
 pub(super) const END_STREAM: u8 = 1;
 pub(super) const END_HEADERS: u8 = 4;
-/// Length of a frame's header.
+/// Size of an HTTP/2 frame header.
 pub(super) const HEADER_BYTES: usize = 9;
 
-/// A frame.
+/// Encodes an HTTP/2 frame with its header and payload.
 pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = header(payload.len(), kind, flags, stream).to_vec();
     frame.extend(payload);
     frame
 }
 
-/// The header of a frame, without its payload.
+/// Encodes the header of an HTTP/2 frame whose payload is `length` bytes long.
 pub(super) fn header(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; HEADER_BYTES] {
     let length = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
     let stream = stream.to_be_bytes();
     [length[1], length[2], length[3], kind, flags, stream[0], stream[1], stream[2], stream[3]]
 }
 
-/// The preface with settings, which include the window of each stream for data from the server.
+/// Returns the connection preface followed by a SETTINGS frame, which sets the initial per-stream window for data from
+/// the server to `window_bytes`.
 pub(super) fn handshake(window_bytes: u32) -> Vec<u8> {
     let window = window_bytes.to_be_bytes();
     let settings = [0, 4, window[0], window[1], window[2], window[3]];
     [PREFACE, &frame(SETTINGS, 0, 0, &settings)].concat()
 }
 
-/// The first byte of a literal field that the server does not add to its header table, and of one that it adds.
+/// First byte of an HPACK literal field that the server does not add to its dynamic table. `INDEXED` starts a field
+/// that it does add.
 const UNINDEXED: u8 = 0;
 const INDEXED: u8 = 0x40;
 
-/// The headers of the last [`indexed_call_headers`] once more, by their numbers in the header table.
+/// An HPACK block that repeats the headers of the most recent [`indexed_call_headers`] by referring to their header
+/// table indexes.
 pub(super) const SAME_CALL_HEADERS: [u8; 6] = [0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
 
-/// The headers of a call. All are literals, so that the connection needs no header table.
+/// Encodes the request headers of a gRPC call to `path`, without using the connection's HPACK dynamic table.
 pub(super) fn call_headers(path: &str) -> Vec<u8> {
     header_block(UNINDEXED, path)
 }
 
-/// The headers of a call, which the server adds to its header table.
+/// Encodes the request headers of a gRPC call to `path`, so that the server adds them to its HPACK dynamic table.
 pub(super) fn indexed_call_headers(path: &str) -> Vec<u8> {
     header_block(INDEXED, path)
 }
 
 fn header_block(indexing: u8, path: &str) -> Vec<u8> {
-    // POST and http by their numbers in the static table.
+    // The method POST and the scheme http, as indexes into the static table.
     let mut block = vec![0x83, 0x86];
     field(&mut block, indexing, b":path", path.as_bytes());
     field(&mut block, indexing, b":authority", b"kv");
@@ -68,7 +71,8 @@ fn header_block(indexing: u8, path: &str) -> Vec<u8> {
     block
 }
 
-/// A header field that is not indexed. Names and values are shorter than 127 bytes.
+/// Appends a literal, non-indexed header field to an HPACK block. `name` and `value` must each be shorter than 127
+/// bytes.
 pub(super) fn literal(block: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     field(block, UNINDEXED, name, value);
 }
@@ -81,12 +85,12 @@ fn field(block: &mut Vec<u8>, indexing: u8, name: &[u8], value: &[u8]) {
     }
 }
 
-/// A streaming method, which waits for the caller's messages.
+/// Returns the path of a streaming gRPC method on `port`, in which the server waits for messages from the client.
 pub(super) fn streaming(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Batch" }
 }
 
-/// A method with one message as its request, if the port has one.
+/// Returns the path of a unary gRPC method on `port`. The peer port has none, so its streaming method is used instead.
 pub(super) fn single(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Put" }
 }

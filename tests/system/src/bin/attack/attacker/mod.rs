@@ -1,8 +1,8 @@
-//! The attackers. They hold as many connections as a kind specifies, and replace each that the server ends, until the
-//! standard input ends.
+//! The attacker process. It opens the number of connections that the attack kind specifies, and replaces every
+//! connection that the server closes, until stdin is closed.
 //!
-//! The process prints `ready` once all connections were begun, or after some seconds, and at its end a summary as JSON
-//! ([`Tally`]).
+//! The process prints `ready` once all connections are open, or after a timeout. Before it exits, it prints a summary
+//! as JSON ([`Tally`]).
 
 mod calls;
 mod floods;
@@ -26,32 +26,34 @@ use crate::{
     options::Options,
 };
 
-/// Number of connections that are begun at a time. With more than a listening socket queues, the others would wait a
-/// second for their next try.
+/// Maximum number of concurrent connection attempts. Attempts that overflow the listen backlog would have to wait a
+/// second before they are retried.
 const CONNECTING_MAX: usize = 64;
-/// Time to begin a connection.
+/// Timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The attack counts as begun after this time, even if the server accepted fewer connections.
+/// Maximum time to wait for all connections to open. After that, the attacker reports `ready` even if the server
+/// accepted fewer.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before an ended connection is replaced. The kernel's work for new connections is not part of the test.
+/// Delay before a closed connection is replaced. The kernel's cost of setting up connections is not what is being
+/// tested.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
-/// A summary of the attackers' work.
+/// Connection and traffic counters of the attacker process.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tally {
-    /// Connections begun.
+    /// Number of connections that were established.
     pub(crate) opened: u64,
-    /// Connections that could not be begun.
+    /// Number of connection attempts that failed or timed out.
     pub(crate) refused: u64,
-    /// Connections that the server ended.
+    /// Number of connections that the server closed.
     pub(crate) ended: u64,
-    /// Maximum number of open connections at a time.
+    /// Peak number of simultaneously open connections.
     pub(crate) open_max: u64,
-    /// Bytes sent.
+    /// Total number of bytes sent on all connections.
     pub(crate) sent_bytes: u64,
 }
 
-/// The state that the tasks of a kind share.
+/// State shared by all the tasks of an attack, each of which drives one connection.
 pub(super) struct AttackState {
     target: SocketAddr,
     tally: Cell<Tally>,
@@ -61,7 +63,7 @@ pub(super) struct AttackState {
 }
 
 impl AttackState {
-    /// Counts sent bytes.
+    /// Adds `bytes` to the total number of bytes sent.
     fn sent(&self, bytes: usize) {
         self.count(|tally| tally.sent_bytes += bytes as u64);
     }
@@ -80,10 +82,10 @@ impl AttackState {
     }
 }
 
-/// Attacks until the standard input ends.
+/// Runs the attack named `kind` until stdin is closed, then prints a summary.
 ///
 /// # Errors
-/// If there is no such kind or target.
+/// Fails if `kind` is unknown or the target address is invalid.
 pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
     let kind = Kind::named(kind).ok_or_else(|| format!("there is no kind {kind}"))?;
     let target = options.target.parse().map_err(|error| format!("{}: {error}", options.target))?;
@@ -111,7 +113,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
                     sleep(Duration::from_millis(20)).await;
                 }
             };
-            // The server may accept fewer connections.
+            // A timeout is fine, because the server may limit the number of connections.
             let _begun = timeout(READY_TIMEOUT, all).await;
             println!("ready");
             let end = tokio::task::spawn_blocking(|| io::copy(&mut io::stdin(), &mut io::sink()));
@@ -123,18 +125,19 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-/// Raises the limit of open files of this process to 65,536, which root may do, or else to the hard limit.
+/// Raises this process's open file limit to 65,536. If that isn't permitted (it may require root), raises it to the
+/// hard limit instead.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = Some(65_536);
     let more = Rlimit { current: wanted, maximum: wanted.max(limit.maximum) };
     if setrlimit(Resource::Nofile, more).is_err() {
-        // `open_max` in the summary shows how many connections were possible.
+        // If this fails too, `open_max` in the summary shows how many connections could be opened.
         let _raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     }
 }
 
-/// One attacker: connection after connection.
+/// Runs one attacker, which connects, attacks until the connection closes, and reconnects, forever.
 async fn run_attacker(state: Rc<AttackState>, attack: Attack, number: usize, mut random: fastrand::Rng) {
     loop {
         match state.connect().await {
@@ -146,7 +149,8 @@ async fn run_attacker(state: Rc<AttackState>, attack: Attack, number: usize, mut
                     tally.opened += 1;
                     tally.open_max = tally.open_max.max(open);
                 });
-                // The server ended the connection in any case: attackers end only with their process.
+                // Whatever the result, the server closed the connection, since attackers only stop when their process
+                // exits.
                 let _ended = attack_on(&state, attack, stream, number, &mut random).await;
                 state.open.set(state.open.get() - 1);
                 state.count(|tally| tally.ended += 1);
