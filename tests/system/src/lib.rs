@@ -1,4 +1,5 @@
-//! The program `kv-test`, and what it shares with `attack` and the tests on real clusters. `tests/README.md` is the guide.
+//! The implementation of `kv-test`, and the code that it shares with `attack` and with the tests on real clusters. See
+//! `tests/README.md` for a guide.
 
 mod chaos;
 mod check;
@@ -6,57 +7,57 @@ pub mod harness;
 pub mod program;
 pub mod workloads;
 
-/// Runs the program of the README.
+/// Runs the example in the README as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 pub struct Readme;
 
-/// Runs the programs of the page on embedding.
+/// Runs the examples in `docs/embedding.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/embedding.md")]
 pub struct Embedding;
 
-/// Compiles the code of the page on laying out keys.
+/// Checks that the examples in `docs/keys.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/keys.md")]
 pub struct Keys;
 
-/// Compiles the code of the page on the Rust client.
+/// Checks that the examples in `docs/rust-client.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust-client.md")]
 pub struct RustClient;
 
-/// Compiles the code of the page on counts and parallel scans.
+/// Checks that the examples in `docs/parallel-scans.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/parallel-scans.md")]
 pub struct ParallelScans;
 
-/// Compiles the code of the page on snapshots.
+/// Checks that the examples in `docs/snapshots.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/snapshots.md")]
 pub struct Snapshots;
 
-/// Compiles the code of the page on blobs.
+/// Checks that the examples in `docs/blobs.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/blobs.md")]
 pub struct Blobs;
 
-/// Compiles the code of the page on testing.
+/// Checks that the examples in `docs/testing.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/testing.md")]
 pub struct Testing;
 
-/// Compiles the program of the tutorial.
+/// Checks that the example in `docs/tutorial.md` compiles.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/tutorial.md")]
 pub struct Tutorial;
 
-/// Compiles the code of the page on topics.
+/// Checks that the examples in `docs/topics.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/topics.md")]
 pub struct Topics;
 
-/// Compiles the code of the page on job queues.
+/// Checks that the examples in `docs/queues.md` compile.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/queues.md")]
 pub struct Queues;

@@ -1,4 +1,5 @@
-//! The command line of `kv-test`. It is in the library so that `check` and `chaos` share one compilation with it.
+//! The command-line interface of `kv-test`. It lives in the library so that it is only compiled once for the `kv-test`,
+//! `check` and `chaos` binaries.
 
 use std::{
     env, fs,
@@ -31,14 +32,14 @@ enum Program {
         "kv-test chaos --application-faults -- ./worker",
     ])]
     Chaos(Box<chaos::Options>),
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
     Completion {
-        /// The shell.
+        /// The shell to generate completions for.
         shell: clap_complete::Shell,
     },
-    /// Write man pages.
+    /// Generate man pages.
     Man {
-        /// The directory for them.
+        /// The directory to write the man pages to.
         directory: PathBuf,
     },
 }
@@ -58,7 +59,7 @@ const CHAOS: Groups = &[
     ("Results", &["directory", "keep", "campaign"]),
 ];
 
-/// Runs the program, as if its first argument were `subcommand` if that is given.
+/// Entry point of `kv-test`. If `subcommand` is given, it is inserted before the process's command-line arguments.
 #[must_use]
 pub fn main(subcommand: Option<&str>) -> ExitCode {
     if env::var_os(chaos::keeper::VARIABLE).is_some() {
@@ -79,7 +80,7 @@ pub fn main(subcommand: Option<&str>) -> ExitCode {
         Ok(Program::Man { directory }) => {
             fs::create_dir_all(&directory).and_then(|()| clap_mangen::generate_to(Program::command(), &directory))
         }
-        // For `check`, clap's usual status 2 means an undecided history.
+        // clap normally exits with status 2 on a usage error, but for `check` that means an undecided history.
         Err(wrong) if wrong.use_stderr() && words.get(1).is_some_and(|word| word == "check") => {
             let _ = wrong.print();
             return ExitCode::from(3);

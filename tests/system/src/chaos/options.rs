@@ -1,4 +1,4 @@
-//! The options of a run, and the checks whether this machine can run them.
+//! Command-line options of `chaos`, and checks that this machine supports them.
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -13,145 +13,153 @@ use crate::{
     workloads::Workload,
 };
 
-/// Run a local cluster under faults, and check every answer that its clients got.
+/// Inject faults into a local cluster, and check every response that its clients receive.
 ///
-/// Exit status: 0 nothing was violated, 1 something was or your command failed, 2 no verdict: the run was incomplete,
-/// a promise could not be checked, or the machine was too slow.
+/// Exit status: 0 no violations, 1 a guarantee was violated or your command failed, 2 no verdict: the run was
+/// incomplete, a guarantee could not be checked, or the machine was too slow.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The kinds of faults (nemeses), separated by commas; `all` for all faults of the cluster that can run here,
-    /// `none` for none. By default kill,pause,partition; with --application-faults only kill.
+    /// Comma-separated kinds of faults (nemeses) to inject. Use `all` for every cluster fault that can run on this
+    /// machine, or `none` for no faults. Defaults to kill,pause,partition, or to just kill with --application-faults.
     #[arg(long, value_name = "LIST")]
     nemesis: Option<String>,
-    /// Describe each nemesis, say whether it can run here, and exit.
+    /// List the nemeses, show whether each can run on this machine, and exit.
     #[arg(long)]
     pub(crate) list: bool,
-    /// How long to inject faults, in seconds. By default 60, or for as long as COMMAND runs; with
-    /// --application-faults 70.
+    /// How long to inject faults, in seconds. Defaults to 60, to as long as COMMAND runs if one is given, or to 70 with
+    /// --application-faults.
     #[arg(long)]
     secs: Option<u64>,
-    /// End after this number of faults, if that is before the time is over.
+    /// Stop after this many faults, even if there is time left.
     #[arg(long, value_name = "N")]
     pub(crate) faults: Option<u64>,
-    /// The seed of all choices.
+    /// Seed for all random choices.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Initial number of nodes.
+    /// Number of nodes that the cluster starts with.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     pub(crate) nodes: u64,
-    /// Initial number of shards.
+    /// Number of shards that the cluster starts with.
     #[arg(long, value_name = "N", default_value_t = 12)]
     pub(crate) shards: u32,
-    /// The workloads of the clients, joined by commas: register, append, counter, mix, sessions, async, or `all` for
-    /// these six; and transactions, which checks transactions and snapshots for strict serializability.
+    /// Comma-separated client workloads: register, append, counter, mix, sessions, async, or `all` for these six. You
+    /// can also add transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub(crate) workload: String,
-    /// Also check transfers and counters, watches, locks with fencing, and keys that expire.
+    /// Also check bank transfers and counters, watches, locks with fencing, and key expiry.
     ///
-    /// These four workloads check invariants, not linearizability. Their calls are not in the history or its page, and
-    /// --tasks, --pause-ms, --keys and the check of --patient do not apply to them. Not with release 0.1.0 as --older,
-    /// which lacks these operations.
+    /// These four workloads check invariants rather than linearizability. Their calls don't appear in the history or
+    /// its HTML report, and --tasks, --pause-ms, --keys and the check of --patient don't apply to them. Can't be used
+    /// with release 0.1.0 as --older, which doesn't support these operations.
     #[arg(long)]
     pub(crate) data: bool,
-    /// Also check publishing, subscribing and consuming. Not with --older.
+    /// Also check publishing to, subscribing to and consuming from topics. Can't be used with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) topics: bool,
-    /// Also check that a publish through plain gRPC is stored at most once. Use it with the nemesis `stall`. Not with
-    /// --older.
+    /// Also check that a message published through plain gRPC is stored at most once. Use this with the `stall`
+    /// nemesis. Can't be used with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) publishes: bool,
-    /// Also check that snapshots show one moment.
+    /// Also check that each snapshot reflects a single point in time.
     ///
-    /// They are checked by sums over 5,000 accounts, by one order of snapshots, gets and writes, and by prefixes of
-    /// numbered keys. Plain scans must fail each check. Backups must hold such prefixes too, unless the nemesis
-    /// `backup` takes its own. Not with --older.
+    /// There are three checks: the sum over 5,000 accounts is constant, a single order explains all snapshots, gets and
+    /// writes, and sequentially written keys have no gaps. As a control, plain scans must fail each check. Backups must
+    /// pass the check for gaps too, unless the `backup` nemesis is taking its own. Can't be used with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) snapshots: bool,
-    /// Number of concurrent tasks of the clients. Among other workloads, `transactions` gets five more.
+    /// Number of concurrent client tasks. When combined with other workloads, `transactions` gets five extra tasks.
     #[arg(long, value_name = "N", default_value_t = 12)]
     pub(crate) tasks: usize,
-    /// Average pause of a task between two calls, in milliseconds.
+    /// Average delay between a task's calls, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 20)]
     pub(crate) pause_ms: u64,
-    /// Calls have 10 seconds instead of 3, and a call that fails earlier, or for another reason than time, is a
-    /// violation. The workload `sessions` is exempt, since its calls have less time. Meant for faults that leave a
-    /// majority or end within that time.
+    /// Give calls a deadline of 10 seconds instead of 3, and report a violation if a call fails before its deadline or
+    /// for any reason other than a timeout. The `sessions` workload is exempt, because it uses shorter deadlines.
+    /// Intended for faults that leave a quorum available or end within the deadline.
     #[arg(long)]
     pub(crate) patient: bool,
-    /// Number of keys that a workload uses at a time.
+    /// Number of keys that each workload uses at a time.
     #[arg(long, value_name = "N", default_value_t = 6)]
     pub(crate) keys: u64,
-    /// Average milliseconds between two faults of a nemesis: from half of it to twice as many.
+    /// Typical delay between a nemesis's faults, in milliseconds. Each delay is chosen at random between half and twice
+    /// this value.
     #[arg(long, value_name = "MS", default_value_t = 2_500)]
     pub(crate) every_ms: u64,
-    /// The kv-server to test. By default the one beside this program, or else on the PATH. Under `cargo run` it is built.
+    /// The kv-server binary to test. Defaults to the one in this program's directory, or else the one on the PATH.
+    /// Under `cargo run`, it is built first.
     #[arg(long, value_name = "FILE")]
     pub(crate) server: Option<PathBuf>,
-    /// An older kv-server, which all nodes run until the nemesis `upgrade` replaces it.
+    /// An older kv-server binary, which all nodes run until the `upgrade` nemesis upgrades them.
     #[arg(long, value_name = "FILE")]
     pub(crate) older: Option<PathBuf>,
-    /// Further flags of the server, separated by blanks, such as `--read-lease`.
+    /// Extra flags for the server, separated by spaces, such as `--read-lease`.
     #[arg(long, value_name = "FLAGS", default_value = "", allow_hyphen_values = true)]
     pub(crate) server_flags: String,
-    /// The run's directory, which must not exist. By default a new one in the directory for temporary files.
+    /// Directory for the run's files, which must not exist yet. Defaults to a new directory under the system's
+    /// temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) directory: Option<PathBuf>,
-    /// Keep the nodes' data even if nothing was violated.
+    /// Keep the nodes' data even if the run passes.
     #[arg(long)]
     pub(crate) keep: bool,
-    /// Do not use network namespaces, even if they are available.
+    /// Run the nodes on loopback, even if network namespaces are available.
     #[arg(long)]
     pub(crate) loopback: bool,
-    /// Plant a bug that power cuts must expose: no sync of any log reaches its disk. The run ends with exit status 1 if
-    /// this program detects it. Needs strace.
+    /// Inject a bug that power cuts must expose: syncs of the write-ahead log report success without reaching the disk.
+    /// The run exits with status 1 if the bug is detected. Requires strace.
     #[arg(long)]
     pub(crate) lying_syncs: bool,
-    /// Add the run to this file of JSON lines.
+    /// Append a summary of the run to this JSON Lines file.
     #[arg(long, value_name = "FILE")]
     pub(crate) campaign: Option<PathBuf>,
-    /// Run the cluster with TLS and users. The workloads and COMMAND use a token. Not with --older.
+    /// Run the cluster with TLS and authentication. The workloads and COMMAND authenticate with a token. Can't be used
+    /// with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) secure: bool,
-    /// A shell command that checks your application's data, once COMMAND has succeeded and the cluster is healed.
+    /// A shell command that checks your application's data. It runs after COMMAND succeeds and the cluster has
+    /// recovered.
     #[arg(long, value_name = "SCRIPT", requires = "command")]
     pub(crate) verify: Option<String>,
-    /// Run several copies of COMMAND, and pause, kill and disconnect them. Also lose async writes.
+    /// Run several copies of COMMAND, and pause, kill and disconnect them. Also cause async writes to be lost.
     ///
-    /// This adds the nemeses isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is started again, so
-    /// let COMMAND work until the Unix time in KV_TEST_END.
+    /// This adds the nemeses isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is restarted, so
+    /// COMMAND should keep working until the Unix time in KV_TEST_END.
     #[arg(long, requires = "command")]
     application_faults: bool,
-    /// The number of copies of COMMAND, each with its number in KV_TEST_COPY. By default 1; with --application-faults 4.
+    /// Number of copies of COMMAND to run. Each gets its own number in KV_TEST_COPY. Defaults to 1, or to 4 with
+    /// --application-faults.
     #[arg(long, value_name = "N", requires = "command", value_parser = clap::value_parser!(u8).range(1..=64))]
     copies: Option<u8>,
-    /// The seconds for which copies are paused, in turn. One should be longer than your locks and visibility timeouts,
-    /// which last 15 and 30 s by default.
+    /// Lengths of the successive pauses of COMMAND's copies, in seconds. At least one should exceed your lock TTLs and
+    /// visibility timeouts, which default to 15 and 30 s.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "17,17,32")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) app_pause_secs: Vec<u64>,
-    /// Repeat COMMAND until it has met this number of faults. If the time is over before, the exit status is 2.
+    /// Rerun COMMAND until this many faults have been injected. If time runs out first, the exit status is 2.
     #[arg(long, value_name = "N", requires = "command")]
     pub(crate) min_faults: Option<u64>,
-    /// Seconds after which COMMAND or the script of --verify is killed, and has failed.
+    /// Timeout for COMMAND and for the --verify script, in seconds. A command that exceeds it is killed and counts as
+    /// failed.
     #[arg(long, value_name = "SECS", default_value_t = 600)]
     pub(crate) timeout_secs: u32,
-    /// Your application, which runs under the faults beside the workloads. It finds the cluster in KV_ENDPOINTS.
+    /// Your application, which runs alongside the workloads while faults are injected. The cluster's addresses are
+    /// passed in KV_ENDPOINTS.
     #[arg(last = true)]
     pub(crate) command: Vec<OsString>,
 }
 
 impl Options {
-    /// The longest time in which faults are made, in seconds.
+    /// Returns the maximum duration of fault injection, in seconds.
     pub(crate) fn secs(&self) -> u64 {
         self.secs.unwrap_or(match self.command.is_empty() {
             true => 60,
-            // Time for each of the default pauses.
+            // Long enough for all of the default application pauses.
             false if self.application_faults => 70,
             false => self.timeout_secs.into(),
         })
     }
 
-    /// The number of copies of the command.
+    /// Returns the number of copies of the user's command to run, or 0 if there is no command.
     pub(crate) fn copies(&self) -> usize {
         match self.command.is_empty() {
             true => 0,
@@ -159,9 +167,9 @@ impl Options {
         }
     }
 
-    /// The names of the nemeses that were asked for.
+    /// Returns the names of the requested nemeses, including those implied by `--application-faults`.
     fn names(&self) -> Vec<&str> {
-        // An application can't make its mistakes while the cluster has no majority.
+        // Keep a quorum available, since an application's bugs can't show up while the cluster is down.
         let default = if self.application_faults { "kill" } else { "kill,pause,partition" };
         let list = self.nemesis.as_deref().unwrap_or(default);
         let mut names: Vec<_> = list.split(',').map(str::trim).filter(|name| !matches!(*name, "none" | "")).collect();
@@ -174,7 +182,7 @@ impl Options {
         names
     }
 
-    /// Whether nodes get network namespaces, or the reason why not.
+    /// Checks whether the nodes can run in network namespaces. If not, the error gives the reason.
     pub(crate) fn namespaces(&self) -> Result<(), String> {
         if self.loopback {
             return Err("asked for by --loopback".to_owned());
@@ -190,7 +198,7 @@ impl Options {
         Namespaces::check_available()
     }
 
-    /// The reason why a nemesis can't run here and with these options, if there is one.
+    /// Returns the reason `nemesis` can't run on this machine with these options, or `None` if it can.
     pub(crate) fn unavailable_reason(&self, nemesis: Nemesis, namespaces: bool) -> Option<String> {
         if nemesis == Nemesis::Stall && self.secure {
             return Some("with --secure, nodes forward calls to the peer ports, past its proxies".to_owned());
@@ -202,7 +210,8 @@ impl Options {
             .or_else(|| lacks_older.then(|| "it needs an older server, see --older".to_owned()))
     }
 
-    /// The nemeses that were asked for. With `all`, also the reasons for those that can't run here.
+    /// Returns the nemeses to run, and a message for each one that `all` includes but that had to be skipped. Fails if
+    /// an explicitly named nemesis is unknown or can't run.
     pub(crate) fn nemeses(&self, namespaces: bool) -> Result<(Vec<Nemesis>, Vec<String>), String> {
         let mut chosen = Vec::new();
         let mut lacking = Vec::new();
@@ -227,7 +236,7 @@ impl Options {
             chosen.push(nemesis);
         }
 
-        // Nodes that join are known under one address everywhere, and proxies give each link one of its own.
+        // A joining node must have the same address for all its peers, but proxies give each link a different address.
         let has_proxies = Self::any_requires(&chosen, Requirement::Proxies)
             || (!namespaces && Self::any_requires(&chosen, Requirement::Links));
         if has_proxies && Self::any_requires(&chosen, Requirement::Direct) {
@@ -241,23 +250,24 @@ impl Options {
         Ok((chosen, lacking))
     }
 
-    /// The further flags of the servers, with those that nemeses need.
+    /// Returns the extra server flags: those from `--server-flags`, plus any that `nemeses` require.
     pub(crate) fn all_server_flags(&self, nemeses: &[Nemesis]) -> Vec<String> {
         let mut flags: Vec<_> = self.server_flags.split_whitespace().map(str::to_owned).collect();
         let is_set = flags.iter().any(|flag| flag.starts_with("--checkpoint-ticks"));
-        // Checkpoints would save the writes that lying syncs are meant to lose.
+        // With fake syncs, checkpoints would persist the very writes that are supposed to be lost.
         if Self::any_requires(nemeses, Requirement::Checkpoints) && !is_set && !self.lying_syncs {
             flags.push("--checkpoint-ticks=20".to_owned());
         }
         flags
     }
 
-    /// Whether any of these nemeses has this requirement.
+    /// Returns whether any of `nemeses` has the requirement `need`.
     pub(crate) fn any_requires(nemeses: &[Nemesis], need: Requirement) -> bool {
         nemeses.iter().any(|nemesis| nemesis.requirements().contains(&need))
     }
 
-    /// The workloads of the clients.
+    /// Returns the client workloads selected by `--workload`. Fails if a name is unknown, or if there are fewer tasks
+    /// than workloads.
     pub(crate) fn workloads(&self) -> Result<Vec<Workload>, String> {
         let workloads = Workload::named(&self.workload)?;
         if self.tasks < workloads.len() {

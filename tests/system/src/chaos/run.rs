@@ -1,4 +1,4 @@
-//! A run from its beginning to its end.
+//! Drives a chaos run from setup to cleanup.
 
 use std::{
     cell::OnceCell,
@@ -41,33 +41,36 @@ use crate::{
     },
 };
 
-/// The cluster must be whole this long after its start.
+/// Maximum time for the cluster to become healthy after it starts.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time of load before the first fault.
+/// How long the workloads run before fault injection starts.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Default deadline of a call.
+/// Deadline for workload calls, unless `--patient` is given.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Number of clients, each with connections and a router of its own.
+/// Number of workload clients. Each has its own connections and routing state.
 const CLIENTS: usize = 4;
-/// Time to connect to a node. It is short, so that a stopped node does not delay checks of the others.
+/// Timeout for connecting to a node. It is short, so that a paused node doesn't delay checks of the other nodes.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same with a TLS handshake. On a busy machine, clients that give up too early keep the nodes busy with new ones.
+/// Timeout for connecting to a node with TLS. It is longer than without, because on a busy machine, clients that time
+/// out too early overload the nodes with new handshakes.
 const SECURE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A run that is this many milliseconds longer than the longest pause between faults has time for each nemesis.
+/// Time that a nemesis is given to inject its first fault, in milliseconds, on top of the longest delay between faults.
+/// In a longer run, it is an error if a nemesis injected none.
 const TURN_MS: u64 = 20_000;
-/// Seconds after which the load turns to new keys.
+/// Interval at which the workloads switch to a fresh set of keys, in seconds.
 const KEY_SECS: u64 = 20;
-/// After Ctrl-C, the nemeses have this long to undo and record their faults.
+/// Maximum time for the nemeses to undo and record their faults after Ctrl-C.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Makes a run, and reports it. An error means that it has not begun.
+/// Performs a chaos run, prints and writes its report, and returns its outcome. An error means that the run never
+/// started.
 pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Outcome, String> {
     let namespaces = options.namespaces();
     let (nemeses, lacking) = options.nemeses(namespaces.is_ok())?;
     lacking.iter().for_each(|lacking| println!("chaos: {lacking}"));
     let directory = make_directory(options)?;
     if tools::is_root() {
-        // Runs without namespaces and disks also remove the remains of killed ones.
+        // Clean up after killed runs, even if this run uses neither namespaces nor disk images.
         namespaces::clear_leftovers();
         disks::clear_leftovers();
     }
@@ -97,7 +100,7 @@ async fn until_interrupted(
 ) -> Result<(), String> {
     let mut running = pin!(running);
     tokio::select! {
-        // The signal must be seen before the nodes that it has ended.
+        // Check for the signal first, so that nodes killed by the same signal aren't reported as failures.
         biased;
         () = interrupts.next() => {}
         ran = &mut running => return ran,
@@ -105,7 +108,8 @@ async fn until_interrupted(
 
     if let Some(world) = world.get() {
         world.is_interrupted.set(true);
-        // Once the faults have stopped by themselves, only checks are left, and those need the nodes.
+        // If fault injection already finished, only the final checks remain. Those need running nodes, so don't wait
+        // for them.
         if !world.is_stopping.replace(true) || world.active_faults() > 0 {
             let _cut_short = timeout(UNDO_TIMEOUT, running).await;
         }
@@ -127,7 +131,7 @@ fn make_directory(options: &Options) -> Result<PathBuf, String> {
 }
 
 fn remove_data(directory: &Path) {
-    // Files that can't be removed stay in the directory, whose path is printed.
+    // Ignore errors. Any remaining files stay in the run directory, whose path is printed.
     let _gone = fs::remove_dir_all(directory.join("data"));
     let images = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     for image in
@@ -137,7 +141,7 @@ fn remove_data(directory: &Path) {
     }
 }
 
-/// The number of machines for nodes that join.
+/// Returns the number of spare machines that `nemeses` need for joining nodes.
 fn spares(nemeses: &[Nemesis]) -> usize {
     if nemeses.contains(&Nemesis::Join) { 2 } else { 0 }
 }
@@ -162,7 +166,8 @@ fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespa
     }
 }
 
-/// Leaves the world in `shared`, so that a run that fails or is interrupted can still be judged.
+/// Starts the cluster and the workloads, injects faults, and runs the final checks. Stores the `World` in `shared`, so
+/// that the history can still be checked if the run fails or is interrupted.
 async fn run_in(
     options: &Options,
     server: PathBuf,
@@ -268,7 +273,7 @@ async fn run_in(
 
     end::heal(world, builder).await?;
     if let Some(application) = world.application.get().filter(|_| has_succeeded) {
-        // A nemesis that waits for a whole cluster may strike after the command has ended.
+        // A nemesis that waits for a healthy cluster may inject its fault after the command has exited.
         let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
         match application.verify().await {
             Err(how) => world.record_problem(Kind::Application, how),
@@ -292,7 +297,8 @@ fn connection_info(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
     }
 }
 
-/// Checks that every nemesis made its fault. Otherwise the run proves nothing about it.
+/// Checks that every nemesis injected at least one fault, since the run would otherwise prove nothing about it. Short
+/// runs, and runs with a fault limit or a user command, only print the idle nemeses.
 fn check_all_faults_injected(options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
     let faults = world.faults.borrow();
     let idle = nemeses.iter().filter(|nemesis| !faults.contains_key(nemesis.name()));
@@ -301,7 +307,7 @@ fn check_all_faults_injected(options: &Options, nemeses: &[Nemesis], world: &Wor
         return Ok(());
     }
     let idle = idle.join(", ");
-    // A short run need not have time for each nemesis.
+    // A short run may not have time for every nemesis.
     let longest_pause_ms = options.every_ms.max(2) * 2;
     if options.faults.is_some() || !options.command.is_empty() || options.secs() * 1_000 <= TURN_MS + longest_pause_ms {
         println!("idle        {idle}");
@@ -327,7 +333,8 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
     }
 }
 
-/// Runs the user's command, if there is one, and says whether it succeeded. Its end is the end of the faults.
+/// Runs the user's command, if there is one, and returns whether it succeeded. Fault injection stops when the command
+/// finishes.
 async fn run_application(world: &World, options: &Options, application: &Application) -> bool {
     let lacks_faults = || options.min_faults.is_some_and(|least| world.faults_made() < least);
     let outcome = application.run(|| lacks_faults() && !world.is_stopping.get()).await;
@@ -349,7 +356,7 @@ async fn run_application(world: &World, options: &Options, application: &Applica
     outcome.is_ok()
 }
 
-/// Runs the nemeses for the time of the run.
+/// Runs all nemeses concurrently until the time or fault limit is reached, or the run is stopped.
 async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<(), String> {
     let every = options.every_ms.max(2);
 
@@ -373,7 +380,7 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
     let (ended, _): (Vec<Result<(), String>>, Result<(), String>) = tokio::join!(
         async {
             let ended = join_all(runs).await;
-            // A nemesis that fails ends the run. All nemeses end when the time is over.
+            // The nemeses return when time is up. A nemesis that fails also stops the run.
             world.is_stopping.set(true);
             ended
         },

@@ -1,4 +1,5 @@
-//! Judges a run, however it has ended. One [`Outcome`] gives the exit status, the last lines and the page.
+//! Checks the results of a chaos run, however it ended. The exit status, the printed summary and the HTML report are
+//! all derived from one [`Outcome`].
 
 use std::{
     collections::BTreeMap,
@@ -28,18 +29,19 @@ use crate::{
     workloads::Workload,
 };
 
-/// A run that is judged.
+/// The recorded history of a chaos run, together with the checker results and the overall outcome.
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) outcome: Outcome,
     run: Run,
     judged: CheckResults,
-    /// The totals of `--campaign`.
+    /// A summary of all runs in the `--campaign` file, if one was given.
     campaign: Option<String>,
 }
 
 impl Report {
-    /// There is no `world` if the cluster never started. `ran` says why the run has ended early.
+    /// Checks a finished run and builds its report. `world` is `None` if the cluster never started. If the run ended
+    /// early, `ran` holds the reason.
     pub(super) fn new(options: &Options, nemeses: &[Nemesis], world: Option<&World>, ran: Result<(), String>) -> Self {
         let mut report = Self::default();
         let is_complete = ran.is_ok();
@@ -68,8 +70,8 @@ impl Report {
         let file = File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         self.run = Run::read(BufReader::new(file)).map_err(|error| format!("{}: {error}", path.display()))?;
 
-        // With the shard of each key, the promises about a shard are judged over all of its keys. But a run that has
-        // ended early may not have learned of the last split.
+        // Knowing each key's shard allows per-shard guarantees to be checked across all of a shard's keys. A run that
+        // ended early may have missed the last split, so it is checked without that information.
         self.judged = if is_complete {
             let index = Index::with_shards(&self.run.history, |key| world.arcs.borrow().shard_of(key.as_str()));
             checkers::judge_with_index(&self.run, &index)
@@ -87,7 +89,7 @@ impl Report {
         Ok(())
     }
 
-    /// Adds a complete run to its campaign, and checks that it has tested every workload.
+    /// Appends a completed run to the campaign file, if any, and checks that every workload had an acknowledged write.
     fn close(&mut self, options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
         self.run.final_reads_from().ok_or("the run has no final reads")?;
         if let Some(path) = &options.campaign {
@@ -102,7 +104,8 @@ impl Report {
     }
 
     fn line(&self, options: &Options, nemeses: &[Nemesis], world: &World) -> Line {
-        // A campaign has only one list, and must not count a doubtful run as clean.
+        // A campaign record has a single list of problems. Include inconclusive results, so that the run doesn't count
+        // as clean.
         let is_of_store = |kind| matches!(kind, Kind::Violation | Kind::Slow | Kind::Undecided);
         let problems = self.outcome.problems.iter().filter(|problem| is_of_store(problem.kind));
         let setup = world.cluster.borrow().setup().clone();
@@ -138,7 +141,7 @@ impl Report {
         let command = format!("kv-test check {}", directory.join("run.jsonl").display());
         let page = directory.join("run.html");
         if let Err(error) = fs::write(&page, report::html(&self.run, &self.judged, &self.outcome, &command)) {
-            // The first part of a page would show a verdict that no longer holds.
+            // Remove any partially written report, since it would show an outdated verdict.
             let _gone = fs::remove_file(&page);
             self.outcome.add(Kind::Incomplete, format!("{}: {error}", page.display()));
         }
@@ -162,7 +165,7 @@ impl Report {
     }
 }
 
-/// The exit status.
+/// Returns the process exit status for `outcome`.
 pub(super) fn status(outcome: &Outcome) -> u8 {
     match outcome.worst() {
         None | Some(Kind::NotTested) => 0,
@@ -185,7 +188,7 @@ fn last_lines(outcome: &Outcome, has_command: bool) -> String {
     lines.join("\n")
 }
 
-/// The number of answers of each kind.
+/// Counts the operations and transactions in `run` by their kind of result.
 fn answers(run: &Run) -> BTreeMap<String, u64> {
     let mut answers: BTreeMap<String, u64> = BTreeMap::new();
     for operation in run.history.operations() {
@@ -211,7 +214,7 @@ fn answers(run: &Run) -> BTreeMap<String, u64> {
     answers
 }
 
-/// Whether any write of a workload was acknowledged.
+/// Returns whether `run` contains at least one acknowledged write from `workload`.
 fn has_acknowledged_write(workload: Workload, run: &Run) -> bool {
     if workload == Workload::Transactions {
         let committed = run.transactions.iter().filter(|transaction| transaction.end() == End::Ok);
@@ -234,7 +237,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut report = Report::default();
 
-        // The problems add up, so each also has to outweigh those before it.
+        // The problems accumulate, so this also checks that each kind takes precedence over the earlier ones.
         for (kind, expected, class, headline) in [
             (Kind::NotTested, 0, "undecided", "The application was not tested"),
             (Kind::Undecided, 2, "undecided", "Undecided"),

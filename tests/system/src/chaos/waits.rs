@@ -1,7 +1,7 @@
-//! Measures how long callers waited, and finds failures that the client should have hidden from them.
+//! Measures how long callers had to wait, and finds errors that the client's retries should have masked.
 //!
-//! kv-client repeats a call until its deadline. So a fault that ends before the deadline may cost a caller time, but
-//! not an error.
+//! kv-client retries a call until its deadline, so a fault that ends before the deadline may add latency, but must not
+//! cause an error.
 
 use std::{fmt, time::Duration};
 
@@ -10,17 +10,17 @@ use kv_judge::history::{Answer, Operation};
 
 use crate::workloads::Workload;
 
-/// Deadline of a call with `--patient`.
+/// Deadline for workload calls when `--patient` is given.
 pub(super) const PATIENT_DEADLINE: Duration = Duration::from_secs(10);
-/// A call that took this share of its deadline failed because of it.
+/// Fraction of its deadline that a failed call must have taken to count as having timed out.
 const DEADLINE_SHARE: f64 = 0.9;
 
-/// The longest waits of a run.
+/// The longest delays that clients experienced during a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LongestWaits {
-    /// Of one call that succeeded.
+    /// Latency of the slowest successful call.
     call: Duration,
-    /// Between two acknowledged writes of any clients.
+    /// Longest gap between two consecutive acknowledged writes, across all clients.
     write_gap: Duration,
 }
 
@@ -45,7 +45,8 @@ impl fmt::Display for LongestWaits {
     }
 }
 
-/// Counts the calls that failed before their deadline, or for another reason than time, and shows the first.
+/// Looks for calls that failed before the deadline `time`, or for a reason other than a timeout. Returns a message with
+/// their count and the first one, or `None` if there are none.
 pub(crate) fn find_early_failures(operations: &[Operation], time: Duration) -> Option<String> {
     let failed: Vec<_> = operations.iter().filter(|operation| has_failed_early(operation, time)).collect();
     failed.first().map(|first| format!("{} calls failed though they had {time:?}, first {first}", failed.len()))
@@ -57,7 +58,7 @@ fn has_failed_early(operation: &Operation, time: Duration) -> bool {
         operation.call.key().is_some_and(|key| key.as_str().split('/').next() == Some(Workload::Sessions.name()));
     let is_of_time = matches!(kind, ErrorKind::Timeout | ErrorKind::NoQuorum)
         && took(operation).is_some_and(|took| took >= time.mul_f64(DEADLINE_SHARE));
-    // A condition that did not hold is a regular answer.
+    // A failed condition is a normal response.
     !(is_hasty || is_of_time || *kind == ErrorKind::Conflict)
 }
 

@@ -1,7 +1,8 @@
-//! Makes a history on a running cluster: clients read and write keys of their own, and every answer is recorded.
+//! Records a history on a running cluster. Clients read and write their own keys, and every response is recorded.
 //!
-//! In the store, each key has a random name of the run at its end: `register/0/3.kv-test-NAME`. So a run meets no key of
-//! the user or of another run, and deletes only its own. The workloads of `--data` have such a name at the beginning.
+//! In the store, each key has a random suffix that identifies the run: `register/0/3.kv-test-NAME`. A run therefore
+//! never touches the keys of the user or of another run, and only deletes its own. The `--data` workloads use a random
+//! prefix instead.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,35 +25,36 @@ use crate::{
     },
 };
 
-/// Number of clients, each with connections and a router of its own.
+/// Number of workload clients. Each has its own connections and routing state.
 const CLIENTS: usize = 4;
-/// Number of tasks of the clients.
+/// Total number of concurrent workload tasks.
 const TASKS: usize = 24;
-/// Number of keys that a workload uses at a time.
+/// Number of keys that each workload uses at a time.
 const KEYS: u64 = 24;
-/// Seconds after which the load turns to new keys, so that the search for an order stays short in a long run.
+/// Interval at which the workloads switch to a fresh set of keys, in seconds. This keeps the linearizability search
+/// fast in long runs.
 const KEY_SECS: u64 = 10;
-/// Mean pause of a task between two calls.
+/// Average delay between a task's calls.
 const PAUSE: Duration = Duration::from_millis(2);
-/// Default deadline of a call.
+/// Default deadline for workload calls.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Deadline of a final read, and of the deletion of keys.
+/// Deadline for the final reads, and for deleting the run's keys.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum difference between the rates of the nodes' and the clients' clocks, in millionths.
+/// Maximum assumed drift between the nodes' clocks and the clients' clock, in parts per million.
 const CLOCK_DRIFT_PPM: u64 = 500;
-/// Pause between two requests for the leaders.
+/// Interval between polls of the shards' leaders.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What a run has found apart from its history.
+/// The results of a run on a live cluster that are not part of its recorded history.
 #[derive(Default)]
 pub(super) struct LiveRunResult {
-    /// Those of the workloads of `--data`.
+    /// The results of the invariant-checking workloads, from `--data` and `--topics`.
     pub(super) findings: Vec<Finding>,
-    /// Why the run is not the one that was asked for. Its history can still show a violation.
+    /// Reasons why the run didn't complete as requested. The history of an incomplete run can still reveal a violation.
     pub(super) cut_short: Vec<String>,
 }
 
-/// Runs a load and records it into the file.
+/// Runs the workloads on a live cluster, and records the history to the file named in `arguments`.
 pub(super) fn record(arguments: &Arguments) -> Result<LiveRunResult, String> {
     let workloads = Workload::named(&arguments.workload)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -62,7 +64,7 @@ pub(super) fn record(arguments: &Arguments) -> Result<LiveRunResult, String> {
     let shape = LoadConfig { workloads, tasks: TASKS, keys: KEYS, pause: PAUSE, deadline, key_secs: KEY_SECS, seed };
     let ran = runtime.block_on(run(arguments, &shape))?;
 
-    // Tokio never gives signals back, and Ctrl-C must still end a long search.
+    // Tokio never restores the default signal handlers, so handle Ctrl-C here to let it abort a long history check.
     std::thread::spawn(move || {
         runtime.block_on(async {
             if let Ok(mut interrupts) = Interrupts::catch() {
@@ -88,12 +90,12 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     let size = format!("{}, {}", counted(nodes.len(), "node"), counted(shards, "shard"));
     print_progress(&format!("check: {size}; the keys of this run end with {suffix}"));
     for workload in &shape.workloads {
-        // Without this, a user who may only read would pass.
+        // Check for write permission, otherwise a read-only user would pass trivially.
         let tried = steady.delete(format!("{workload}/0/0{suffix}")).await;
         tried.map_err(|fault| format!("keys below {workload}/ can't be written: {fault}"))?;
     }
 
-    // Each node may have a clock of its own. Quartz clocks differ by less than this.
+    // Each node may have its own clock. Quartz clocks drift by less than this.
     let settings = Settings { clock_drift_ppm: CLOCK_DRIFT_PPM, ..Settings::default() };
     let about = RunMetadata {
         program: "check".into(),
@@ -128,7 +130,8 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     if is_interrupted {
         cut_short = Some(cut_short.map_or("interrupted".to_owned(), |why| format!("interrupted, and {why}")));
     }
-    // A fault may still be active, and the user must not learn that only after the final reads have timed out.
+    // Report this immediately. A fault may still be active, and the user shouldn't have to wait for the final reads to
+    // time out to learn that.
     if let Some(why) = &cut_short {
         print_progress(&format!("check: cleaning up early: {why}"));
     }
@@ -143,7 +146,7 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     Ok(ran)
 }
 
-/// Stops the workloads, reads their keys a last time, and deletes them.
+/// Stops the workloads, performs the final reads, and deletes the run's keys.
 async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<LiveRunResult, String> {
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
@@ -161,7 +164,7 @@ async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Resu
         }
     }
 
-    // The history is complete. Keys that can't be deleted only take up disk space.
+    // The history is complete, so this is not fatal. Leftover keys only waste disk space.
     if let Err(fault) = load.clear(steady).await {
         print_progress(&format!("check: some keys of this run stay: {fault}"));
     }
@@ -173,7 +176,7 @@ async fn connected(builder: ClientBuilder) -> Result<Client, String> {
     builder.connect().await.map_err(|fault| format!("no node of the cluster can be reached: {fault}"))
 }
 
-/// Records the leaders until the future is dropped.
+/// Polls the cluster status and records leader changes in the history, until the future is dropped.
 async fn watch(client: &Client, recorder: &Recorder) {
     let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     loop {

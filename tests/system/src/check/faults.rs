@@ -1,7 +1,8 @@
-//! Runs the user's commands that begin and end faults, and records their times.
+//! Runs the user's commands that start and end faults, and records when each fault was active.
 //!
-//! Invariant: once a beginning command was tried, its ending command runs. So the commands have a thread, which no
-//! dropped future or panic of the load can cancel, and process groups of their own, which Ctrl-C does not reach.
+//! Invariant: once a fault's start command was attempted, its end command always runs. The commands therefore run on a
+//! dedicated thread, which a dropped future or a workload panic can't cancel, and in their own process groups, which
+//! Ctrl-C doesn't reach.
 
 use std::{
     os::unix::process::CommandExt,
@@ -19,35 +20,37 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::print_progress;
 
-/// A command that takes longer is killed, and has failed.
+/// Timeout for a fault command. A command that exceeds it is killed and counts as failed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause between two looks at a command or at the thread.
+/// Interval between checks of whether a fault command or the fault thread has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Faults that are made in turn. Dropping this waits until the current one is ended.
+/// A handle to the thread that injects the user's faults, one after another. Dropping it waits until the current fault
+/// has been ended.
 pub(super) struct Faults {
-    /// Dropping it stops the thread.
+    /// Dropping this sender signals the fault thread to stop.
     running: Option<Sender<()>>,
     thread: Option<JoinHandle<Result<(), String>>>,
 }
 
 impl Faults {
-    /// `commands` has the beginning and the ending command of each fault. A fault lasts for `time`, as does the calm
-    /// before it.
+    /// Starts injecting faults on a new thread. `commands` holds a start command and an end command for each fault.
+    /// Each fault lasts for `time`, and is preceded by a fault-free period of the same length.
     pub(super) fn start(commands: Vec<String>, time: Duration, recorder: Recorder) -> Self {
         let (running, stop) = mpsc::channel();
         let thread = (!commands.is_empty()).then(|| thread::spawn(move || repeat(&commands, time, &recorder, &stop)));
         Self { running: Some(running), thread }
     }
 
-    /// Waits until no more faults are made. Before [`Self::stop`], that means that a command has failed.
+    /// Waits until the fault thread has finished. If that happens before [`Self::stop`] is called, a command failed.
     pub(super) async fn ended(&self) {
         while !self.thread.as_ref().is_some_and(JoinHandle::is_finished) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends the current fault. The error names a command that has failed.
+    /// Ends the current fault and stops the fault thread. Returns an error if a command failed, or if the run ended
+    /// before every fault was injected.
     pub(super) async fn stop(mut self) -> Result<(), String> {
         self.running = None;
         if self.thread.is_some() {
@@ -100,7 +103,8 @@ fn repeat(commands: &[String], time: Duration, recorder: &Recorder, stop: &Recei
     })
 }
 
-/// Runs a command in a shell. What it starts in the background stays, since that may be a restarted node.
+/// Runs `command` in a shell, with a timeout. Its background processes are left running, because one of them may be a
+/// restarted node.
 fn run(command: &str) -> Result<(), String> {
     print_progress(&format!("check: {command}"));
     let failed = |error| format!("`{command}` can't be run: {error}");
@@ -116,7 +120,8 @@ fn run(command: &str) -> Result<(), String> {
         }
     }
 
-    // A command that has become another user can't be killed, and must not hold up the ending one.
+    // A command that switched to another user can't be killed. Don't wait for it then, so that the end command can
+    // still run.
     if kill_process_group(Pid::from_child(&shell), Signal::KILL).is_ok() {
         shell.wait().map_err(failed)?;
     }

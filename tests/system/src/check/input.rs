@@ -1,4 +1,4 @@
-//! Reads a history in any of the supported forms, which its beginning identifies.
+//! Reads a history in any supported format, which is detected from the start of the file.
 
 use std::{
     fs::File,
@@ -9,25 +9,26 @@ use std::{
 use kv_client::text;
 use kv_judge::history::{History, ReadError, jepsen::JepsenHistory, run::Run};
 
-/// Maximum size of a history in another form than JSON lines, in bytes, since these are read as a whole.
+/// Maximum size of a history that isn't in JSON Lines format, in bytes. Such files are read into memory in full.
 const TEXT_BYTES_MAX: u64 = 1 << 30;
 
-/// Reads Jepsen's forms, in the order of their lines or of their times.
+/// A function that parses a Jepsen history, ordering its entries either by line or by timestamp.
 type JepsenReader = fn(&str) -> Result<JepsenHistory, ReadError>;
 
-/// A history.
+/// A parsed history, in one of the supported formats.
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// A run of our own programs.
+    /// A history recorded by one of kv's own tools.
     Run(Box<Run>),
-    /// A history of Jepsen.
+    /// A history in one of Jepsen's formats.
     Jepsen(JepsenHistory),
 }
 
-/// Reads a file in any encoding that editors write: UTF-8 or UTF-16, with or without a byte-order mark, with any line
-/// ends.
+/// Reads and parses the history file at `path`. Accepts UTF-8 or UTF-16, with or without a byte order mark, and any
+/// line endings.
 ///
-/// JSON lines in UTF-8 are read one by one, so that a large history is in memory once. Other files are read as a whole.
+/// JSON Lines in UTF-8 is parsed line by line, so that a large history is only held in memory once. Other files are
+/// read in full first.
 pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, String> {
     let file = File::open(path).map_err(|fault| fault.to_string())?;
     let mut input = BufReader::with_capacity(1 << 20, file);
@@ -45,7 +46,7 @@ pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, Stri
         return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in JSON lines of UTF-8"));
     }
 
-    // A large history is plain UTF-8, and is not copied.
+    // Fast path that avoids a copy. Large histories are plain UTF-8.
     if let Ok(text) = str::from_utf8(&bytes)
         && !bytes.contains(&b'\r')
         && !bytes.contains(&0)
@@ -57,7 +58,8 @@ pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, Stri
             drop(bytes);
             read_text(&text, read_jepsen)
         }
-        // A register's log may have other text between the operations. These forms may not.
+        // A register log can have arbitrary text between its operations, so invalid bytes are tolerated there. The
+        // other formats don't allow them.
         Err(fault) => match read_jepsen(&String::from_utf8_lossy(&bytes)) {
             Ok(log) if !has_replaced_bytes(&log) => Ok(Input::Jepsen(log)),
             _ => Err(fault.to_string()),
@@ -65,14 +67,15 @@ pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, Stri
     }
 }
 
-/// The possible beginnings of UTF-8.
+/// The UTF-8 byte order mark, which some editors put at the start of a file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 fn has_replaced_bytes(log: &JepsenHistory) -> bool {
     format!("{log:?}").contains(char::REPLACEMENT_CHARACTER)
 }
 
-/// Whether this begins as JSON, but not with an operation of Jepsen, which has a `process`.
+/// Returns whether `beginning` looks like the start of a history in kv's JSON Lines format: a JSON object that isn't a
+/// Jepsen operation, which would have a `process` field.
 fn is_run(beginning: &[u8]) -> bool {
     let rest = beginning.trim_ascii_start().strip_prefix(b"{");
     let first = serde_json::Deserializer::from_slice(beginning).into_iter::<serde_json::Value>().next();
@@ -95,8 +98,8 @@ fn read_text(text: &str, read_jepsen: JepsenReader) -> Result<Input, String> {
     read_jepsen(text).map(Input::Jepsen).map_err(|fault| fault.to_string())
 }
 
-/// JSON lines that may end with a carriage return, with or without a line feed. Each return ends the line, and a line
-/// feed after it becomes a blank, which JSON ignores. Neither occurs inside a JSON text.
+/// A reader that normalizes CR and CRLF line endings in JSON Lines input. Each CR becomes LF, and an LF that follows it
+/// becomes a space, which JSON ignores. Neither character occurs unescaped inside a JSON value.
 struct LineEnds<R> {
     input: R,
     after_return: bool,
@@ -118,7 +121,7 @@ impl<R: Read> Read for LineEnds<R> {
     }
 }
 
-/// Whether this is a history as the simulator prints it: `7 c2 120@3500 put ...`.
+/// Returns whether `text` is a history in the format that the simulator prints: `7 c2 120@3500 put ...`.
 fn is_printed(text: &str) -> bool {
     let mut lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
     let Some(line) = lines.next() else { return false };

@@ -1,14 +1,16 @@
-//! `check` judges saved histories: it says whether the store's promises allow the answers that clients had.
+//! `check` verifies saved histories: it decides whether the responses that clients received are consistent with the
+//! store's guarantees.
 //!
-//! `check FILE --cluster ADDRESSES` makes the history first, on a running cluster. With `--data` the workloads of
-//! [`crate::workloads::data`] run too. Their findings count for the verdict and the page, but are not in the file.
+//! `check FILE --cluster ADDRESSES` first records the history on a running cluster. `--data` adds the workloads in
+//! [`crate::workloads::data`]. Their results are included in the verdict and the HTML report, but not in the file.
 //!
-//! `check FILE` reads a run as JSON lines (`tests/judge/src/history/json/mod.rs` describes the format, which other programs may
-//! write too), a history as the simulator prints it, or a history as Jepsen writes it, and prints a verdict. A
-//! broken promise is shown by the smallest set of operations that proves it. An undecided promise has not passed.
+//! `check FILE` reads a history and prints a verdict. The history can be in JSON Lines
+//! (`tests/judge/src/history/json/mod.rs` describes the format, which other programs may also write), in the
+//! simulator's text format, or in one of Jepsen's formats. A violation is reported with the smallest set of operations
+//! that demonstrates it. A guarantee that can't be decided doesn't count as passed.
 //!
-//! Exit status: 0 all promises were held, 1 one was broken, 2 undecided, 3 the file could not be read, the
-//! command was wrong, or the run was cut short.
+//! Exit status: 0 all guarantees held, 1 one was violated, 2 undecided, 3 the file could not be read, the command line
+//! was invalid, or the run was incomplete.
 
 mod cluster;
 mod faults;
@@ -38,80 +40,85 @@ use kv_judge::{
     report,
 };
 
-/// Check a saved history, or record one on your cluster and check that.
+/// Check a saved history, or record one on your cluster and check it.
 ///
-/// Reads JSON lines as `chaos` writes them, histories of the simulator, and Jepsen's histories of registers or list
-/// appends, as EDN, JSON or a log.
+/// Reads JSON Lines histories as written by `chaos`, simulator histories, and Jepsen register or list-append histories
+/// in EDN, JSON or log format.
 ///
-/// Exit status: 0 all promises held, 1 one was broken, 2 can't be decided (no pass), 3 the check could not be done.
+/// Exit status: 0 all guarantees held, 1 one was violated, 2 undecided (not a pass), 3 the check could not be
+/// completed.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("live").multiple(true))]
 pub(crate) struct Arguments {
-    /// The history.
+    /// The history file to check.
     file: PathBuf,
-    /// The value of each register before its first write, such as 0, nil or '"none"'. By default nil, but a history that
-    /// is right only with 0 is undecided.
+    /// The value of each register before its first write, such as 0, nil or '"none"'. Defaults to nil, but a history
+    /// that is only valid with 0 is then reported as undecided.
     #[arg(long, value_name = "VALUE", value_parser = initial, allow_hyphen_values = true)]
     initial: Option<register::InitialValue>,
-    /// Order the entries by their :time, as for the joined files of several processes. All must have read one clock.
+    /// Order the entries by their :time, for example if the file concatenates the logs of several processes. All
+    /// processes must have used the same clock.
     #[arg(long)]
     by_time: bool,
-    /// Trust the order of the lines, even if their :time contradicts it, as when each process has its own clock.
+    /// Trust the order of the lines even if their :time contradicts it, for example if each process has its own clock.
     #[arg(long, conflicts_with = "by_time")]
     by_line: bool,
     /// Write a report with diagrams to this HTML file.
     #[arg(long, value_name = "OUT.html")]
     page: Option<PathBuf>,
-    /// Write the history in the form that Jepsen's checkers read (EDN) to this file.
+    /// Export the history to this file in EDN, the format that Jepsen's checkers read.
     #[arg(long, value_name = "OUT")]
     edn: Option<PathBuf>,
-    /// With --edn: only this key, as Knossos' model cas-register reads it.
+    /// With --edn: export only this key, in the format of Knossos's cas-register model.
     #[arg(long, requires = "edn")]
     key: Option<String>,
-    /// First run a load on this cluster, and record it in FILE. Give the addresses as for kv, with ?tls=ca.pem for TLS
-    /// and a token in KV_TOKEN. Without addresses, KV_ENDPOINTS or KV_CONTEXT must name the cluster. The load writes
-    /// and deletes only new keys, which begin with a workload's name and a slash.
+    /// First run workloads on this cluster, and record the history in FILE. Give the addresses as you would for kv,
+    /// with ?tls=ca.pem for TLS and a token in KV_TOKEN. If you omit the addresses, KV_ENDPOINTS or KV_CONTEXT must be
+    /// set. The workloads only write and delete new keys, which start with the workload's name and a slash.
     #[arg(long, num_args = 0..=1, value_name = "ADDRESSES", group = "live", conflicts_with = "generate")]
     cluster: Option<Vec<String>>,
-    /// As --cluster, with the addresses and the token of this context of kv.
+    /// Like --cluster, but take the addresses and the token from this kv context.
     #[arg(long, value_name = "NAME", group = "live", conflicts_with = "generate")]
     context: Option<String>,
-    /// With --cluster: two shell commands that begin and end a fault, within 60 s each. Several faults take turns. END
-    /// also runs if BEGIN fails, and after Ctrl-C. Neither can ask for a password.
+    /// With --cluster: two shell commands that start and end a fault, each with a timeout of 60 s. If you give several
+    /// faults, they are injected in turn. END runs even if BEGIN fails, and after Ctrl-C. Neither command can prompt
+    /// for a password.
     #[arg(long, num_args = 2, value_names = ["BEGIN", "END"], requires = "live")]
     fault: Vec<String>,
-    /// With --fault: the seconds that a fault lasts, and the seconds of calm before it.
+    /// With --fault: how long each fault lasts, and how long to wait before it, in seconds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     fault_secs: u64,
-    /// With --cluster: the seconds of load.
+    /// With --cluster: how long to run the workloads, in seconds.
     #[arg(long, default_value_t = 30)]
     secs: u64,
-    /// With --cluster: the workloads, joined by commas: register, append, counter, mix, sessions, async, or mixed for
-    /// these six; and transactions, which checks transactions and snapshots for strict serializability.
+    /// With --cluster: comma-separated workloads: register, append, counter, mix, sessions, async, or mixed for these
+    /// six. You can also add transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, default_value = "mixed")]
     workload: String,
-    /// With --cluster: also check transfers and counters, watches, locks with fencing, and keys that expire.
+    /// With --cluster: also check bank transfers and counters, watches, locks with fencing, and key expiry.
     ///
-    /// These four workloads check invariants, not linearizability. Their calls are not in FILE, so only
-    /// this run judges them. Their keys begin with kv-check/ and are deleted afterwards. No node may run release 0.1.0.
+    /// These four workloads check invariants rather than linearizability. Their calls are not saved in FILE, so they
+    /// can't be checked again later. Their keys start with kv-check/ and are deleted afterwards. Every node must run a
+    /// release newer than 0.1.0.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     data: bool,
-    /// With --cluster: also publish, subscribe and consume on two topics named kv-check.*, which it deletes in the end.
+    /// With --cluster: also check publishing, subscribing and consuming. This creates two topics named kv-check.*, and
+    /// deletes them afterwards.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     topics: bool,
-    /// Generate a history of this many operations on a store without faults, write it to FILE, and judge it.
+    /// Generate a synthetic, fault-free history with this many operations, write it to FILE, and check it.
     #[arg(long, value_name = "OPERATIONS")]
     generate: Option<u64>,
-    /// With --generate or --cluster: the seed.
+    /// With --generate or --cluster: seed for all random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// With --generate: the number of clients, each with one operation open.
+    /// With --generate: number of clients, each with one operation in flight.
     #[arg(long, default_value_t = 64)]
     clients: u64,
-    /// With --generate: the number of keys.
+    /// With --generate: number of distinct keys.
     #[arg(long, default_value_t = 2_000)]
     keys: u64,
-    /// With --generate: how many of 100 writes have an unknown outcome.
+    /// With --generate: percentage of writes that have an unknown outcome.
     #[arg(long, default_value_t = 2)]
     unknown: u64,
 }
@@ -170,7 +177,8 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
     Ok(outcome)
 }
 
-/// Records a history on the cluster, and returns what was found beside it.
+/// Records a history on a live cluster. Returns the problems that were found outside the history, such as the results
+/// of the `--data` workloads.
 fn record(arguments: &Arguments) -> Result<Outcome, String> {
     let ran = cluster::record(arguments)?;
     let mut outcome = Outcome::default();
@@ -253,7 +261,8 @@ fn judge_jepsen(history: JepsenHistory, arguments: &Arguments, outcome: &mut Out
     Ok(())
 }
 
-/// Only the whole gets a line `verdict`, so that nobody takes the "ok" of one part for it.
+/// Prints several partial reports, followed by the overall verdict. Only that last line is labelled `verdict`, so that
+/// one part's "ok" can't be mistaken for it.
 fn print_parts(parts: &[(&str, String)], outcome: &Outcome) {
     for (part, report) in parts {
         print(&format!("{part}\n{}\n\n", report.replacen("\nverdict", "\nresult ", 1).trim_end()));
@@ -265,17 +274,17 @@ fn print_parts(parts: &[(&str, String)], outcome: &Outcome) {
     });
 }
 
-/// Prints to the standard output. A closed pipe is not an error of the history.
+/// Writes `text` to stdout. Write errors are ignored, because a closed pipe shouldn't affect the verdict.
 fn print(text: &str) {
     let _ = std::io::stdout().write_all(printable(text).as_bytes());
 }
 
-/// Prints a remark about the work itself, apart from the verdict.
+/// Writes a progress or diagnostic message to stderr, separate from the verdict on stdout.
 fn print_progress(line: &str) {
     let _ = writeln!(std::io::stderr(), "{}", printable(line));
 }
 
-/// Text from a history must not control the terminal.
+/// Replaces all control characters except newlines, so that text from a history can't inject terminal escape sequences.
 fn printable(text: &str) -> String {
     text.replace(|letter: char| letter.is_control() && letter != '\n', "\u{fffd}")
 }

@@ -1,7 +1,7 @@
-//! Finds the cluster and the token as `kv` does: an option counts before a variable.
-//! The current context is never taken, since it may be production.
+//! Resolves the cluster address and token in the same way as `kv`: options take precedence over environment variables.
+//! The current context is never used implicitly, since it may point to production.
 //!
-//! Invariant: the token of a context goes only to the endpoints of that context, and into no message.
+//! Invariant: a context's token is only sent to that context's endpoints, and never appears in a message.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use kv_client::{
 };
 use serde::{Deserialize, de::DeserializeOwned};
 
-/// The file that `kv context` writes.
+/// The contents of the contexts file that `kv context` writes.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Contexts {
@@ -29,14 +29,15 @@ struct Context {
     token: Option<String>,
 }
 
-/// An entry of the file beside it: the id of the cluster that has answered at a context's endpoints.
+/// An entry in the `.clusters` file next to the contexts file. It records the id of the cluster that responded at a
+/// context's endpoints.
 #[derive(Deserialize)]
 struct KnownCluster {
     endpoints: String,
     cluster: String,
 }
 
-/// The builder of a client, from the values of `--cluster` and `--context`.
+/// Returns a client builder for the cluster selected by `--cluster` and `--context`, or else by the environment.
 pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<ClientBuilder, String> {
     let address = addresses.join(",");
     if has_token(&address) {
@@ -56,7 +57,8 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
     let builder = Client::builder().url(&endpoints).map_err(|error| error.to_string())?;
     match (token, env::var(TOKEN_VARIABLE).ok()) {
         (Some(saved), given) if given.is_none() || context.is_some() => Ok(builder.token(saved)),
-        // The load would run as the user of the context or of the certificate, who often has more rights.
+        // Ignoring the empty token would run the workloads as the context's or the certificate's user, who often has
+        // more permissions.
         (saved, Some(given)) if pasted::bare(&given).is_empty() && (saved.is_some() || endpoints.contains("tls=")) => {
             Err("KV_TOKEN is empty; set it to a token, or unset it".into())
         }
@@ -65,7 +67,7 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
     }
 }
 
-/// The context of this name.
+/// Loads the named context from the contexts file. If the id of its cluster is known, pins the endpoints to that id.
 fn load_context(name: &str) -> Result<Context, String> {
     let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
     let path = variable("KV_CONTEXTS").or_else(|| Some(settings? + "/kv/contexts.toml"));

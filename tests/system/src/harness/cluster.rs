@@ -1,7 +1,7 @@
-//! A cluster of server processes: where each node listens, its files, its command line and its process.
+//! Manages a cluster of server processes: each node's addresses, files, command line and process.
 //!
-//! [`LocalCluster::start`] founds one on loopback. A caller with a network or disks of its own adds each node to a
-//! [new](LocalCluster::new) cluster, and gives the command that runs the server there.
+//! [`LocalCluster::start`] bootstraps a cluster on loopback. A caller that sets up its own network or disks instead
+//! adds each node to a [new](LocalCluster::new) cluster, and supplies the command that runs the server.
 
 use std::{
     fs,
@@ -17,43 +17,43 @@ use rustix::process::Signal;
 
 use super::{Process, free_ports, last_lines, process::open_log, until};
 
-/// Time for a new cluster to become whole.
+/// Maximum time for a new cluster to become healthy.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often the cluster is started if another process takes one of its ports.
+/// Maximum number of attempts to start a cluster. A start is retried if another process takes one of its ports.
 const START_ATTEMPTS: u32 = 20;
-/// The exit code of a node that could not listen on an address.
+/// Exit code of a node that couldn't bind one of its addresses.
 const EXIT_ADDRESS: i32 = 5;
-/// Number of lines of a node's output that are shown if it ended by itself.
+/// Number of lines from the end of a node's log to show when it exits unexpectedly.
 const SHOWN_LINES: usize = 5;
 
-/// Where a node listens.
+/// The socket addresses that a node listens on.
 #[derive(Clone, Copy, Debug)]
 pub struct Addresses {
-    /// For clients.
+    /// The address for client connections.
     pub client: SocketAddr,
-    /// For other nodes.
+    /// The address for connections from other nodes.
     pub peer: SocketAddr,
-    /// For HTTP.
+    /// The address of the node's HTTP server.
     pub http: SocketAddr,
 }
 
 impl Addresses {
-    /// Addresses on loopback that are free now.
+    /// Picks three loopback addresses whose ports are currently free.
     ///
     /// # Errors
-    /// If too few ports are free.
+    /// Fails if there aren't enough free ports.
     pub fn free() -> Result<Self, String> {
         let [client, peer, http] = free_ports()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         Ok(Self { client, peer, http })
     }
 }
 
-/// Nodes with the numbers from 1. Node N has its data in `data/N/kv` and its log in `node-N.log`. Dropping the cluster
-/// kills them.
+/// A cluster of `kv-server` processes on this machine, with nodes numbered from 1. Node N stores its data in
+/// `data/N/kv` and logs to `node-N.log`. Dropping the cluster kills all nodes.
 #[derive(Debug)]
 pub struct LocalCluster {
     directory: PathBuf,
-    /// Further flags of `serve`, for all nodes.
+    /// Extra flags passed to `kv-server serve` on every node.
     flags: Vec<String>,
     nodes: Vec<Node>,
     builder: ClientBuilder,
@@ -62,29 +62,30 @@ pub struct LocalCluster {
 #[derive(Debug)]
 struct Node {
     addresses: Addresses,
-    /// The flags by which it founds or joins the cluster.
+    /// The flags that make the node bootstrap the cluster or join it.
     entry_flags: Vec<String>,
     process: Option<Process>,
     is_stopped: bool,
 }
 
 impl LocalCluster {
-    /// A cluster without nodes, with its files in `directory`. Each node will get these further flags of `serve`.
+    /// Creates a cluster with no nodes, which keeps its files in `directory`. Every node will get `flags` as extra
+    /// arguments to `serve`.
     #[must_use]
     pub fn new(directory: &Path, flags: &[&str]) -> Self {
         Self { directory: directory.to_owned(), flags: owned(flags), nodes: Vec::new(), builder: Client::builder() }
     }
 
-    /// Makes its clients with this builder, which may bring certificates.
+    /// Sets the builder used to create the cluster's clients, for example to supply TLS certificates.
     #[must_use]
     pub fn with_builder(self, builder: ClientBuilder) -> Self {
         Self { builder, ..self }
     }
 
-    /// Starts `nodes` founders on loopback, and waits until the cluster is whole.
+    /// Bootstraps a cluster of `nodes` nodes on loopback, and waits until it is healthy.
     ///
     /// # Errors
-    /// If a node can't be run or ends, or the cluster does not become whole.
+    /// Fails if a node can't be started or exits, or if the cluster doesn't become healthy in time.
     pub async fn start(server: &Path, directory: &Path, nodes: usize, flags: &[&str]) -> Result<Self, String> {
         for _ in 0..START_ATTEMPTS {
             let mut cluster = Self::new(directory, flags);
@@ -104,7 +105,7 @@ impl LocalCluster {
                 return Err(error);
             }
 
-            // The founders have recorded each other's addresses, so the next attempt needs empty directories.
+            // The nodes persisted each other's addresses, so the next attempt needs empty data directories.
             drop(cluster);
             let data = directory.join("data");
             fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
@@ -112,10 +113,10 @@ impl LocalCluster {
         Err("other processes took the cluster's ports again and again".to_owned())
     }
 
-    /// Adds a node that does not run yet, and returns its number.
+    /// Adds a node without starting it, and returns its number.
     ///
     /// # Errors
-    /// If its [volume](Self::volume) can't be made.
+    /// Fails if the node's [volume](Self::volume) directory can't be created.
     pub fn add(&mut self, addresses: Addresses) -> Result<usize, String> {
         let node = self.nodes.len() + 1;
         let volume = self.volume(node);
@@ -124,26 +125,26 @@ impl LocalCluster {
         Ok(node)
     }
 
-    /// From its next start on the node is a founder, with its number as its id and these further flags. It reaches the
-    /// founders at `peers`, in the order of their numbers.
+    /// Configures `node` to start as an initial member of the cluster, with its number as its id and with the extra
+    /// `flags`. `peers` lists the peer addresses of all initial members, in order of their numbers.
     pub fn make_initial_member(&mut self, node: usize, peers: &[SocketAddr], flags: &[&str]) {
         let members: Vec<_> = (1..).zip(peers).map(|(id, peer)| format!("{id}={peer}")).collect();
         let entry = ["--node", &node.to_string(), "--cluster", &members.join(",")];
         self.nodes[node - 1].entry_flags = owned(&[&entry, flags].concat());
     }
 
-    /// From its next start on the node joins the cluster through these nodes.
+    /// Configures `node` to join the cluster through the `contacts` nodes the next time it starts.
     pub fn make_joiner(&mut self, node: usize, contacts: &[usize]) {
         let peer = |node| self.addresses(node).peer.to_string();
         let contacts: Vec<_> = contacts.iter().copied().map(peer).collect();
         self.nodes[node - 1].entry_flags = owned(&["--join", &contacts.join(","), "--peer", &peer(node)]);
     }
 
-    /// Starts a node that does not run, and returns the id of its process. `server` runs the program, and gets the
-    /// arguments of `serve` here.
+    /// Starts a node that isn't running, and returns its process id. `server` is the command that runs the server
+    /// binary. This method appends `serve` and its arguments.
     ///
     /// # Errors
-    /// If the log can't be opened, or the program can't be run.
+    /// Fails if the log file can't be opened or the command can't be spawned.
     pub fn spawn_with(&mut self, node: usize, mut server: Command) -> Result<u32, String> {
         let Addresses { client, peer, http } = self.addresses(node);
         server
@@ -163,14 +164,14 @@ impl LocalCluster {
         Ok(node.process.insert(process).id())
     }
 
-    /// Waits until all nodes that were started are ready, and every shard has a leader.
+    /// Waits until all started nodes are ready and every shard has a leader.
     ///
     /// # Errors
-    /// If a node ends, or the time runs out.
+    /// Fails if a node exits, or on timeout.
     pub async fn wait_healthy(&mut self) -> Result<(), String> {
         let running = self.nodes.iter().filter(|node| node.process.is_some()).count();
         let look = async || {
-            // It is no use to wait for a node that has ended.
+            // Fail immediately if a node has exited.
             if let Err(ended) = self.check_running() {
                 return Ok(Err(ended));
             }
@@ -182,67 +183,69 @@ impl LocalCluster {
         whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
     }
 
-    /// A client that knows all nodes, and whose calls have this deadline.
+    /// Connects a client that has all nodes as its endpoints, and uses `deadline` for its calls.
     ///
     /// # Errors
-    /// If no node answers.
+    /// Fails if no node responds.
     pub async fn client(&self, deadline: Duration) -> Result<Client, String> {
         let client = self.builder.clone().endpoints(self.endpoints()).deadline(deadline).connect().await;
         client.map_err(|error| format!("no client could be made: {error}"))
     }
 
-    /// The addresses of all nodes for clients.
+    /// Returns the client addresses of all nodes.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.addresses.client.to_string()).collect()
     }
 
-    /// Where a node listens.
+    /// Returns the addresses that `node` listens on.
     #[must_use]
     pub fn addresses(&self, node: usize) -> Addresses {
         self.nodes[node - 1].addresses
     }
 
-    /// The folder on which a node's own disk may be mounted.
+    /// Returns the directory that contains a node's data directory. A dedicated disk for the node can be mounted there.
     #[must_use]
     pub fn volume(&self, node: usize) -> PathBuf {
         self.directory.join("data").join(node.to_string())
     }
 
-    /// A node's data directory. It is below the volume, which may also hold `lost+found`.
+    /// Returns a node's data directory. This is a subdirectory of the node's volume, whose root may also contain
+    /// `lost+found`.
     #[must_use]
     pub fn data(&self, node: usize) -> PathBuf {
         self.volume(node).join("kv")
     }
 
-    /// The file with a node's log.
+    /// Returns the path of the file that receives a node's log output.
     #[must_use]
     pub fn log_file(&self, node: usize) -> PathBuf {
         self.directory.join(format!("node-{node}.log"))
     }
 
-    /// The id of a node's process, from its start until it is killed or known to [have ended](Self::take_exit_status).
+    /// Returns a node's process id, or `None` if the node was never started, was killed, or its [exit status was
+    /// taken](Self::take_exit_status).
     #[must_use]
     pub fn process(&self, node: usize) -> Option<u32> {
         self.nodes[node - 1].process.as_ref().map(Process::id)
     }
 
-    /// Hands over the processes, in the order of the nodes.
+    /// Consumes the cluster without killing its nodes, and returns their processes in node order.
     #[must_use]
     pub fn into_processes(self) -> Vec<Process> {
         self.nodes.into_iter().filter_map(|node| node.process).collect()
     }
 
-    /// Whether a node has a process that is not stopped.
+    /// Returns whether a node has a process that isn't paused.
     #[must_use]
     pub fn is_running(&self, node: usize) -> bool {
         self.process(node).is_some() && !self.nodes[node - 1].is_stopped
     }
 
-    /// Checks that no node has ended by itself.
+    /// Checks that no node has exited unexpectedly.
     ///
     /// # Errors
-    /// Names a node that has ended, with the end of its log.
+    /// Fails if a node has exited. The message names the node and includes the end of its log.
     pub fn check_running(&mut self) -> Result<(), String> {
         let ended =
             (1..).zip(&mut self.nodes).find_map(|(node, own)| Some((node, own.process.as_mut()?.exit_status()?)));
@@ -250,15 +253,16 @@ impl LocalCluster {
         Err(format!("node {node} ended by itself with {status}: {}", last_lines(&self.log_file(node), SHOWN_LINES)))
     }
 
-    /// The status of a node that has ended by itself. The node then has no process, so this reports it once.
+    /// Returns a node's exit status if its process has exited. The process handle is then removed, so each exit is only
+    /// reported once.
     pub fn take_exit_status(&mut self, node: usize) -> Option<ExitStatus> {
         let status = self.nodes[node - 1].process.as_mut()?.exit_status()?;
         self.nodes[node - 1].process = None;
         Some(status)
     }
 
-    /// Kills nodes with SIGKILL, all of them before it waits for the first. Returns those that had ended by themselves
-    /// before, with their status.
+    /// Sends SIGKILL to all of `nodes`, then waits for them to exit. Returns the nodes that had already exited on their
+    /// own, each with its exit status.
     pub fn kill(&mut self, nodes: &[usize]) -> Vec<(usize, ExitStatus)> {
         for node in nodes {
             self.signal(*node, Signal::KILL);
@@ -270,18 +274,18 @@ impl LocalCluster {
         ended.collect()
     }
 
-    /// Tells a node to end, as an operator does (SIGTERM).
+    /// Sends SIGTERM to a node to shut it down gracefully, as an operator would.
     pub fn terminate(&mut self, node: usize) {
         self.signal(node, Signal::TERM);
     }
 
-    /// Stops a node as it is (SIGSTOP), until [`Self::resume`].
+    /// Pauses a node with SIGSTOP, until [`Self::resume`] is called.
     pub fn stop(&mut self, node: usize) {
         self.signal(node, Signal::STOP);
         self.nodes[node - 1].is_stopped = true;
     }
 
-    /// Resumes a stopped node.
+    /// Resumes a paused node with SIGCONT.
     pub fn resume(&mut self, node: usize) {
         self.signal(node, Signal::CONT);
         self.nodes[node - 1].is_stopped = false;
@@ -298,7 +302,8 @@ fn owned(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// Says why a cluster with so many running nodes is not whole: a node is not ready, or a shard has no leader.
+/// Returns the reason a cluster is unhealthy: fewer than `running` nodes are ready, or a shard has no leader. Returns
+/// `None` if it is healthy.
 #[must_use]
 pub fn unhealthy_reason(status: &ClusterStatus, running: usize) -> Option<String> {
     let ready = status.nodes.iter().filter(|node| node.report.as_ref().is_ok_and(|report| report.ready)).count();

@@ -1,9 +1,10 @@
-//! The signals that ask a program to end.
+//! Catches the signals that request a process to terminate.
 
 use futures_util::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Ctrl-C, Ctrl-\, SIGTERM and the loss of the terminal. Once this exists, they no longer end the process.
+/// Listens for SIGINT (Ctrl-C), SIGQUIT (Ctrl-\), SIGTERM and SIGHUP. Once this is created, those signals no longer
+/// terminate the process.
 pub(crate) struct Interrupts(Vec<Signal>);
 
 impl Interrupts {
@@ -16,13 +17,14 @@ impl Interrupts {
         signals.map(Self).map_err(|error| format!("signals can't be caught: {error}"))
     }
 
-    /// Waits for the next one.
+    /// Waits for the next termination signal.
     pub(crate) async fn next(&mut self) {
         select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
 }
 
-/// Whether the program runs under `nohup`. SIGHUP is the lowest bit of the mask.
+/// Returns whether this process ignores SIGHUP, as it does under `nohup`. SIGHUP is the lowest bit of the ignored
+/// signal mask.
 fn ignores_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());

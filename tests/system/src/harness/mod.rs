@@ -1,7 +1,7 @@
-//! Starts, watches and ends real processes, for `chaos`, `attack` and the benchmarks.
+//! Starts, monitors and stops real processes, for `chaos`, `attack` and the benchmarks.
 //!
-//! A process is signalled and awaited only through the handle of the child that was started, never by its name or a
-//! stored id, so the harness can't hit a process that it does not own.
+//! Processes are only signalled and waited for through their child handle, never by name or by a stored id, so the
+//! harness can't affect a process that it doesn't own.
 
 mod cluster;
 mod interrupts;

@@ -1,4 +1,4 @@
-//! Ports of the loopback for processes that need to know each other's addresses before they start.
+//! Allocates loopback ports for processes that need to know each other's addresses before they start.
 
 use std::{
     net::TcpListener,
@@ -8,16 +8,16 @@ use std::{
     },
 };
 
-/// Ports are below the range that the system gives to outgoing connections, so that none of those takes a port during a
-/// restart.
+/// The range of ports to allocate from. It lies below the ephemeral range, so that an outgoing connection can't take a
+/// node's port while the node restarts.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// How often a port is tried.
+/// Maximum number of candidates to try when looking for one free port.
 const PORT_ATTEMPTS: u32 = 1_000;
 
-/// Different ports of the loopback that are free now.
+/// Returns `COUNT` distinct loopback ports that are currently free.
 ///
 /// # Errors
-/// If there are too few.
+/// Fails if there aren't enough free ports.
 pub fn free_ports<const COUNT: usize>() -> Result<[u16; COUNT], String> {
     let mut ports = [0; COUNT];
     for port in &mut ports {
@@ -27,8 +27,8 @@ pub fn free_ports<const COUNT: usize>() -> Result<[u16; COUNT], String> {
     Ok(ports)
 }
 
-/// Takes the ports in turn, from a random one on. A port looks free until its node has started, so a second draw
-/// could give it to another node.
+/// Returns the next candidate port, counting up from a random starting point. A port still appears free until its node
+/// starts, so choosing each one at random could assign it to two nodes.
 fn next_port() -> u16 {
     static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| fastrand::usize(..PORTS.len()).into());
     PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len()) as u16

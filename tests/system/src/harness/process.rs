@@ -1,4 +1,4 @@
-//! A child process that does not outlive its handle.
+//! A wrapper for child processes that kills them on drop.
 
 use std::{
     fs::{self, File},
@@ -8,53 +8,54 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A running program. Dropping it kills the program and waits for its end.
+/// A handle to a child process. Dropping it kills the process and waits for it to exit.
 #[derive(Debug)]
 pub struct Process(Child);
 
 impl Process {
-    /// Starts a command, with the input and output that the command names.
+    /// Spawns `command`, using the stdin, stdout and stderr that are configured on it.
     ///
     /// # Errors
-    /// If the program can't be run.
+    /// Fails if the process can't be spawned.
     pub fn spawn(command: &mut Command) -> Result<Self, String> {
         let child = command.spawn();
         child.map(Self).map_err(|error| format!("{} can't be run: {error}", command.get_program().display()))
     }
 
-    /// Starts a command without input, and appends its stdout and stderr to the file `log`.
+    /// Spawns `command` with no stdin, and appends its stdout and stderr to the file `log`.
     ///
     /// # Errors
-    /// If the file can't be opened, or the program can't be run.
+    /// Fails if the file can't be opened or the process can't be spawned.
     pub fn spawn_logged(command: &mut Command, log: &Path) -> Result<Self, String> {
         Self::spawn(command.stdin(Stdio::null()).stdout(open_log(log)?).stderr(open_log(log)?))
     }
 
-    /// The id of the process.
+    /// Returns the child's process id.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.0.id()
     }
 
-    /// Takes the pipes to its stdin and from its stdout, if the command asked for both.
+    /// Takes the child's stdin and stdout pipes. Returns `None` unless both were piped.
     pub fn take_pipes(&mut self) -> Option<(ChildStdin, ChildStdout)> {
         self.0.stdin.take().zip(self.0.stdout.take())
     }
 
-    /// Sends a signal, unless the process has ended: its id may then be that of another.
+    /// Sends `signal` to the child. Does nothing if the child has exited, because its process id may have been reused.
     pub fn signal(&mut self, signal: Signal) {
         if self.exit_status().is_none() {
-            // If it ends just now, it keeps its id until it is awaited, and the signal does nothing.
+            // If the child exits right now, it keeps its id until it is reaped, so the signal is harmless.
             let _sent = kill_process(Pid::from_child(&self.0), signal);
         }
     }
 
-    /// The exit status, if the process has ended.
+    /// Returns the child's exit status without blocking, or `None` if it is still running.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().ok().flatten()
     }
 
-    /// Blocks until the process has ended; `None` if the system does not report how.
+    /// Blocks until the child exits, and returns its exit status. Returns `None` if the operating system doesn't report
+    /// one.
     pub fn wait(&mut self) -> Option<ExitStatus> {
         self.0.wait().ok()
     }
@@ -67,13 +68,13 @@ impl Drop for Process {
     }
 }
 
-/// Opens a file to which a process appends its output.
+/// Opens a log file in append mode for a child's output, creating it if necessary.
 pub(super) fn open_log(log: &Path) -> Result<File, String> {
     let file = File::options().create(true).append(true).open(log);
     file.map_err(|error| format!("{} can't be opened: {error}", log.display()))
 }
 
-/// The last lines of a node's output; none if the file can't be read.
+/// Returns the last `count` lines of the file `log`, or an empty string if it can't be read.
 #[must_use]
 pub fn last_lines(log: &Path, count: usize) -> String {
     let text = fs::read(log).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Finds the server's program, and builds it if cargo is at hand.
+//! Locates the `kv-server` binary, and builds it first when running under cargo.
 
 use std::{
     env,
@@ -6,11 +6,11 @@ use std::{
     process::Command,
 };
 
-/// The server's program. It is the given one; or cargo builds it now, if cargo runs this program; or it is in this
-/// program's directory, or on the `PATH`.
+/// Returns the path of the `kv-server` binary. Uses `given` if it is set. Otherwise, builds the server first if this
+/// program is running under cargo, then searches this program's directory and the `PATH`.
 ///
 /// # Errors
-/// If there is none, or it can't be built.
+/// Fails if the binary can't be found or built.
 pub fn find_server(given: Option<PathBuf>) -> Result<PathBuf, String> {
     if let Some(server) = given {
         return if server.is_file() { Ok(server) } else { Err(format!("{} is no file", server.display())) };
@@ -18,7 +18,7 @@ pub fn find_server(given: Option<PathBuf>) -> Result<PathBuf, String> {
     let own = env::current_exe().map_err(|error| error.to_string())?;
     let directory = own.parent().ok_or("this program is in no directory")?;
 
-    // An installed program also has this variable, if the tests of an application run it.
+    // The variable alone isn't enough: an installed binary also inherits it when an application's tests run it.
     if let Some(cargo) = env::var_os("CARGO")
         && directory.join(".cargo-lock").exists()
     {
@@ -35,15 +35,15 @@ pub fn find_server(given: Option<PathBuf>) -> Result<PathBuf, String> {
     })
 }
 
-/// Builds the server into the directory of this program, so that the tests never run an old one.
+/// Builds the server into this program's directory, so that tests never run a stale binary.
 fn build(cargo: &Path, directory: &Path) -> Result<(), String> {
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--bin", "kv-server"]);
     command.arg("--manifest-path").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"));
     match directory.file_name().and_then(|name| name.to_str()) {
-        // With the features of the whole workspace, so that no dependency of the tests is built again.
+        // Use the features of the whole workspace, so that the tests' dependencies aren't rebuilt.
         Some("debug") => command.arg("--workspace"),
-        // As it is shipped, without the features that tests add.
+        // Build the server as it is shipped, without the features that tests enable.
         Some(profile) => command.args(["--package", "kv-server", "--profile", profile]),
         None => return Err("this program's directory has no name".to_owned()),
     };

@@ -1,4 +1,5 @@
-//! Tampers with the system calls of a running node, by strace. Its trace proves which calls were affected.
+//! Injects errors and delays into a running node's system calls, using strace. The trace shows which calls were
+//! actually affected.
 
 use std::{
     fs,
@@ -10,22 +11,22 @@ use rustix::process::Signal;
 
 use super::Process;
 
-/// A node whose system calls are tampered with until this is dropped.
+/// An strace process that injects errors or delays into another process's system calls. Dropping this detaches it.
 #[derive(Debug)]
 pub struct SyscallInjector {
     strace: Process,
     trace: PathBuf,
 }
 
-/// The marks of strace on calls that it tampered with.
+/// The markers that strace appends to the trace lines of calls that it tampered with.
 const MARKS: [&str; 2] = ["(INJECTED)", "(DELAYED)"];
 
 impl SyscallInjector {
-    /// Attaches to the process. From about now on this is injected into these calls, and all of them are recorded in
-    /// the file.
+    /// Attaches strace to `process`. It applies `injection` to the system calls listed in `calls`, and logs all of
+    /// those calls to the file `trace`. This returns without waiting for strace to attach.
     ///
     /// # Errors
-    /// If strace can't be run.
+    /// Fails if strace can't be started.
     pub fn new(process: u32, calls: &str, injection: &str, trace: PathBuf) -> Result<Self, String> {
         let mut command = Command::new("strace");
         command
@@ -39,7 +40,7 @@ impl SyscallInjector {
         Ok(Self { strace: Process::spawn(&mut command)?, trace })
     }
 
-    /// Detaches from the node, and returns how many calls of this name were tampered with.
+    /// Detaches from the process, and returns the number of tampered system calls whose name contains `call`.
     #[must_use]
     pub fn detach(self, call: &str) -> usize {
         let trace = self.trace.clone();
@@ -50,14 +51,14 @@ impl SyscallInjector {
 
 impl Drop for SyscallInjector {
     fn drop(&mut self) {
-        // On SIGTERM strace detaches from the node before it ends.
+        // On SIGTERM, strace detaches from the node before it exits.
         self.strace.signal(Signal::TERM);
         self.strace.wait();
     }
 }
 
 fn count_injected(trace: &Path, call: &str) -> usize {
-    // If strace could not attach there may be no file.
+    // The file may not exist if strace failed to attach.
     let text = fs::read_to_string(trace).unwrap_or_default();
     let is_tampered = |line: &&str| line.contains(call) && MARKS.iter().any(|mark| line.contains(mark));
     text.lines().filter(is_tampered).count()

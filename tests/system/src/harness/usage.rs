@@ -1,54 +1,54 @@
-//! The resources that a process uses, as Linux reports them.
+//! Reads a process's resource usage from Linux's `/proc` file system.
 
 use std::{fs, time::Duration};
 
-/// The memory and the files of a process, and its CPU time since it started.
+/// A sample of a process's memory usage, open file count and cumulative CPU time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// Memory.
+    /// Resident set size of the process, in bytes.
     pub resident_bytes: u64,
-    /// Open files, connections among them.
+    /// Number of open file descriptors, including sockets.
     pub files: u64,
-    /// Precise to 10 ms.
+    /// CPU time used since the process started, with a resolution of 10 ms.
     pub cpu: Duration,
 }
 
-/// Reads the resources of a process.
+/// Returns the current resource usage of the process with the given id.
 ///
 /// # Errors
-/// If the process has ended.
+/// Fails if the process no longer exists.
 pub fn usage(process: u32) -> Result<Usage, String> {
     let statm = read(format!("/proc/{process}/statm"))?;
     let pages: u64 = statm.split_whitespace().nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     Ok(Usage { resident_bytes: pages * rustix::param::page_size() as u64, files: files(process)?, cpu: cpu(process)? })
 }
 
-/// The CPU time of a process since it started, with all threads that it has and had.
+/// Returns the total CPU time that a process has used, including that of threads that have exited.
 ///
 /// # Errors
-/// If the process has ended.
+/// Fails if the process no longer exists.
 pub fn cpu(process: u32) -> Result<Duration, String> {
     let stat = read(format!("/proc/{process}/stat"))?;
-    // User and system time are fields 14 and 15, and the first is the third.
+    // User and system time are fields 14 and 15, and `fields` starts at the third.
     let mut times = fields(&stat).skip(11).take(2);
     let ticks: u64 = times.by_ref().filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     Ok(Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second().max(1)))
 }
 
-/// Whether all threads of a process stand still because a signal or a tracer stopped them.
+/// Returns whether all threads of a process are stopped, by a signal or by a tracer.
 ///
 /// # Errors
-/// If the process has ended.
+/// Fails if the process no longer exists.
 pub fn is_stopped(process: u32) -> Result<bool, String> {
     let directory = format!("/proc/{process}/task");
     let threads = fs::read_dir(&directory).map_err(|error| format!("{directory}: {error}"))?;
-    // A thread that ends meanwhile was not stopped.
+    // A thread that exits in the meantime counts as not stopped.
     let mut states = threads.flatten().map(|thread| fs::read_to_string(thread.path().join("stat")).unwrap_or_default());
     Ok(states.all(|stat| matches!(fields(&stat).next(), Some("T" | "t"))))
 }
 
-/// The fields of `stat` from the third on, the state. They follow the name, which is in parentheses and may hold
-/// anything.
+/// Returns the fields of a `/proc` `stat` file, starting with the third (the state). This skips the process name, which
+/// is in parentheses and can contain any character.
 fn fields(stat: &str) -> impl Iterator<Item = &str> {
     stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace()
 }
@@ -57,8 +57,9 @@ fn read(path: String) -> Result<String, String> {
     fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
 }
 
-/// The number of files that a process has open. Since Linux 6.2 it is the size of the directory. Before, the files are
-/// counted, which for 10,000 takes as long as an honest call may wait.
+/// Returns the number of files that a process has open. Since Linux 6.2, this is the size of its `fd` directory. Older
+/// kernels require listing the directory, which for 10,000 files takes as long as a client call is allowed to in the
+/// `attack` test.
 fn files(process: u32) -> Result<u64, String> {
     let directory = format!("/proc/{process}/fd");
     let told = fs::metadata(&directory).map_err(|error| error.to_string())?.len();

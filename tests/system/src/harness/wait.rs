@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Pause between two looks.
+/// Delay between checks of the awaited condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Calls `look` until it succeeds. It is called at least once, and a call is never cut short.
+/// Calls `check` repeatedly until it succeeds, and returns its result. `check` is called at least once, and a call in
+/// progress is never cancelled.
 ///
 /// # Errors
-/// The last error of `look`, once `patience` has run out.
+/// Returns the last error from `check` once `timeout` has elapsed.
 pub async fn until<T, E>(timeout: Duration, mut check: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let began = Instant::now();
     loop {

@@ -1,7 +1,8 @@
-//! One client of a run. It makes calls, and records each with its full answer.
+//! A client wrapper that records every call and its full response in the run's history.
 //!
-//! A call is recorded before it is made and its answer after it came, so that the recorded interval holds the real one.
-//! If a future is dropped, its call stays without an answer, and the judges assume that it may still take effect.
+//! Each call is recorded before it is sent, and its response after it arrives, so the recorded interval contains the
+//! real one. If a future is dropped, its call remains without a response, and the checkers assume that it may still
+//! take effect.
 
 use std::time::Duration;
 
@@ -15,52 +16,53 @@ use kv_judge::history::{
     Answer, Call, Consistency, Durability, Mode, Name, ObservedEntry, Previous, recorder::Recorder,
 };
 
-/// Bytes of a long value.
+/// Size to which `Caller::unique_value` pads large values.
 const LARGE_VALUE_BYTES: usize = 700;
 
-/// A client with its own number, which makes one call at a time.
+/// A logical client in a run, identified by its number. It makes one call at a time, and records each call in the
+/// history.
 #[derive(Debug)]
 pub struct Caller {
     pub(super) client: Client,
     pub(super) recorder: Recorder,
     number: u64,
     values: u64,
-    /// The end of its keys in the store, which the history leaves out.
+    /// Suffix appended to every key in the store. It is omitted from the history.
     suffix: String,
-    /// Deadline of each call.
+    /// The deadline applied to each of this client's calls.
     pub deadline: Duration,
 }
 
-/// A write that is to be made.
+/// Describes a put or delete for a `Caller` to perform and record.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The key.
+    /// The key to write, without the caller's suffix.
     pub key: String,
-    /// The value, which no other put of the run writes; `None` deletes.
+    /// The value to put, or `None` to delete the key. No two puts in a run may write the same value.
     pub value: Option<String>,
-    /// The condition of the write.
+    /// The precondition that must hold for the write to be applied.
     pub condition: Condition,
-    /// Whether the client asks for the previous entry.
+    /// Whether to request the key's previous entry in the response.
     pub return_previous: bool,
-    /// The moment at which the write may be acknowledged.
+    /// Whether the write is synchronous, or may be acknowledged before it is durable.
     pub mode: Mode,
 }
 
-/// The result of a write, as far as the workloads depend on it.
+/// The result of a write, reduced to the cases that the workloads distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteResult {
-    /// It was done.
+    /// The write was applied.
     Done,
-    /// It was acknowledged asynchronously.
+    /// The write was acknowledged asynchronously. The token can be used to check whether it became durable.
     Accepted(Token),
-    /// Its condition did not hold.
+    /// The write was rejected because its condition didn't hold.
     Conflict,
-    /// It failed for another reason. The history says whether it took effect.
+    /// The write failed for a reason other than a conflict. The history records whether it may have been applied.
     Failed,
 }
 
 impl Caller {
-    /// A client with this number, which no other client of the run may have.
+    /// Creates a recording client. `number` identifies it in the history, and must be unique within the run.
     #[must_use]
     pub fn new(client: Client, recorder: Recorder, number: u64, deadline: Duration) -> Self {
         Self { client, recorder, number, values: 0, suffix: String::new(), deadline }
@@ -70,31 +72,32 @@ impl Caller {
         Self { suffix: suffix.to_owned(), ..self }
     }
 
-    /// A key as the store has it.
+    /// Returns the key that is actually used in the store for `key`, by appending the suffix.
     pub(super) fn stored(&self, key: &str) -> String {
         format!("{key}{}", self.suffix)
     }
 
-    /// Its number.
+    /// Returns the number that identifies this client in the history.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// A text that no other caller of the run makes, and that this one makes only once.
+    /// Returns a string that is unique within the run, made from this client's number and a counter.
     pub fn unique(&mut self) -> String {
         self.values += 1;
         format!("{}.{}", self.number, self.values)
     }
 
-    /// A unique value. Every third is long and repetitive, so that checkpoint files get compressed blocks.
+    /// Returns a value that is unique within the run. Every third value is padded with repetitive data, so that
+    /// checkpoint files contain compressed blocks.
     pub fn unique_value(&mut self) -> String {
         let value = self.unique();
         let bytes = if self.values.is_multiple_of(3) { LARGE_VALUE_BYTES } else { 0 };
         format!("{value:-<bytes$}")
     }
 
-    /// Reads a key: `None` if that failed.
+    /// Reads `key` and records the call. Returns `None` if the read failed, and `Some(None)` if the key doesn't exist.
     pub async fn get(&self, key: &str, consistency: Consistency) -> Option<Option<Entry>> {
         let call = Call::Get { key: Name::of(key.as_bytes()), consistency };
         let asked = match consistency {
@@ -121,7 +124,7 @@ impl Caller {
         }
     }
 
-    /// Makes a write.
+    /// Performs the put or delete described by `change`, and records the call.
     pub async fn write(&self, change: &Change) -> WriteResult {
         let call = Call::Write {
             key: Name::of(change.key.as_bytes()),
@@ -165,7 +168,7 @@ impl Caller {
                     self.client.delete(self.stored(&change.key)).durability(durability).deadline(self.deadline);
                 delete = match change.condition {
                     Condition::Always => delete,
-                    // A delete has no condition for an absent key. Revision 0 has the same meaning.
+                    // Deletes have no if-absent condition, but requiring revision 0 is equivalent.
                     Condition::Absent => delete.if_revision(Revision(0)),
                     Condition::RevisionIs(revision) => delete.if_revision(revision),
                 };
@@ -174,7 +177,7 @@ impl Caller {
         }
     }
 
-    /// Asks whether an async write became durable.
+    /// Waits to learn whether the async write with this `token` became durable, and records the result.
     pub async fn wait_durable(&self, token: Token) {
         let recorded = self.recorder.invoke(self.number, &Call::WaitDurable { token });
         let answer = match self.client.wait_durable(token).deadline(self.deadline).await {
@@ -198,7 +201,8 @@ fn written(receipt: &Receipt) -> (Answer, WriteResult) {
             (Answer::Written { revision, previous, token }, WriteResult::Done)
         }
         (None, Some(token)) => (Answer::Accepted { token }, WriteResult::Accepted(token)),
-        // An acknowledgement without a place in the log or a revision can't be judged, so it counts as unknown.
+        // An acknowledgement with neither a log position nor a revision can't be checked, so treat its outcome as
+        // unknown.
         (None, None) => (
             Answer::Failed { kind: ErrorKind::Internal, outcome: Outcome::Unknown, current: None },
             WriteResult::Failed,
@@ -210,11 +214,11 @@ fn seen(entry: &Entry) -> ObservedEntry {
     ObservedEntry { revision: entry.revision, value: value(&entry.value) }
 }
 
-/// The value of an entry that was read.
+/// Converts a value read from the store to its representation in the history.
 pub(super) fn value(bytes: &[u8]) -> Name {
     match std::str::from_utf8(bytes) {
         Ok(text) => Name::untruncated(text),
-        // No client wrote this: the judges refuse it as a value that was never written.
+        // The clients only write UTF-8, so the checkers will reject this as a value that was never written.
         Err(_) => Name::of(bytes),
     }
 }
@@ -240,7 +244,7 @@ fn failed(error: &Error) -> Answer {
         kv_client::Outcome::NotApplied => Outcome::NotApplied,
         kv_client::Outcome::Unknown => Outcome::Unknown,
     };
-    // The client does not report the revision of an absent key, which is 0.
+    // The client doesn't report a revision for an absent key, so default to 0.
     let current = (kind == ErrorKind::Conflict).then(|| error.current().unwrap_or_default());
     Answer::Failed { kind, outcome, current }
 }

@@ -1,7 +1,8 @@
-//! The drill: a backup is taken among transactions over shards, restored into another cluster, and judged there.
+//! A backup and restore drill. It takes a backup while cross-shard transactions are running, restores it to another
+//! cluster, and checks the data there.
 //!
-//! Each transaction writes its number to new keys. The restored cluster must have all of a transaction or nothing, and
-//! every one that was acknowledged before the backup began.
+//! Each transaction writes its own number to several new keys. The restored cluster must contain each transaction
+//! either completely or not at all, and must contain every transaction that was acknowledged before the backup started.
 
 use std::{
     cell::{Cell, RefCell},
@@ -17,27 +18,28 @@ use kv_client::{
 };
 use tokio::time::sleep;
 
-/// Number of tasks that write.
+/// Number of tasks that run transactions during the backup.
 const WRITERS: usize = 4;
-/// Number of keys of a transaction.
+/// Number of keys that each transaction writes.
 const KEYS: usize = 4;
-/// Number of transactions that must succeed before the backup begins.
+/// Number of transactions that must succeed before the backup starts.
 const TRANSACTIONS_BEFORE_BACKUP: usize = 16;
 
-/// A backup, and what it must have.
+/// A backup taken under load, together with the transactions that it must contain.
 #[derive(Debug)]
 pub struct Drill {
-    /// The backup.
+    /// The backup that the drill took.
     pub backup: Backup,
     prefix: String,
     acknowledged: BTreeSet<u64>,
 }
 
 impl Drill {
-    /// Takes a backup while transactions write keys with a prefix, which must be new. The store keeps two backups.
+    /// Takes a backup while concurrent transactions write keys under `prefix`, which must not have been used before.
+    /// Only the two newest backups are kept in `store`.
     ///
     /// # Errors
-    /// If the first transactions fail, or the backup does.
+    /// Fails if one of the initial transactions or the backup fails.
     pub async fn back_up(client: &Client, store: &Store, prefix: &str) -> backup::Result<Self> {
         let next = Cell::new(0);
         let acknowledged = RefCell::new(BTreeSet::new());
@@ -58,7 +60,7 @@ impl Drill {
             for _ in 0..TRANSACTIONS_BEFORE_BACKUP {
                 write().await?;
             }
-            // Only transactions that were acknowledged before the backup began must be in it.
+            // The backup only has to contain the transactions that were acknowledged before it started.
             let acknowledged = acknowledged.borrow().clone();
             let mut options = BackupOptions::default();
             options.keep = NonZeroUsize::new(2);
@@ -72,10 +74,10 @@ impl Drill {
         }
     }
 
-    /// Restores the backup into an empty cluster and judges that. Returns the number of transactions that it has.
+    /// Restores the backup to an empty cluster and checks the restored data. Returns the number of transactions found.
     ///
     /// # Errors
-    /// `Damaged` if the backup is wrong. Others if the restore fails.
+    /// Fails with `Damaged` if the backup is incorrect, or with another error if the restore fails.
     pub async fn restore(&self, client: &Client, store: &Store) -> backup::Result<usize> {
         store.verify(&self.backup).await?.restore(client).await?;
         let entries = client.scan_prefix(&self.prefix).stream();
@@ -85,7 +87,8 @@ impl Drill {
     }
 }
 
-/// `found` has the value of each restored key.
+/// Checks that every `acknowledged` transaction was restored and that none was restored partially, and returns the
+/// number of restored transactions. `found` holds the value of each restored key, which is its transaction's number.
 fn judge(acknowledged: &BTreeSet<u64>, found: &[u64]) -> Result<usize, String> {
     let mut counts: BTreeMap<_, _> = acknowledged.iter().map(|number| (number, 0)).collect();
     found.iter().for_each(|number| *counts.entry(number).or_default() += 1);

@@ -1,7 +1,8 @@
-//! The workload `transactions`: appends to lists in several shards, and every way to read them at one moment.
+//! The `transactions` workload, which appends to lists in several shards and reads them with every method that returns
+//! a consistent view.
 //!
-//! A list is stored as its elements joined by commas. kv has no append, so an interactive transaction reads the list and
-//! writes it back. [`kv_judge::checkers::appends`] judges the history.
+//! A list is stored as its comma-separated elements. kv has no append operation, so an interactive transaction reads
+//! the list and writes it back. [`kv_judge::checkers::appends`] checks the history.
 
 use std::sync::atomic::Ordering;
 
@@ -13,26 +14,26 @@ use kv_judge::history::{
 
 use super::{Caller, SharedState};
 
-/// The beginning of all keys.
+/// The prefix of all keys in the `transactions` workload.
 pub(super) const PREFIX: &str = "transactions/";
-/// After so many appends for each key on average, the tasks turn to new keys. So lists stay short.
+/// Average number of appends per key after which the tasks switch to a fresh set of keys. This keeps the lists short.
 const APPENDS_PER_KEY: u64 = 32;
 /// Maximum number of steps in a transaction.
 const STEPS_MAX: usize = 4;
 
-/// The call that carries out a transaction. All but the first only read.
+/// The client API used to execute a transaction. Only `Interactive` can write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Method {
     Interactive,
     OneRequest,
     Snapshot,
-    /// For a single step.
+    /// A plain get, for a transaction that consists of a single read.
     Get,
 }
 
-/// Makes one random transaction.
+/// Generates a random transaction, executes it, and records it in the history.
 pub(super) async fn transact(common: &SharedState, caller: &Caller, random: &mut fastrand::Rng) {
-    // Snapshots are rare, since each pauses the writes of all shards.
+    // Take snapshots rarely, because each one pauses writes on all shards.
     let method = match random.u8(..20) {
         0 => Method::Snapshot,
         1..4 => Method::OneRequest,
@@ -60,7 +61,8 @@ pub(super) async fn transact(common: &SharedState, caller: &Caller, random: &mut
 }
 
 impl Caller {
-    /// Makes and records a transaction. Returns whether it is known to have committed.
+    /// Executes `steps` as one transaction using `method`, and records it in the history. Returns whether it is known
+    /// to have committed.
     pub(super) async fn transact(&self, method: Method, steps: &[Step]) -> bool {
         let recorded = self.recorder.invoke_transaction(self.number(), steps);
         let result = self.send_steps(method, steps).await;
@@ -104,7 +106,7 @@ impl Caller {
     }
 }
 
-/// One round of an interactive transaction. Returns what each step found.
+/// Runs one attempt of an interactive transaction. Returns the entry that each step read.
 async fn interact(txn: Txn, keys: &[String], steps: &[Step]) -> Result<Vec<Option<Entry>>> {
     let mut entries = Vec::new();
     for (key, step) in keys.iter().zip(steps) {

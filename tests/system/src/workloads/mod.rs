@@ -1,20 +1,21 @@
-//! The workloads of clients in a run on a real cluster. Each allows a proof about its answers.
+//! Client workloads for runs on a real cluster. Each is designed so that its responses can be checked for correctness.
 //!
 //! | Workload | What its tasks do |
 //! |---|---|
-//! | `register` | read a key, write it by compare-and-set on the revision that was read, or unconditionally |
-//! | `append` | read a list, write it with one more element, by compare-and-set: one list a key |
-//! | `counter` | read a count, write one more, by compare-and-set |
-//! | `mix` | puts, deletes, puts of absent keys, previous entries |
-//! | `sessions` | writes with so little time that many end unanswered while the client still sends them; then the same key again |
-//! | `async` | writes that are acknowledged early, some with `wait_durable` at once, some later, some never |
-//! | `transactions` | append to [`lists`] in several shards, and read them by transactions and snapshots |
+//! | `register` | read a key, and write it either unconditionally or with a compare-and-set on the revision that was read |
+//! | `append` | read a list, and write it back with one more element using compare-and-set; each key holds one list |
+//! | `counter` | read a counter, and increment it using compare-and-set |
+//! | `mix` | puts, deletes, put-if-absent, and writes that return the previous entry |
+//! | `sessions` | write with such short deadlines that many calls time out while still being sent, then use the same key again |
+//! | `async` | write asynchronously, and call `wait_durable` immediately, later or never |
+//! | `transactions` | append to [`lists`] in several shards, and read them with transactions and snapshots |
 //!
-//! The first six also read: most reads are linearizable, the others stale or bounded. Every call is recorded, and no two
-//! puts of a run write the same value. A task has one call open at a time, so only calls of different tasks overlap.
+//! The first six also perform reads. Most are linearizable, and the rest are stale or have bounded staleness. Every
+//! call is recorded, and no two puts in a run write the same value. Each task has one call in flight at a time, so only
+//! calls from different tasks overlap.
 //!
-//! *Caveat*: the keys are few and busy, since wrong orders are most likely there. These workloads do not test a store
-//! with a million keys.
+//! *Caveat*: the workloads use a few hot keys, because that is where ordering bugs are most likely. They don't test a
+//! store with a million keys.
 
 mod caller;
 pub mod data;
@@ -40,40 +41,42 @@ pub use caller::{Caller, Change, WriteResult};
 
 use kv_judge::history::{Consistency, Name, recorder::Recorder, transactions::Step};
 
-/// How often a final read is tried. The cluster is whole then, so a read that fails this often is an error of the
-/// store.
+/// Maximum number of attempts for each final read. The cluster is healthy by then, so repeated failures indicate a bug
+/// in the store.
 const FINAL_READ_ATTEMPTS: u32 = 3;
 
-/// After this many keys that could not be read, the others are not tried, since the cluster does not serve.
+/// Number of unreadable keys after which the final reads skip the remaining keys, since the cluster is evidently
+/// unavailable.
 const UNREAD_MAX: usize = 3;
 
-/// Among other workloads, `transactions` gets so many further tasks. Its share may be one, which races with nobody.
+/// Number of extra tasks for the `transactions` workload when it runs alongside others. Otherwise it might get a single
+/// task, which would have nothing to race with.
 const FURTHER_TRANSACTION_TASKS: usize = 5;
 
-/// A kind of load.
+/// A client workload whose calls are recorded in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
-    /// A register with compare-and-set.
+    /// Reads and writes registers, mostly with compare-and-set.
     Register,
-    /// Append to a list.
+    /// Appends elements to lists with compare-and-set.
     Append,
-    /// A counter.
+    /// Increments counters with compare-and-set.
     Counter,
-    /// Puts and deletes of all kinds.
+    /// Mixes reads with conditional and unconditional puts and deletes.
     Mix,
-    /// Writes whose time is up before they are answered.
+    /// Writes with deadlines so short that calls often time out before the response arrives.
     Sessions,
-    /// Asynchronous writes.
+    /// Writes asynchronously, and checks the durability of some writes.
     Async,
-    /// Transactions and snapshots over several shards.
+    /// Runs transactions and snapshots that span several shards.
     Transactions,
 }
 
 impl Workload {
-    /// All on single keys, which every release serves.
+    /// All single-key workloads, which every release supports. This excludes `Transactions`.
     pub const ALL: [Self; 6] = [Self::Register, Self::Append, Self::Counter, Self::Mix, Self::Sessions, Self::Async];
 
-    /// Its name.
+    /// Returns the workload's name, as used on the command line and as its key prefix.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -87,10 +90,10 @@ impl Workload {
         }
     }
 
-    /// Those of these names, joined by commas. `all` and `mixed` stand for [`Self::ALL`].
+    /// Parses a comma-separated list of workload names. `all` and `mixed` both expand to [`Self::ALL`].
     ///
     /// # Errors
-    /// If a name is unknown.
+    /// Fails if a name is unknown.
     pub fn named(names: &str) -> Result<Vec<Self>, String> {
         let known = || Self::ALL.into_iter().chain([Self::Transactions]);
         let mut workloads = Vec::new();
@@ -114,28 +117,28 @@ impl fmt::Display for Workload {
     }
 }
 
-/// The size of a load.
+/// Configures which workloads run, and how much load they generate.
 #[derive(Clone, Debug)]
 pub struct LoadConfig {
-    /// The workloads. The tasks take them in turn.
+    /// The workloads to run. They are assigned to the tasks in round-robin order.
     pub workloads: Vec<Workload>,
-    /// Number of tasks.
+    /// Number of concurrent tasks, across all workloads.
     pub tasks: usize,
-    /// Number of keys of each workload.
+    /// Number of keys that each workload uses at a time.
     pub keys: u64,
-    /// Average pause of a task between two calls.
+    /// Average delay between a task's calls.
     pub pause: Duration,
-    /// Default deadline of a call.
+    /// Default deadline for each call.
     pub deadline: Duration,
-    /// Seconds after which the tasks turn to new keys, so that the search for the order of a key's operations stays
-    /// short in a long run.
+    /// Interval at which the tasks switch to a fresh set of keys, in seconds. This keeps the linearizability search for
+    /// each key fast in long runs.
     pub key_secs: u64,
-    /// The seed of the tasks' choices.
+    /// Seed for the tasks' random choices.
     pub seed: u64,
 }
 
 impl LoadConfig {
-    /// The workload of each task.
+    /// Returns the workload that each task runs, indexed by task number.
     fn assignments(&self) -> Vec<Workload> {
         let mut tasks: Vec<_> = self.workloads.iter().copied().cycle().take(self.tasks).collect();
         if self.workloads.len() > 1 && self.workloads.contains(&Workload::Transactions) {
@@ -145,7 +148,7 @@ impl LoadConfig {
     }
 }
 
-/// A load that runs.
+/// A handle to the running workload tasks, which record their calls in a history.
 #[derive(Debug)]
 pub struct Load {
     recorder: Recorder,
@@ -155,28 +158,30 @@ pub struct Load {
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// The state that the tasks share.
+/// State shared by all tasks of a `Load`.
 #[derive(Debug)]
 struct SharedState {
     config: LoadConfig,
     recorder: Recorder,
     is_stopping: AtomicBool,
-    /// All keys that were written.
+    /// All keys that the run has tried to write, without their suffix.
     keys: Mutex<BTreeSet<String>>,
-    /// The next element for a list of `transactions`.
+    /// The next unique list element for the `transactions` workload to append.
     elements: AtomicI64,
-    /// The number of snapshots that `transactions` has read.
+    /// Number of snapshots that the `transactions` workload read successfully.
     snapshots: AtomicU64,
 }
 
 impl Load {
-    /// Starts the tasks on these clients, in turn. Must be called in a runtime of Tokio.
+    /// Spawns the workload tasks, assigning `clients` to them in round-robin order. Must be called from within a Tokio
+    /// runtime.
     #[must_use]
     pub fn start(clients: &[Client], recorder: &Recorder, config: &LoadConfig) -> Self {
         Self::start_with_suffix(clients, recorder, config, "")
     }
 
-    /// The same on a cluster that has other keys. In the store, but not in the history, each key ends with `suffix`.
+    /// Like [`Self::start`], but appends `suffix` to every key in the store, to avoid collisions on a cluster that has
+    /// other data. The history omits the suffix.
     #[must_use]
     pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, config: &LoadConfig, suffix: &str) -> Self {
         let common = Arc::new(SharedState {
@@ -201,10 +206,10 @@ impl Load {
         }
     }
 
-    /// Stops the tasks, each after its current call.
+    /// Stops all tasks, and waits for their current calls to finish.
     ///
     /// # Errors
-    /// If a task panicked.
+    /// Fails if a task panicked.
     pub async fn stop(&mut self) -> Result<(), String> {
         self.common.is_stopping.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
@@ -213,28 +218,29 @@ impl Load {
         Ok(())
     }
 
-    /// Adds a key that another client wrote, so that the final reads include it.
+    /// Registers a key that was written by another client, so that the final reads include it.
     pub fn also_written(&self, key: &str) {
         self.common.written(key);
     }
 
-    /// The number of snapshots that were read, if a workload takes any.
+    /// Returns the number of snapshots read so far, or `None` if none of the workloads takes snapshots.
     #[must_use]
     pub fn snapshots(&self) -> Option<u64> {
         let takes_any = self.common.config.workloads.contains(&Workload::Transactions);
         takes_any.then(|| self.common.snapshots.load(Ordering::Relaxed))
     }
 
-    /// The keys that puts and deletes have written so far. Only these may be read by a recorded get.
+    /// Returns the keys written so far by single-key puts and deletes. Recorded gets may only read these keys, not the
+    /// lists of the `transactions` workload.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
         self.all_keys().into_iter().filter(|key| !key.starts_with(lists::PREFIX)).collect()
     }
 
-    /// Deletes the keys that the load has written, and no others.
+    /// Deletes the keys that the workloads wrote, and nothing else.
     ///
     /// # Errors
-    /// If a delete fails.
+    /// Fails if a delete fails.
     pub async fn clear(&self, client: &Client) -> kv_client::Result<()> {
         for key in self.all_keys() {
             client.delete(key + &self.suffix).await?;
@@ -246,10 +252,10 @@ impl Load {
         self.common.keys.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
-    /// Reads every written key linearizably with this client. Returns the number of keys, and those that could not be
-    /// read.
+    /// Reads every written key linearizably with `client`, and records the reads. Returns the total number of keys, and
+    /// the keys that couldn't be read.
     ///
-    /// Stop the tasks before, and wait until the cluster is whole.
+    /// Only call this after the tasks are stopped and the cluster is healthy.
     pub async fn final_reads(&self, client: Client) -> (usize, Vec<String>) {
         self.recorder.final_reads();
         let number = self.common.config.assignments().len() as u64;
@@ -275,7 +281,8 @@ impl Load {
     }
 }
 
-/// Reads a key in the form that its checker knows, and returns whether that succeeded.
+/// Reads `key`, and records the read in the form that the key's checker expects: as a transaction or as a get. Returns
+/// whether the read succeeded.
 async fn final_read(caller: &Caller, key: &str) -> bool {
     if key.starts_with(lists::PREFIX) {
         return caller.transact(lists::Method::Get, &[Step::Read(Name::untruncated(key), Vec::new())]).await;
@@ -308,7 +315,7 @@ mod tests {
 
     use super::*;
 
-    /// Begins a run in a directory.
+    /// Creates a recorder that writes a new history file in `directory`.
     fn recorder(directory: &std::path::Path) -> Recorder {
         Recorder::start(&directory.join("run.jsonl"), &RunMetadata::default()).unwrap()
     }

@@ -1,7 +1,8 @@
-//! Reads that one node answers from its own replicas, recorded like those of any client.
+//! Reads that one specific node must serve from its own replicas. They are recorded in the history like any other
+//! client's reads.
 //!
-//! kv-client would ask any suitable node. A node whose files were damaged has to prove that it holds the same data as
-//! the others.
+//! kv-client would send a read to any suitable node, but a node whose files were corrupted has to show that it holds
+//! the same data as the others.
 
 use std::time::Duration;
 
@@ -18,12 +19,13 @@ use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use super::caller::{micros, value};
 
-/// Maximum age of an answer.
+/// Maximum staleness allowed for the bounded reads.
 const AGE_MAX: Duration = Duration::from_millis(500);
-/// Time for each read.
+/// Timeout for each read.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads every key at the node of this channel, as client `number`. Returns the keys that it did not answer, each with the reason.
+/// Reads each of `keys` from the local replicas of the node behind `channel`, and records the reads as client `number`.
+/// Returns the keys that couldn't be read, each with its error message.
 pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &[String]) -> Vec<(String, String)> {
     let mut client = KvClient::new(channel);
 
@@ -35,7 +37,7 @@ pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &
             age_ms_max: u64::try_from(AGE_MAX.as_millis()).unwrap_or(u64::MAX),
         });
         request.set_timeout(READ_TIMEOUT);
-        // Without this the node may pass the call on to a node that is better placed.
+        // Without this header, the node may forward the read to a more suitable node.
         request.metadata_mut().insert(HERE_ONLY, MetadataValue::from(0_u64));
 
         let call = Call::Get { key: Name::of(key.as_bytes()), consistency: Consistency::Bounded(micros(AGE_MAX)) };
@@ -44,7 +46,7 @@ pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &
             Ok(response) => read(&response.into_inner()),
             Err(status) => {
                 unanswered.push((key.clone(), status.message().to_owned()));
-                // A read has no effect, so the kind of its error decides nothing.
+                // Reads have no side effects, so the error kind doesn't matter to the checkers.
                 Answer::Failed { kind: ErrorKind::Internal, outcome: Outcome::NotApplied, current: None }
             }
         };

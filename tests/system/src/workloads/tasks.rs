@@ -1,4 +1,4 @@
-//! The loop of one task of each workload.
+//! The main loop of a workload task, and the operations of each single-key workload.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -12,17 +12,18 @@ use tokio::time::sleep;
 
 use super::{Caller, Change, SharedState, Workload, WriteResult, lists};
 
-/// Maximum number of elements in a list, since each append writes all of them.
+/// Maximum number of elements in a list. It is limited because each append rewrites the whole list.
 const LIST_ELEMENTS_MAX: usize = 60;
-/// The range of ages that bounded reads ask for, in milliseconds.
+/// Range from which the maximum staleness of a bounded read is chosen, in milliseconds.
 const BOUNDED_MS: std::ops::Range<u64> = 20..2_000;
-/// Deadlines of the writes of `sessions`, in milliseconds. They are about as long as a write takes, so that some are
-/// answered in time.
+/// Range of write deadlines in the `sessions` workload, in milliseconds. They are close to the typical write latency,
+/// so that only some writes complete in time.
 const SHORT_DEADLINE_MS: std::ops::Range<u64> = 1..40;
-/// Maximum number of tokens that the `async` workload keeps to ask about later. More replace the oldest.
+/// Maximum number of async write tokens that a task keeps in order to check their durability later. Beyond that, the
+/// oldest is evicted.
 const TOKENS_KEPT: usize = 16;
 
-/// Runs until the load is stopped.
+/// Runs one task of `workload` in a loop, until the load is stopped.
 pub(super) async fn run(common: Arc<SharedState>, workload: Workload, caller: Caller) {
     let number = caller.number();
     let random = fastrand::Rng::with_seed(common.config.seed ^ (number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -50,7 +51,7 @@ struct Task {
 }
 
 impl Task {
-    /// One of the keys that are in use now.
+    /// Returns a random key from the workload's current set of keys.
     fn key(&mut self) -> String {
         let age = self.common.recorder.micros() / 1_000_000 / self.common.config.key_secs.max(1);
         format!("{}/{age}/{}", self.workload, self.random.u64(0..self.common.config.keys.max(1)))
@@ -64,7 +65,7 @@ impl Task {
         }
     }
 
-    /// A read that is linearizable in seven of ten cases.
+    /// Reads `key` with a random consistency level, which is linearizable seven times out of ten.
     async fn read(&mut self, key: &str) -> Option<Option<Entry>> {
         let consistency = match self.random.u8(0..20) {
             0..14 => Consistency::Linearizable,
@@ -89,7 +90,7 @@ impl Task {
         }
     }
 
-    /// Puts a value if the key still holds what was read.
+    /// Puts `value` with a compare-and-set on the revision of `read`, or on the key being absent if `read` is `None`.
     async fn replace(&mut self, key: &str, read: Option<&Entry>, value: String) -> WriteResult {
         let condition = Condition::RevisionIs(read.map_or(Revision(0), |entry| entry.revision));
         self.write(Change { value: Some(value), condition, ..self.plain(key) }).await
@@ -113,7 +114,7 @@ impl Task {
                 self.read(&key).await;
             }
             _ => {
-                // This may be the value of a stale read. Then the write must conflict.
+                // The read may be stale, in which case the write must fail with a conflict.
                 if let Some(read) = self.read(&key).await {
                     let value = self.caller.unique_value();
                     self.replace(&key, read.as_ref(), value).await;

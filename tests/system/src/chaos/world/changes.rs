@@ -1,7 +1,7 @@
-//! Sends operations to the cluster and follows them, for the nemeses that change members and shards.
+//! Requests cluster changes and waits for them to complete, for the nemeses that change membership or split shards.
 //!
-//! Other faults may delay a change for as long as they go on. It has failed once no fault was made for [`FAULT_FREE_TIMEOUT`],
-//! which is so at the end of a run at the latest.
+//! Other faults can delay a change indefinitely. A change therefore only fails once no fault has been injected for
+//! [`FAULT_FREE_TIMEOUT`], which happens at the end of the run at the latest.
 
 use std::{
     cell::RefCell,
@@ -21,52 +21,55 @@ use tokio::{
 
 use super::World;
 
-/// A change must be carried out within this time without a further fault.
+/// Maximum time for a cluster change to complete, measured from the most recent fault.
 const FAULT_FREE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Pause between two looks.
+/// Interval between polls of the cluster layout.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Longest wait for an answer to an operation.
+/// Timeout for a request to change a node's state.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The changes that are under way.
+/// Coordinates the membership changes that nemeses have in progress.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// Held while a node leaves. Shards may have two replicas meanwhile, and would not bear the loss of a disk.
+    /// Held while a node is leaving. During that time shards may have only two replicas, and couldn't survive the loss
+    /// of a disk.
     pub(crate) leaving: Mutex<()>,
-    /// Nodes whose standing a nemesis is changing. No other nemesis sends operations about them.
+    /// Nodes whose member state a nemesis is currently changing. Other nemeses must not request changes to them.
     requested: RefCell<BTreeSet<usize>>,
 }
 
-/// A change that is followed.
+/// Tracks one membership or shard change while a nemesis waits for it to complete.
 pub(crate) struct Change<'a> {
     world: &'a World,
-    /// The node that is reserved for it.
+    /// The node that this change has reserved, if any.
     node: Option<usize>,
-    /// The number of faults of the run, and when it last grew.
+    /// The run's total fault count at the last poll, and the time at which it last increased.
     last_fault: (u64, Instant),
-    /// The time that it may take without a further fault.
+    /// Maximum time that the change may take after the most recent fault.
     time_limit: Duration,
-    /// The number of operations so far. Each goes to another node than the one before.
+    /// Number of requests sent so far. It is used to send each request to a different node than the previous one.
     operations: usize,
-    /// The reason why the last operation was not taken.
+    /// The error from the most recent request, if it failed.
     refused: Option<String>,
 }
 
-/// The layout, if members and shards can change: the cluster has the level for that, and no node stays out.
+/// Returns the cluster layout if membership changes and splits are currently possible: the cluster's level supports
+/// them, no node is permanently down, and the run isn't stopping.
 pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     let layout = world.layout().await.ok()?;
     let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;
     (has_level && world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
 }
 
-/// Records a change, or that it was not carried out in time. That ends the run: its members are not known then.
+/// Records a completed change as a fault, and returns whether it completed. A change that failed or timed out is
+/// recorded as a missed deadline and stops the run, because the membership is then unknown.
 pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done: Result<String, String>) -> bool {
     match done {
         Ok(detail) => {
             world.record(name, from, nodes, detail);
             return true;
         }
-        // A node that stays out can hold a change up for ever.
+        // A node that is permanently down can block a change forever.
         Err(_) if !world.permanently_down.borrow().is_empty() => {}
         Err(why) => {
             world.record_missed_deadline(format!("{name}: {why}"));
@@ -76,7 +79,8 @@ pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done
     false
 }
 
-/// Waits until no change is under way, the hosts are exactly the processes that run, and all their members have joined.
+/// Waits until the membership is stable: no change is in progress, the cluster's hosts are exactly the running
+/// processes, and all of their members have joined.
 pub(crate) async fn settle(world: &World) -> Result<(), String> {
     let mut change = Change::new(world);
     let ids: BTreeSet<_> = world.nodes().into_iter().map(|node| world.cluster.borrow().id(node)).collect();
@@ -98,7 +102,7 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
 }
 
 impl<'a> Change<'a> {
-    /// A change that reserves no node.
+    /// Starts tracking a change that doesn't reserve any node.
     pub(crate) fn new(world: &'a World) -> Self {
         Self {
             world,
@@ -110,23 +114,25 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Allows time for a pause that the cluster makes on purpose.
+    /// Extends the change's time limit by `pause`, to allow for a deliberate delay in the cluster.
     pub(crate) fn after(mut self, pause: Duration) -> Self {
         self.time_limit += pause;
         self
     }
 
-    /// A change of a node; `None` if another one is under way.
+    /// Starts tracking a change to `node`, and reserves the node for it. Returns `None` if another change to that node
+    /// is in progress.
     pub(crate) fn of(world: &'a World, node: usize) -> Option<Self> {
         let mut change = Self::new(world);
         change.node = Some(world.changes.requested.borrow_mut().insert(node).then_some(node)?);
         Some(change)
     }
 
-    /// The layout after a short pause.
+    /// Sleeps for one poll interval, then returns the current cluster layout.
     ///
     /// # Errors
-    /// The time for `aim` is over.
+    /// Fails if the layout can't be fetched or the change's time limit has expired. `aim` describes the awaited
+    /// condition in the error message.
     pub(crate) async fn poll(&mut self, aim: &str) -> Result<Layout, String> {
         sleep(POLL_INTERVAL).await;
         let layout = self.world.layout().await?;
@@ -139,7 +145,8 @@ impl<'a> Change<'a> {
             let seen: Vec<_> = nodes.chain(layout.sentences()).chain(self.refused.take()).collect();
             return Err(format!("waited {:?} without a fault until {aim}: {}", self.time_limit, seen.join("; ")));
         }
-        // An operation to drain that lay at a stopped node can take effect after it was cancelled.
+        // A drain request that was queued at a paused node can take effect after the drain was cancelled, so cancel it
+        // again.
         for node in layout.nodes.iter().filter(|node| node.standing == Standing::Draining) {
             let number = self.world.cluster.borrow().node_of(node.node.0);
             if number.is_some_and(|number| !self.world.changes.requested.borrow().contains(&number)) {
@@ -149,7 +156,7 @@ impl<'a> Change<'a> {
         Ok(layout)
     }
 
-    /// Requests another standing of a node, once. Returns whether the cluster has recorded it.
+    /// Sends a single request to change a node's member state to `standing`. Returns whether the cluster accepted it.
     pub(crate) async fn request(&mut self, node: NodeId, standing: v1::Standing) -> bool {
         let nodes = self.world.nodes();
         self.operations += 1;

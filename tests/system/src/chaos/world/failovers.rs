@@ -1,20 +1,22 @@
-//! How long the cluster took to get past a failed node. Only faults that met a whole cluster, and no other fault, count.
+//! Failover time measurements. A fault is only measured if it hit a healthy cluster while no other fault was active.
 
 use std::time::Duration;
 
-/// The measured times of a run.
+/// The failover times that were measured during a run.
 #[derive(Debug, Default)]
 pub(crate) struct Failovers {
-    /// After each kill of the busiest node: for each shard that it led, the time until a write to it succeeded.
+    /// One entry per kill of the busiest node, with the time until a write succeeded for each shard that the node led.
     pub(crate) kills: Vec<Vec<Duration>>,
-    /// The same after it was stopped.
+    /// One entry per pause (SIGSTOP) of the busiest node, with the time until a write succeeded for each shard that the
+    /// node led.
     pub(crate) freezes: Vec<Vec<Duration>>,
-    /// The time from the first slow sync of a node until it led no shard.
+    /// One entry per slow disk fault, with the time from when the node's syncs became slow until it no longer led any
+    /// shard.
     pub(crate) slow_nodes: Vec<Duration>,
 }
 
 impl Failovers {
-    /// Prints a line for each kind of time that was measured.
+    /// Prints the p50, p99 and maximum of each kind of failover time that was measured.
     pub(crate) fn print(&self) {
         for (fault, rounds) in [("a kill", &self.kills), ("a freeze", &self.freezes)] {
             let first = rounds.iter().filter_map(|waits| waits.iter().min().copied());

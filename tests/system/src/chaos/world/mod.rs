@@ -1,4 +1,5 @@
-//! The state that the nemeses of a run share: the cluster, the nodes under a fault, and the results.
+//! The state shared by all nemeses in a run: the cluster, the nodes that currently have a fault, and the results so
+//! far.
 
 pub(crate) mod arcs;
 pub(crate) mod changes;
@@ -45,83 +46,87 @@ use crate::{
     },
 };
 
-/// Deadline of a write that tests when a shard takes writes again.
+/// Deadline for a probe, a write that measures how long a shard takes to accept writes again.
 const PROBE_DEADLINE: Duration = Duration::from_secs(20);
-/// A fault is checked by itself only if the cluster is whole before it. This is the longest wait for that.
+/// Maximum time to wait for a healthy cluster before injecting a fault. The fault's effect is only checked in isolation
+/// if the cluster was healthy beforehand.
 const SOLE_FAULT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Replicas that each shard must have.
+/// Number of replicas that every shard must have.
 pub(crate) const REPLICAS: usize = 3;
-/// Callers that do not belong to the load have numbers from here on.
+/// Base for the client numbers of probes, which keeps them distinct from the workloads' client numbers.
 const PROBES_FROM: u64 = 100_000;
-/// Pause between two looks at the cluster.
+/// Interval at which a waiting nemesis checks whether the run is stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A run as nemeses see it.
+/// The shared state of a chaos run, through which the nemeses control the cluster and record their faults.
 pub(crate) struct World {
-    /// The user's command, once it is started. It is dropped before the cluster.
+    /// The user's application, once it has started. It is declared first so that it is dropped before the cluster.
     pub(crate) application: OnceCell<Application>,
-    /// The copies of it that stand still.
+    /// The numbers of the application copies that are currently paused.
     pub(crate) paused_copies: RefCell<Vec<usize>>,
-    /// The start and the length of their pause.
+    /// Start time and length of the current application pause, if there is one.
     pub(crate) pause: Cell<Option<(Instant, Duration)>>,
     pub(crate) cluster: RefCell<Cluster>,
     pub(crate) links: Links,
     pub(crate) network: Option<Network>,
     pub(crate) recorder: Recorder,
-    /// For probes, and for the status of the cluster.
+    /// The admin client, used for probe writes and for querying the cluster status.
     pub(crate) client: Client,
     pub(crate) load: RefCell<Option<Load>>,
-    /// The workloads of `--data` while they run, and their findings afterwards.
+    /// The invariant-checking workloads, such as those of `--data`, while they are running. Their results are then
+    /// stored in `findings`.
     pub(crate) data: RefCell<Option<DataLoad>>,
     pub(crate) findings: RefCell<Vec<Finding>>,
-    /// The shards, as of the last status.
+    /// The shards and their arcs of the ring, as of the most recent status query.
     pub(crate) arcs: RefCell<Arcs>,
     pub(crate) changes: Changes,
-    /// Set when no more faults may begin.
+    /// Whether the run is stopping, in which case no new faults may start.
     pub(crate) is_stopping: Cell<bool>,
-    /// Nodes under a fault of their process or disk. A node has only one such fault at a time.
+    /// Nodes that a nemesis has reserved for a process or disk fault. A node can only have one such fault at a time.
     reserved: RefCell<BTreeSet<usize>>,
-    /// Nodes that may end by themselves now.
+    /// Nodes that are currently allowed to exit without that being a violation.
     pub(crate) may_exit: RefCell<BTreeSet<usize>>,
-    /// Nodes that stay out for the rest of the run.
+    /// Nodes that stay down for the rest of the run.
     pub(crate) permanently_down: RefCell<BTreeSet<usize>>,
-    /// How many faults of each name were made.
+    /// Number of faults injected so far, by fault name.
     pub(crate) faults: RefCell<BTreeMap<String, u64>>,
-    /// When the earliest of these faults began.
+    /// Start time of the earliest recorded fault, in microseconds since the start of the run.
     pub(crate) first_fault_micros: Cell<Option<u64>>,
     pub(crate) failovers: RefCell<Failovers>,
     pub(crate) outcome: RefCell<Outcome>,
-    /// Ctrl-C reaches the nodes too, so their failures after it mean nothing.
+    /// Whether the run was interrupted. Ctrl-C also reaches the nodes, so any failures after it are ignored.
     pub(crate) is_interrupted: Cell<bool>,
-    /// How often each node has ended by itself.
+    /// Number of times that each node exited unexpectedly.
     pub(crate) unexpected_exits: RefCell<BTreeMap<usize, u32>>,
-    /// The maximum memory of each node.
+    /// Peak resident memory of each node, in bytes.
     pub(crate) resident_bytes_max: RefCell<BTreeMap<usize, u64>>,
     probes: Cell<u64>,
-    /// The number of faults that were begun, and of those that are not over.
+    /// Number of nemesis rounds that were started, and number that are still in progress.
     fault_rounds: Cell<(u64, u64)>,
 }
 
-/// Blocked traffic, to be unblocked.
+/// A set of active network blocks. Pass it to `World::unblock` to remove them.
 pub(crate) struct BlockedTraffic {
     rules: Vec<Rule>,
     links: Vec<(usize, usize)>,
-    /// The counter of the links before.
+    /// Value of the `Links::touched` counter when the traffic was blocked.
     touched: u64,
 }
 
-/// A node that is reserved for one nemesis.
+/// A guard that reserves a node for one nemesis. Dropping it releases the node.
 pub(crate) struct NodeReservation<'a> {
     world: &'a World,
     pub(crate) node: usize,
 }
 
-/// Whether a fault met a whole cluster, and how many faults had been begun by then.
+/// Tracks whether a fault is the only one affecting the cluster. Holds the number of nemesis rounds started when the
+/// fault began, or `None` if the cluster was already unhealthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SoleFault(Option<u64>);
 
 impl SoleFault {
-    /// Whether no other fault has been active since. Only then did this fault cause a failure.
+    /// Returns whether the fault hit a healthy cluster and no other fault has been active since. Only then can a
+    /// failure be attributed to this fault.
     pub(crate) fn still_holds(self, world: &World) -> bool {
         self.0 == Some(world.faults_begun()) && world.active_faults() == 1
     }
@@ -170,64 +175,66 @@ impl World {
         self.cluster.borrow().numbers()
     }
 
-    /// Reserves a node, if it is free and runs.
+    /// Reserves `node` for a fault. Returns `None` if it is already reserved or isn't running.
     pub(crate) fn reserve(&self, node: usize) -> Option<NodeReservation<'_>> {
         let free = self.cluster.borrow().is_running(node) && !self.permanently_down.borrow().contains(&node);
-        // Made only if the node was free, since dropping it frees the node.
+        // Only construct the guard on success, because dropping it releases the node.
         (free && self.reserved.borrow_mut().insert(node)).then(|| NodeReservation { world: self, node })
     }
 
-    /// Reserves any node.
+    /// Reserves a random running node. Returns `None` if none is available.
     pub(crate) fn reserve_any(&self, random: &mut fastrand::Rng) -> Option<NodeReservation<'_>> {
         let mut nodes = self.nodes();
         random.shuffle(&mut nodes);
         nodes.into_iter().find_map(|node| self.reserve(node))
     }
 
-    /// Reserves all nodes that run.
+    /// Reserves every running node that isn't already reserved.
     pub(crate) fn reserve_all(&self) -> Vec<NodeReservation<'_>> {
         self.nodes().into_iter().filter_map(|node| self.reserve(node)).collect()
     }
 
-    /// A nemesis begins a round.
+    /// Records that a nemesis started a round of fault injection.
     pub(crate) fn begin_round(&self) {
         let (begun, now) = self.fault_rounds.get();
         self.fault_rounds.set((begun + 1, now + 1));
     }
 
-    /// A nemesis has ended a round.
+    /// Records that a nemesis finished a round of fault injection.
     pub(crate) fn end_round(&self) {
         let (begun, now) = self.fault_rounds.get();
         self.fault_rounds.set((begun, now.saturating_sub(1)));
     }
 
-    /// The number of rounds that were begun.
+    /// Returns the number of nemesis rounds started so far, including those that had no effect.
     pub(crate) fn faults_begun(&self) -> u64 {
         self.fault_rounds.get().0
     }
 
-    /// The number of faults that were recorded.
+    /// Returns the total number of faults recorded so far.
     pub(crate) fn faults_made(&self) -> u64 {
         self.faults.borrow().values().sum()
     }
 
-    /// The number of rounds that are not over.
+    /// Returns the number of nemesis rounds that are in progress.
     pub(crate) fn active_faults(&self) -> u64 {
         self.fault_rounds.get().1
     }
 
-    /// Waits for a whole cluster if no other fault is at work, and notes whether it is whole.
+    /// Checks whether the cluster is healthy before a fault, first waiting for that if no other fault is active. The
+    /// returned token can later show whether the fault was the only one.
     pub(crate) async fn sole_fault(&self) -> SoleFault {
         let wait = if self.active_faults() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
         SoleFault(self.wait_healthy(wait).await.is_ok().then(|| self.faults_begun()))
     }
 
-    /// Counts and records a fault that has ended just now.
+    /// Counts a fault that just ended, and records it in the history.
     pub(crate) fn record(&self, name: &str, from_micros: u64, nodes: &[usize], detail: String) {
         self.record_until(name, from_micros, Some(self.recorder.micros()), nodes, detail);
     }
 
-    /// The same for a fault that has ended earlier, or will never end.
+    /// Counts a fault that ended at `until_micros`, and records it in the history. `None` means that the fault is
+    /// permanent.
     pub(crate) fn record_until(
         &self,
         name: &str,
@@ -245,7 +252,7 @@ impl World {
         self.recorder.event(&RunEvent { from_micros, until_micros, what });
     }
 
-    /// Waits for this time, or until the run ends.
+    /// Sleeps for `time`, but returns early if the run is stopping.
     pub(crate) async fn hold(&self, time: Duration) {
         let began = Instant::now();
         while began.elapsed() < time && !self.is_stopping.get() {
@@ -253,8 +260,8 @@ impl World {
         }
     }
 
-    /// Blocks traffic between nodes, for each pair in one direction. `None` stands for the clients, which only
-    /// namespaces can cut off.
+    /// Blocks traffic in one direction for each `(from, to)` pair of nodes. `None` stands for the clients, which can
+    /// only be blocked when network namespaces are used.
     pub(crate) async fn block(&self, pairs: &[(Option<usize>, Option<usize>)]) -> Result<BlockedTraffic, String> {
         let Some(network) = self.network.clone() else {
             let links: Vec<_> = pairs.iter().filter_map(|(from, to)| Some(((*from)?, (*to)?))).collect();
@@ -266,7 +273,7 @@ impl World {
         self.add_rules(rules).await
     }
 
-    /// Adds rules by which packets are dropped.
+    /// Installs firewall rules that drop packets. Fails if the run doesn't use network namespaces.
     pub(crate) async fn add_rules(&self, rules: Vec<Rule>) -> Result<BlockedTraffic, String> {
         let network = self.network.clone().ok_or("there are no network namespaces")?;
         run_blocking(move || {
@@ -276,7 +283,8 @@ impl World {
         .await
     }
 
-    /// Unblocks it, and returns how many packets were dropped, or how often bytes were held back.
+    /// Removes network blocks. Returns the number of packets that were dropped or, with proxies, the number of times
+    /// that data was held back.
     pub(crate) async fn unblock(&self, blocked: BlockedTraffic) -> Result<u64, String> {
         blocked.links.iter().for_each(|(from, to)| self.links.unblock(*from, *to));
         let Some(network) = self.network.clone() else { return Ok(self.links.touched() - blocked.touched) };
@@ -288,8 +296,8 @@ impl World {
         .await
     }
 
-    /// Kills nodes at once. If one had ended by itself before, that is recorded as a violation here, since nothing else
-    /// would notice it.
+    /// Kills the given nodes simultaneously. Records a violation for any that had already exited unexpectedly, since
+    /// nothing else would detect that afterwards.
     pub(crate) fn kill(&self, nodes: &[usize]) {
         let ended = self.cluster.borrow_mut().kill(nodes);
         for (node, status) in ended {
@@ -302,19 +310,19 @@ impl World {
         }
     }
 
-    /// A connection to one node, for calls that kv-client would send elsewhere or repeat.
+    /// Opens a gRPC channel to one specific node, for calls that kv-client would reroute or retry.
     pub(crate) async fn channel(&self, node: usize) -> Result<Channel, String> {
         let address = self.cluster.borrow().addresses(node).client;
         let access = self.cluster.borrow().access.clone();
         access.channel(address).await
     }
 
-    /// The status of the cluster.
+    /// Fetches the current cluster status.
     pub(crate) async fn status(&self) -> Result<ClusterStatus, String> {
         Ok(self.detail().await?.status)
     }
 
-    /// Its members, and the changes that are under way.
+    /// Fetches the cluster layout, which lists the members, the shards and any changes in progress.
     pub(crate) async fn layout(&self) -> Result<Layout, String> {
         Ok(self.detail().await?.layout)
     }
@@ -325,7 +333,7 @@ impl World {
         Ok(detail)
     }
 
-    /// The reason why the cluster is not whole; `None` if it is.
+    /// Returns the reason the cluster is unhealthy, or `None` if it is healthy.
     pub(crate) async fn unhealthy_reason(&self) -> Option<String> {
         let status = match self.status().await {
             Ok(status) => status,
@@ -362,23 +370,23 @@ impl World {
         })
     }
 
-    /// Waits until the cluster is whole. The error says what is missing.
+    /// Waits up to `time` for the cluster to become healthy. On timeout, the error says what is still wrong.
     pub(crate) async fn wait_healthy(&self, time: Duration) -> Result<(), String> {
         until(time, async || self.unhealthy_reason().await.map_or(Ok(()), Err)).await
     }
 
-    /// Waits until a node has ended by itself; `None` if it has not within this time.
+    /// Waits up to `time` for a node to exit, and returns its exit status. Returns `None` on timeout.
     pub(crate) async fn wait_for_exit(&self, node: usize, time: Duration) -> Option<ExitStatus> {
         until(time, async || self.cluster.borrow_mut().take_exit_status(node).ok_or(())).await.ok()
     }
 
-    /// A new caller for a probe.
+    /// Creates a recording client with a new client number, for calls outside the workloads.
     pub(crate) fn caller(&self) -> Caller {
         self.probes.set(self.probes.get() + 1);
         Caller::new(self.client.clone(), self.recorder.clone(), self.probes.get(), PROBE_DEADLINE)
     }
 
-    /// Writes to a shard, and returns how long that took; `None` if it did not succeed.
+    /// Writes a key in `shard`, and returns how long the write took. Returns `None` if it failed.
     pub(crate) async fn probe(&self, shard: ShardId) -> Option<Duration> {
         let mut caller = self.caller();
         let key = self.key_in(shard);
@@ -408,24 +416,24 @@ impl World {
         }
     }
 
-    /// Records a violation.
+    /// Records a violation of kv's guarantees in the run's outcome.
     pub(crate) fn record_violation(&self, what: String) {
         self.record_problem(Kind::Violation, what);
     }
 
-    /// Records that the cluster has missed a deadline. That is a violation unless the machine is overloaded.
+    /// Records that the cluster missed a deadline. This counts as a violation unless the machine is overloaded.
     pub(crate) fn record_missed_deadline(&self, what: String) {
         let (kind, what) = pressure::blame(what);
         self.record_problem(kind, what);
     }
 
-    /// Records a reason why the run has not passed.
+    /// Adds a problem to the run's outcome and prints it to stderr. Does nothing once the run is interrupted.
     pub(crate) fn record_problem(&self, kind: Kind, what: String) {
         if !self.is_interrupted.get() {
             self.outcome.borrow_mut().add(kind, what.clone());
-            // The other lines of a command's failure repeat output that was just shown.
+            // For a failed command, print only the first line. The rest repeats output that was just shown.
             let shown = if kind == Kind::Application { what.lines().next().unwrap_or_default() } else { &what };
-            // The terminal may be gone, and the report must still be written.
+            // Ignore write errors: the terminal may be gone, but the report must still be written.
             let _shown = writeln!(io::stderr(), "chaos: {shown}");
         }
     }

@@ -1,13 +1,14 @@
-//! Tells an overloaded machine from a cluster that hangs, by the pressure stall information of Linux.
+//! Distinguishes an overloaded machine from a hung cluster, using Linux's pressure stall information (PSI).
 
 use std::fs;
 
 use kv_judge::checkers::outcome::Kind;
 
-/// The machine is overloaded if some task has waited for one resource during this share of the time.
+/// The machine counts as overloaded if tasks were stalled on one resource for at least this percentage of the time.
 const OVERLOADED_PERCENT: f64 = 50.0;
 
-/// The kind and the words of a deadline that the cluster has missed just now.
+/// Classifies a deadline that the cluster just missed: `Slow` if the machine is overloaded, otherwise `Violation`.
+/// Returns the kind and the message to report.
 pub(super) fn blame(what: String) -> (Kind, String) {
     blame_by(what, |resource| fs::read_to_string(format!("/proc/pressure/{resource}")).ok())
 }

@@ -1,4 +1,4 @@
-//! Watches the nodes of a run: leaders, nodes that ended by themselves, and memory.
+//! Monitors the nodes during a run for leader changes, unexpected exits and memory usage.
 
 use std::{
     collections::BTreeMap,
@@ -13,14 +13,15 @@ use tokio::time::sleep;
 
 use super::World;
 
-/// Pause between two looks.
+/// Interval between polls of the cluster status.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A node that ended by itself this often is not started again.
+/// Number of unexpected exits after which a node is no longer restarted.
 const UNEXPECTED_EXITS_MAX: u32 = 3;
-/// Pause between two lines of progress.
+/// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Watches until the future is dropped.
+/// Polls the cluster to record leader changes and memory usage, and handles unexpected node exits. Runs until the
+/// future is dropped.
 pub(crate) async fn watch(world: &World) {
     let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     let mut said = Instant::now();
@@ -29,7 +30,7 @@ pub(crate) async fn watch(world: &World) {
         if let Ok(status) = world.status().await {
             for shard in &status.shards {
                 let Some(leader) = shard.leader else { continue };
-                // Events name machines, as those of faults do.
+                // Identify the leader by its machine number, as fault events do.
                 let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
                 if leaders.insert(shard.shard.0, (shard.term, leader.0)) != Some((shard.term, leader.0)) {
                     let what = RunEventData::Leader { shard: shard.shard.0, node: node as u64, term: shard.term };
@@ -56,7 +57,8 @@ pub(crate) async fn watch(world: &World) {
     }
 }
 
-/// Records a violation for every node that ended without a fault that has to end it, and starts the node again.
+/// Records a violation for every node that exited without a fault that explains it, and restarts the node unless it has
+/// exited too often.
 pub(crate) fn handle_unexpected_exits(world: &World) {
     if world.is_interrupted.get() {
         return;

@@ -1,9 +1,9 @@
-//! Tasks write new keys with a time to live, renew some, and read each until it is gone.
+//! The key expiry workload. Tasks write new keys with a TTL, renew some of them, and read each key until it disappears.
 //!
-//! A key's time counts from the call that set it, and its absence from the answer that showed it. So a slow call never
-//! makes a key look early.
+//! A key's TTL is measured from when the write was sent, and its expiry from when the response that showed it absent
+//! arrived. A slow call therefore never makes a key appear to expire early.
 //!
-//! *Caveat*: faults may make a key late, so the judge demands only that all keys are gone in the end.
+//! *Caveat*: faults can delay expiry, so the checker only requires that all keys are gone by the end of the run.
 
 use std::time::Duration;
 
@@ -13,35 +13,36 @@ use tokio::time::{Instant, sleep};
 
 use super::{Finding, RETRY_DELAY, Task, text};
 
-/// Number of tasks. Each follows one key at a time.
+/// Number of concurrent tasks. Each one tracks one expiring key at a time.
 const TASKS: usize = 8;
-/// The times to live, in milliseconds.
+/// Range from which key TTLs are chosen, in milliseconds.
 const TTL_MILLIS: std::ops::Range<u64> = 200..5_000;
-/// A task leaves a key that is still there this long after its time.
+/// How long a task keeps reading a key past its expiry time before moving on to a new key.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(2);
-/// The nodes' clocks may run faster than the clients' by one part in so many.
+/// Tolerated clock drift: the nodes' clocks may run faster than the clients' clock by one part in this number.
 pub(super) const DRIFT_ONE_IN: u32 = 1_000;
-/// All keys must be gone this long after the last write. After a restart of all replicas a key may be a minute late.
+/// Maximum time for all keys to expire after the last write. If all replicas were restarted, expiry can be up to a
+/// minute late.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 struct Record {
     lifetimes: Vec<Lifetime>,
-    /// The keys that were still there in the end.
+    /// The keys that still existed at the end of the run, or the error from the final scan.
     left: Result<Vec<String>, String>,
 }
 
-/// A key whose write was acknowledged.
+/// The observed lifetime of a key whose write with a TTL was acknowledged.
 #[derive(Debug)]
 struct Lifetime {
     key: String,
-    /// The time of the call of the write, or of the last acknowledged renewal.
+    /// Time at which the write, or the last acknowledged renewal, was sent.
     called: Duration,
     ttl: Duration,
     is_renewed: bool,
-    /// The number of reads that found the key.
+    /// Number of reads that found the key.
     found: usize,
-    /// The time of the first answer that showed the key absent.
+    /// Time of the first response that showed the key as absent, if any.
     absent: Option<Duration>,
 }
 
@@ -80,14 +81,15 @@ async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
     lifetimes
 }
 
-/// Reads a key until it is gone, also after the other tasks have stopped.
+/// Reads a key repeatedly until it expires or is overdue, sometimes renewing it once. Keeps going even if the workload
+/// is stopping.
 async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
     let mut renewal = (task.random.u32(..3) == 0).then(|| lifetime.called + lifetime.ttl.mul_f64(task.random.f64()));
     while lifetime.absent.is_none() && task.now() < lifetime.called + lifetime.ttl + FOLLOW_TIMEOUT {
         let client = task.client();
         let called = task.now();
         if renewal.take_if(|at| *at <= called).is_some() {
-            // The time to live is the same, so a renewal with an unknown outcome can only make the key later.
+            // Renew with the same TTL, so that a renewal with an unknown outcome can only postpone expiry.
             let result = client.renew(&lifetime.key, lifetime.ttl).await;
             match task.record_failure(result) {
                 Ok(_) => {
@@ -105,7 +107,7 @@ async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
             Ok(None) => lifetime.absent = Some(task.now()),
             Err(_) => {}
         }
-        // The reads are densest near the deadline, where a key that is only a little early shows.
+        // Read most frequently near the expiry time, to catch keys that expire only slightly early.
         let distance = (lifetime.called + lifetime.ttl).abs_diff(task.now());
         sleep((distance / 3).clamp(Duration::from_millis(10), Duration::from_millis(300))).await;
     }
@@ -148,7 +150,7 @@ mod tests {
 
     use super::*;
 
-    /// A key that got 2 s to live at second 1.
+    /// Builds a record with one key that was written at 1 s with a TTL of 2 s.
     fn record(absent_millis: Option<u64>, left: &[&str]) -> Record {
         let called = Duration::from_secs(1);
         let ttl = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! The result of one workload's judge.
+//! The result of checking one workload's invariants.
 
 use std::fmt;
 
@@ -7,20 +7,20 @@ use kv_judge::checkers::{
     outcome::{Kind, Outcome},
 };
 
-/// A finding keeps the evidence of this many violations. More are only counted.
+/// Maximum number of violations for which a finding keeps the details. Any others are only counted.
 const SHOWN_MAX: usize = 5;
 
-/// The judgement of one workload.
+/// The result of checking one workload: a summary of what it did, and any violations.
 #[derive(Clone, Debug)]
 pub struct Finding {
     workload: &'static str,
-    /// The work that was judged, in numbers.
+    /// A human-readable summary of how many operations were checked.
     pub(super) summary: String,
     evidence: Vec<String>,
     violations: usize,
-    /// The part of the workload that never succeeded.
+    /// Describes a part of the workload that never succeeded, which makes the result inconclusive.
     pub(super) idle: Option<String>,
-    /// The failure of the final read.
+    /// The error from the workload's final read, if it failed.
     pub(super) unread: Option<String>,
 }
 
@@ -36,14 +36,14 @@ impl Finding {
         }
     }
 
-    /// Notes that the workload proves nothing if this count is 0.
+    /// Marks the result as inconclusive if `count` is 0, with `otherwise` as the reason.
     pub(super) fn require_nonzero(&mut self, count: usize, otherwise: &str) {
         if count == 0 {
             self.idle.get_or_insert_with(|| otherwise.to_owned());
         }
     }
 
-    /// The first violations with their evidence, and the number of the others.
+    /// Returns a message for each of the first few violations, followed by a count of the remaining ones.
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
         let more = self.violations - self.evidence.len();
@@ -51,19 +51,20 @@ impl Finding {
         lines.map(|line| format!("{}: {line}", self.workload)).collect()
     }
 
-    /// The reason why the workload proves nothing, if it achieved too little.
+    /// Returns the reason the result is inconclusive, if too few of the workload's operations succeeded.
     #[must_use]
     pub fn idle(&self) -> Option<String> {
         self.idle.as_ref().map(|idle| format!("the workload {} proves nothing: {idle}", self.workload))
     }
 
-    /// The reason why the final state was not judged, if it could not be read.
+    /// Returns the error that prevented the workload's final state from being read and checked, if any.
     #[must_use]
     pub fn unread(&self) -> Option<String> {
         self.unread.as_ref().map(|unread| format!("{}: {unread}", self.workload))
     }
 
-    /// The verdict. A workload that is idle or unread has not passed.
+    /// Returns the workload's verdict. Without violations, it is still `Undecided` if too few operations succeeded or
+    /// the final read failed.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         if self.violations > 0 {
@@ -75,7 +76,8 @@ impl Finding {
         }
     }
 
-    /// Adds all to the outcome of the run, except [`Self::unread`], whose kind depends on the state of the cluster.
+    /// Adds the workload's verdict and problems to the run's `outcome`. The caller must handle [`Self::unread`], whose
+    /// severity depends on the state of the cluster.
     pub(crate) fn add_to(&self, outcome: &mut Outcome) {
         outcome.workloads.push((self.workload, self.verdict(), self.summary.clone()));
         for violation in self.violations() {
@@ -86,7 +88,7 @@ impl Finding {
         }
     }
 
-    /// Asserts that a violation has these words in its evidence.
+    /// Asserts that the checker found a violation whose message contains `words`.
     #[cfg(test)]
     #[track_caller]
     pub(super) fn assert_refuses(&self, words: &str) {

@@ -1,11 +1,12 @@
-//! Contenders take locks, and write under a fence without asking whether they still hold them.
+//! The lock workload. Contenders acquire locks and make fenced writes, without checking whether they still hold the
+//! lock.
 //!
-//! A lock and its data have one hash tag, so tokens and the revisions of writes come from one sequence. A fenced write is
-//! right exactly if its revision lies between its token and the next one. Each write also reads the one before, which
-//! shows writes with an unknown outcome to the judge.
+//! A lock and its data share a hash tag, so fencing tokens and write revisions come from the same sequence. A fenced
+//! write is therefore valid if and only if its revision lies between its token and the next token. Each write also
+//! reads the previous value, which reveals writes with an unknown outcome to the checker.
 //!
-//! A guard renews its lock as long as this process runs. So a holder that is to stall takes the lock as a guard does, by
-//! a put with a time to live, and never renews it.
+//! A lock guard keeps renewing its lock for as long as this process runs. To simulate a stalled holder, a contender
+//! instead acquires the lock directly with a put and a TTL, as a guard would, and never renews it.
 
 use std::time::Duration;
 
@@ -15,30 +16,30 @@ use tokio::time::sleep;
 
 use super::{Finding, Task, number};
 
-/// Number of locks.
+/// Number of independent locks that the workload uses.
 const LOCKS: usize = 2;
-/// Number of contenders for each lock.
+/// Number of tasks that compete for each lock.
 const CONTENDERS: usize = 3;
-/// A lock's time to live.
+/// TTL with which every lock is acquired.
 const TTL: Duration = Duration::from_millis(1_500);
-/// One in so many holders stalls.
+/// One in this many lock holders stalls until its lock has expired.
 const STALLS_ONE_IN: u32 = 12;
-/// A holder that has stalled gives up after this many writes that were not refused.
+/// Maximum number of writes that a stalled lock holder attempts while waiting for the fence to reject one.
 const LATE_WRITES_MAX: usize = 8;
 
-/// The record of one lock.
+/// The acquisitions and fenced writes that were observed for one lock.
 #[derive(Debug, Default)]
 struct Record {
     grants: Vec<Grant>,
-    /// The fenced writes that are known to have committed: token and revision.
+    /// The fencing token and revision of each fenced write that is known to have committed.
     writes: Vec<(u64, u64)>,
     acknowledged: usize,
     stalls: usize,
-    /// The writes that the fence refused after a stall.
+    /// Number of writes from stalled lock holders that the fence rejected.
     refused: usize,
 }
 
-/// A call that took the lock.
+/// A successful lock acquisition, with its fencing token and timing.
 #[derive(Clone, Copy, Debug)]
 struct Grant {
     token: u64,
@@ -72,7 +73,7 @@ async fn contend(task: Task, number: usize) -> Record {
     let lock = task.key(&format!("{tag}/lock"));
     let data = task.key(&format!("{tag}/data"));
     let mut contender = Contender { task, lock, data, record: Record::default() };
-    // The first contender begins with a stall, so that a short run has one.
+    // The first contender starts with a stall, so that even a short run includes one.
     let mut stalls = number == 0;
     while contender.task.pause_and_continue().await {
         let has_held = if stalls { contender.stall().await } else { contender.hold().await };
@@ -84,7 +85,8 @@ async fn contend(task: Task, number: usize) -> Record {
 }
 
 impl Contender {
-    /// Takes the lock with a guard, writes and releases it. Returns whether it got the lock.
+    /// Acquires the lock with a guard, makes fenced writes, releases it, and then attempts one late write. Returns
+    /// whether the lock was acquired.
     async fn hold(&mut self) -> bool {
         let requested_at = self.task.now();
         let result = self.task.client().lock(&self.lock).ttl(TTL).wait(TTL).await;
@@ -96,15 +98,16 @@ impl Contender {
             self.write(&fence, token).await;
         }
         let released = guard.release().await;
-        // A lock that is not released expires.
+        // If the release fails, the lock simply expires.
         let _released = self.task.record_failure(released);
-        // This write races with the next holder. The pause also gives the others their turn.
+        // This late write races with the next holder. The delay also lets other contenders acquire the lock.
         sleep(Duration::from_millis(self.task.random.u64(..300))).await;
         self.write(&fence, token).await;
         true
     }
 
-    /// Takes the lock, stalls past its time to live, and writes on. Returns whether it got the lock.
+    /// Acquires the lock, stalls until its TTL has passed, and then keeps writing with the stale token. Returns whether
+    /// the lock was acquired.
     async fn stall(&mut self) -> bool {
         let requested_at = self.task.now();
         let put = self.task.client().put(&self.lock, "stalls").if_absent().ttl(TTL).durability(Durability::Sync);
@@ -127,7 +130,7 @@ impl Contender {
         true
     }
 
-    /// Writes the token under the fence. Returns whether the fence refused the write.
+    /// Writes `token` to the data key in a fenced transaction. Returns whether the fence rejected the write.
     async fn write(&mut self, fence: &Transaction, token: Revision) -> bool {
         let write = fence.clone().get(&self.data).put(&self.data, token.0.to_string());
         let result = self.task.client().transact(write).await;
@@ -138,7 +141,7 @@ impl Contender {
         self.record.acknowledged += 1;
         self.record.writes.extend(committed.revisions.first().map(|revision| (token.0, revision.0)));
         for before in committed.reads.into_iter().flatten().flatten() {
-            // No holder has the token 0, so the judge refuses a value that is no token.
+            // Map an unparsable value to 0, which is never a valid token, so that the checker rejects it.
             let token = number(&before.value).and_then(|token| u64::try_from(token).ok()).unwrap_or(0);
             self.record.writes.push((token, before.revision.0));
         }
@@ -182,7 +185,7 @@ fn judge(locks: &[Record]) -> Finding {
     finding
 }
 
-/// Checks that the order of the tokens, by which `grants` is sorted, agrees with the order in time.
+/// Checks that fencing tokens are unique and increase in real-time order. `grants` must be sorted by token.
 fn judge_tokens(lock: usize, grants: &[Grant], finding: &mut Finding) {
     let Some(mut latest) = grants.first() else { return };
     for (before, grant) in grants.iter().zip(&grants[1..]) {
@@ -210,7 +213,8 @@ mod tests {
 
     use super::*;
 
-    /// Each grant is a token with the seconds of its call and its answer.
+    /// Builds the record of one lock. Each grant is a token, followed by its request time and its response time in
+    /// seconds.
     fn record(grants: &[(u64, u64, u64)], writes: &[(u64, u64)]) -> Record {
         let grant = |&(token, asked, got)| Grant {
             token,

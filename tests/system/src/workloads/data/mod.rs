@@ -1,22 +1,22 @@
-//! Workloads for transactions, counters, watches, scans, locks, expiry, topics and snapshots on a real cluster, each with
-//! its own judge.
+//! Workloads that test transactions, counters, watches, scans, locks, expiry, topics and snapshots on a real cluster.
+//! Each has its own checker.
 //!
-//! | Workload | Its judge demands |
+//! | Workload | What its checker requires |
 //! |---|---|
-//! | [`transfers`] | all accounts of a bank, in one shard or in many, always have the same sum; counters count each increment once |
-//! | [`watches`] | each watcher sees each acknowledged put once and in order, or hears of a loss before; a scan agrees |
-//! | [`locks`] | tokens rise, and no fenced write commits once a later holder has the lock |
-//! | [`deadlines`] | no key goes early, and all are gone in the end |
-//! | [`topics`] | no message is lost or doubled, and each group counts each once |
-//! | [`publishes`] | a publish that a plain gRPC client sends once is stored at most once, and its outcome is true |
-//! | [`snapshots`] | each snapshot and each backup shows one moment |
+//! | [`transfers`] | a bank's accounts always have the same sum, whether in one shard or many; counters count each increment once |
+//! | [`watches`] | each watcher receives each acknowledged put once and in order, unless it is first notified of lost history; a final scan agrees |
+//! | [`locks`] | fencing tokens increase, and no fenced write commits after a later holder acquired the lock |
+//! | [`deadlines`] | no key expires early, and all keys expire eventually |
+//! | [`topics`] | no message is lost or duplicated, and each consumer group counts each message once |
+//! | [`publishes`] | a message that a plain gRPC client publishes once is stored at most once, and the reported outcome is correct |
+//! | [`snapshots`] | each snapshot and each backup reflects a single point in time |
 //!
-//! Each workload keeps a record in memory, and its judge is a function of that record. No call enters the saved history.
-//! The keys begin with `kv-check/` and a random name of the run, so they meet neither those of the other workloads nor
-//! late writes of an earlier run.
+//! Each workload keeps a record in memory, and its checker is a function of that record. None of the calls go into the
+//! saved history. All keys start with `kv-check/` and a random run id, so they can't collide with the other workloads'
+//! keys or with late writes from an earlier run.
 //!
-//! *Caveat*: the judges check these invariants only. They do not search for an order of all operations, and the records
-//! can't be judged again after the run.
+//! *Caveat*: the checkers only verify these invariants. They don't search for a total order of all operations, and the
+//! records can't be checked again after the run.
 
 mod deadlines;
 mod finding;
@@ -44,14 +44,14 @@ use tokio::{
 
 pub use self::{finding::Finding, publishes::Dialer};
 
-/// Longest pause of a task between two calls, in milliseconds. The mean is half of it.
+/// Maximum delay between a task's calls, in milliseconds. The average is half of this.
 const PAUSE_MILLIS_MAX: u64 = 100;
-/// A call that must succeed is repeated for this long. The cluster is whole at such times.
+/// How long to retry a call that must succeed. Such calls are only made while the cluster is healthy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before such a call is repeated.
+/// Delay before retrying a call that must succeed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The workloads, while they run.
+/// A handle to the running workloads that check invariants, such as transfers, watches and locks.
 #[derive(Debug)]
 pub struct DataLoad {
     common: Arc<SharedState>,
@@ -59,36 +59,38 @@ pub struct DataLoad {
     chosen: WorkloadSelection,
 }
 
-/// The workloads to run.
+/// Selects which of the invariant-checking workloads to run.
 #[derive(Clone, Debug, Default)]
 pub struct WorkloadSelection {
-    /// All but those of topics, publishes and snapshots.
+    /// Whether to run the `transfers`, `watches`, `locks` and `deadlines` workloads.
     pub data: bool,
-    /// That of topics, which needs newer nodes, and rights on other keys.
+    /// Whether to run the `topics` workload, which requires newer nodes and permissions on additional keys.
     pub topics: bool,
-    /// A dialer for each node, for the workload `publishes`, which runs unless this is empty.
+    /// One dialer per node for the `publishes` workload. If this is empty, that workload doesn't run.
     pub publish_dialers: Vec<Dialer>,
-    /// Those of snapshots, which need level 5.
+    /// Whether to run the snapshot workloads, which require cluster level 5.
     pub snapshots: bool,
-    /// Whether those of snapshots also take backups. That makes any other backup of the cluster fail.
+    /// Whether the snapshot workloads also take backups. That causes any other concurrent backup of the cluster to
+    /// fail.
     pub backups: bool,
 }
 
-/// The state that all tasks share.
+/// State shared by the tasks of all invariant-checking workloads.
 #[derive(Debug)]
 struct SharedState {
     clients: Vec<Client>,
-    /// The beginning of all keys.
+    /// The prefix of all keys in this run, which includes a random id.
     prefix: String,
     began: Instant,
     is_stopping: AtomicBool,
 }
 
 impl DataLoad {
-    /// Opens the accounts, and starts the workloads on these clients; `None` if none is chosen.
+    /// Creates the initial accounts and topics, and starts the `chosen` workloads on `clients`. Returns `None` if no
+    /// workload is selected.
     ///
     /// # Errors
-    /// If the cluster commits no transaction, for example because a node runs release 0.1.0.
+    /// Fails if the setup fails, for example because a node runs release 0.1.0, which doesn't support transactions.
     pub async fn start(clients: &[Client], chosen: WorkloadSelection, seed: u64) -> Result<Option<Self>, String> {
         let has_publishes = !chosen.publish_dialers.is_empty();
         if !(chosen.data || chosen.topics || has_publishes || chosen.snapshots) {
@@ -142,10 +144,11 @@ impl DataLoad {
         Ok(Some(Self { common, workloads, chosen }))
     }
 
-    /// Stops the workloads, lets them read their final state, and judges them. Wait until the cluster is whole before.
+    /// Stops the workloads, waits for their final reads, and returns the result of checking each one. Only call this
+    /// once the cluster is healthy.
     ///
     /// # Errors
-    /// If a task panicked.
+    /// Fails if a task panicked.
     pub async fn finish(&mut self) -> Result<Vec<Finding>, String> {
         self.common.is_stopping.store(true, Ordering::Relaxed);
         let mut findings = Vec::new();
@@ -155,10 +158,10 @@ impl DataLoad {
         Ok(findings)
     }
 
-    /// Deletes the keys of this run, and no others.
+    /// Deletes the keys and topics that this run created, and nothing else.
     ///
     /// # Errors
-    /// If a call fails. The message names the prefix of the keys that stay.
+    /// Fails if a call fails. The message names the remaining topic, or the prefix of the remaining keys.
     pub async fn clear(&self, client: &Client) -> Result<(), String> {
         let prefix = &self.common.prefix;
         let failed = |error: Error| format!("the keys under {prefix} can't be deleted: {error}");
@@ -174,19 +177,19 @@ impl DataLoad {
     }
 }
 
-/// The means of one task of a workload.
+/// The context of one workload task: its clients, key prefix, random number generator and error counts.
 #[derive(Debug)]
 struct Task {
     common: Arc<SharedState>,
-    /// The name of the workload.
+    /// The name of the workload that this task belongs to.
     name: &'static str,
     random: fastrand::Rng,
-    /// The workload's failed calls of each kind: their number, and the last one.
+    /// The count and the most recent error for each kind of failed call. This is shared by all tasks of the workload.
     failures: Arc<Mutex<BTreeMap<String, (u64, Error)>>>,
 }
 
 impl Task {
-    /// Another task of the same workload.
+    /// Creates the context for another task of the same workload, with its own random number generator.
     fn fork(&mut self) -> Self {
         Self {
             common: self.common.clone(),
@@ -196,17 +199,17 @@ impl Task {
         }
     }
 
-    /// Any of the clients.
+    /// Returns one of the run's clients, chosen at random.
     fn client(&mut self) -> Client {
         self.common.clients[self.random.usize(..self.common.clients.len())].clone()
     }
 
-    /// A key of this workload.
+    /// Returns the full key for `rest`, under this run's and this workload's prefix.
     fn key(&self, rest: &str) -> String {
         format!("{}{}/{rest}", self.common.prefix, self.name)
     }
 
-    /// The time since the start.
+    /// Returns the time elapsed since the workloads started.
     fn now(&self) -> Duration {
         self.common.began.elapsed()
     }
@@ -215,13 +218,14 @@ impl Task {
         self.common.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Pauses, and says whether the task should make another call.
+    /// Sleeps for a random delay, then returns whether the task should keep running.
     async fn pause_and_continue(&mut self) -> bool {
         sleep(Duration::from_millis(self.random.u64(1..=PAUSE_MILLIS_MAX))).await;
         !self.is_stopping()
     }
 
-    /// The same after so many pauses, for calls that cost more.
+    /// Sleeps for `pauses` random delays, then returns whether the task should keep running. Used to space out
+    /// expensive calls.
     async fn continue_after_pauses(&mut self, pauses: usize) -> bool {
         for _ in 0..pauses {
             if !self.pause_and_continue().await {
@@ -231,7 +235,8 @@ impl Task {
         true
     }
 
-    /// Counts a failure, and passes the result on. A conflict is a regular answer.
+    /// Counts `result` in the workload's failure statistics if it is an error, and returns it unchanged. Conflicts are
+    /// expected, and are not counted.
     fn record_failure<T>(&self, result: kv_client::Result<T>) -> kv_client::Result<T> {
         if let Err(error) = &result
             && error.kind() != ErrorKind::Conflict
@@ -244,7 +249,7 @@ impl Task {
         result
     }
 
-    /// Repeats a call until it succeeds, for at most [`RETRY_TIMEOUT`].
+    /// Retries `call` with randomly chosen clients until it succeeds, for up to [`RETRY_TIMEOUT`].
     async fn retry<T>(&mut self, call: impl Fn(Client) -> kv_client::Call<kv_client::Result<T>>) -> Result<T, String> {
         let began = Instant::now();
         loop {
@@ -258,14 +263,14 @@ impl Task {
         }
     }
 
-    /// All keys of this workload, by a linearizable scan.
+    /// Reads all of this workload's keys with a linearizable scan, retrying on errors.
     async fn scan(&mut self) -> Result<Vec<KeyEntry>, String> {
         let prefix = self.key("");
         let scan = |client: Client| client.scan_prefix(&prefix).consistency(Consistency::Linearizable).into_future();
         self.retry(scan).await.map_err(|error| format!("no scan of {prefix} succeeded in the end: {error}"))
     }
 
-    /// Adds the failed calls to the finding of the workload's judge.
+    /// Adds the workload's failure statistics to `finding`. Calls that were rejected as invalid count as a violation.
     fn complete(&self, mut finding: Finding) -> Finding {
         for (kind, (count, last)) in self.failures.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             finding.summary.push_str(&format!("; {count} calls failed as {kind}"));
@@ -282,12 +287,12 @@ impl Task {
     }
 }
 
-/// The number in a value.
+/// Parses a stored value as a decimal integer.
 fn number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// A key as evidence shows it.
+/// Converts a key or value to printable text for messages, escaping non-ASCII bytes.
 fn text(key: &[u8]) -> String {
     key.escape_ascii().to_string()
 }

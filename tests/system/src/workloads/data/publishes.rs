@@ -1,7 +1,8 @@
-//! Publishes through plain gRPC at every node, so that the nodes forward the publishes to the leaders.
+//! A workload that publishes through plain gRPC to every node, so that the nodes have to forward the requests to the
+//! leaders.
 //!
-//! The publishers never retry, so a second copy of a message can only come from a node. The topic's deduplication window
-//! is shorter than the stalls of the nemesis `stall`, so an id can't hide a copy that arrives late.
+//! The publishers never retry, so a duplicate message can only be caused by a node. The topic's deduplication window is
+//! shorter than the stalls of the `stall` nemesis, so message ids can't mask a duplicate that arrives late.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -21,11 +22,13 @@ use super::{Finding, RETRY_TIMEOUT, SharedState, Task, text};
 
 const PUBLISHERS_PER_NODE: usize = 2;
 const PARTITIONS: u32 = 6;
-/// Longer than the 3 s after which a node replaces a silent connection, so a resend on the new one would succeed.
+/// The topic's deduplication window. It exceeds the 3 s after which a node replaces an unresponsive connection, so a
+/// resend on the new connection would succeed.
 const DEDUP_WINDOW: Duration = Duration::from_secs(5);
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Opens a channel to one node. A channel with TLS does not reconnect, so publishers need a new one after a failure.
+/// A function that opens a gRPC channel to one node. TLS channels don't reconnect, so publishers need a new channel
+/// after each failure.
 #[derive(Clone)]
 pub struct Dialer(pub(crate) Arc<dyn Fn() -> BoxFuture<'static, Result<Channel, String>> + Send + Sync>);
 
@@ -35,7 +38,7 @@ impl fmt::Debug for Dialer {
     }
 }
 
-/// The result of each publish, by its message.
+/// The result of each publish, keyed by the message's value.
 type Results = BTreeMap<String, Result<(), Outcome>>;
 
 pub(super) fn topic(common: &SharedState, client: &Client) -> Topic {
@@ -101,7 +104,7 @@ async fn publish(mut task: Task, number: usize, dialer: Dialer) -> Results {
     results
 }
 
-/// Returns the outcome of a failed call. It is unknown if the error does not come from a node.
+/// Returns whether a failed call may have been applied. The outcome is unknown if the error didn't come from a node.
 fn outcome_of(status: &Status) -> Outcome {
     match from_details(status.details()).map(|detail| detail.outcome()) {
         Some(v1::Outcome::NotApplied) => Outcome::NotApplied,

@@ -1,6 +1,7 @@
-//! Two topics. Publishers write to a log, which a subscriber follows from position to position. They also write a key
-//! and publish to a queue in one transaction. Two groups consume that; each counts a message in the transaction that
-//! acknowledges it, and sometimes stalls past its visibility time.
+//! A workload with two topics, a log and a queue. Publishers write to the log, which a subscriber reads, repeatedly
+//! resuming from its last position. They also write a key and publish to the queue in one transaction. Two consumer
+//! groups read the queue. Each counts a message in the same transaction that acknowledges it, and sometimes stalls past
+//! the visibility timeout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,19 +21,20 @@ use super::{Finding, RETRY_DELAY, RETRY_TIMEOUT, SharedState, Task, deadlines::D
 const PUBLISHERS: usize = 3;
 const PARTITIONS: usize = 3;
 const GROUPS: [&str; 2] = ["a", "b"];
-/// Those of both groups.
+/// Total number of consumer tasks, across both consumer groups.
 const CONSUMERS: usize = 8;
 const VISIBILITY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Record {
     publishes: Vec<Publish>,
-    /// The offsets and values that the subscriber got in each partition.
+    /// The offset and value of each message that the subscriber received, by partition.
     log: [Vec<(u64, String)>; PARTITIONS],
     deliveries: Vec<Delivery>,
-    /// The final keys: `sent/MESSAGE`, and `GROUP/MESSAGE` with the count.
+    /// The keys at the end of the run: `sent/MESSAGE` for each queued message, and `GROUP/MESSAGE` with the number of
+    /// times that the group counted it.
     keys: BTreeMap<String, Option<i64>>,
-    /// Things that no correct cluster does, as the tasks saw them.
+    /// Violations that the tasks observed directly while running.
     faults: Vec<String>,
 }
 
@@ -40,20 +42,20 @@ struct Record {
 struct Publish {
     message: String,
     is_to_queue: bool,
-    /// Its partition and offset.
+    /// The partition and offset at which the message was stored, or the outcome of the failed call.
     result: Result<(usize, u64), Outcome>,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Delivery {
-    /// `GROUP/MESSAGE`.
+    /// The consumer group and the delivered message, as `GROUP/MESSAGE`.
     name: String,
     attempts: u32,
     called: Duration,
     answered: Duration,
 }
 
-/// The log and the queue.
+/// Returns handles to the workload's two topics: the log and the queue.
 pub(super) fn topics(common: &SharedState, client: &Client) -> [Topic; 2] {
     ["log", "queue"].map(|name| client.topic(common.prefix.replace('/', ".") + name))
 }
@@ -158,7 +160,7 @@ async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<De
     deliveries
 }
 
-/// Reads the log, with a new subscriber whenever it is quiet for a moment.
+/// Reads the log topic into `record`. Whenever no message arrives for a moment, resubscribes from the last position.
 async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool) {
     let mut start = Start::Oldest;
     let mut drained_at = None;
@@ -223,7 +225,7 @@ fn judge(mut record: Record) -> Finding {
         }
     }
 
-    // Each publish removes its own traces from `places` and the keys, so whatever is left over was never published.
+    // Each publish removes its own entries from `places` and the keys, so anything left over was never published.
     for Publish { message, is_to_queue, result } in &record.publishes {
         let place = places.remove(message);
         let is_sent = record.keys.remove(&format!("sent/{message}")).is_some();
@@ -251,8 +253,7 @@ fn judge(mut record: Record) -> Finding {
         finding.record_violation(format!("nobody has published {invented}"));
     }
 
-    // A message may be delivered again only as a new attempt, and only once it is no longer hidden from other
-    // consumers.
+    // A message may only be redelivered with a new attempt number, and only after its visibility timeout expired.
     for pair in record.deliveries.windows(2).filter(|pair| pair[0].name == pair[1].name) {
         if pair[0].attempts == pair[1].attempts
             || pair[1].answered + VISIBILITY / DRIFT_ONE_IN < pair[0].called + VISIBILITY

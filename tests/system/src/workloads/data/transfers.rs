@@ -1,8 +1,9 @@
-//! Transactions move money between the accounts of a bank, and increments raise counters. The keys of the first bank
-//! have one hash tag. Those of the others have none, so their transactions go over shards.
+//! The bank workload. Transactions move money between a bank's accounts, while other tasks increment counters. The
+//! first bank's keys share a hash tag. The other banks' keys don't, so their transactions span shards.
 //!
-//! Auditors read all accounts of a bank in one transaction, and must always find the same sum. A lost transfer would keep
-//! the sum, so each transfer also raises a count of its task. Those counts are judged like the counters.
+//! Auditors read all of a bank's accounts in one transaction, and must always find the same sum. A lost transfer
+//! wouldn't change the sum, so each transfer also increments a per-task count, which is checked in the same way as the
+//! counters.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,44 +12,44 @@ use kv_client::{Client, Entry, Outcome, Transaction};
 
 use super::{Finding, Task, number, text};
 
-/// Number of banks.
+/// Number of independent banks that the workload uses.
 const BANKS: usize = 3;
-/// Number of accounts of each bank.
+/// Number of accounts in each bank.
 const ACCOUNTS: usize = 5;
-/// Each account's balance at the start. Balances may become negative.
+/// The initial balance of each account. Balances are allowed to become negative.
 pub(super) const BALANCE: i64 = 100;
-/// The sum of the accounts of a bank.
+/// The total balance of a bank's accounts, which must never change.
 const SUM: i64 = BALANCE * ACCOUNTS as i64;
-/// Number of tasks that transfer within each bank, and of those that raise each counter.
+/// Number of tasks that make transfers in each bank, and also the number that increment each counter.
 const CONTENDING_TASKS: usize = 2;
-/// Number of counters.
+/// Number of counter keys that the workload increments.
 const COUNTERS: usize = 2;
 
 #[derive(Debug)]
 struct Record {
     audits: Vec<Audit>,
-    /// The transfers of each task.
+    /// The results of each task's transfers.
     transfers: Vec<Tally>,
-    /// The increments of each counter.
+    /// The results of the increments of each counter.
     counters: Vec<Tally>,
-    /// The value of each key in the end; `None` if it is no number.
+    /// The final value of each key, with `None` for a value that isn't a number, or the error from the final scan.
     end: Result<BTreeMap<String, Option<i64>>, String>,
 }
 
-/// A read of all accounts of a bank.
+/// The result of reading all of a bank's accounts in one transaction.
 #[derive(Debug)]
 struct Audit {
     bank: usize,
     at: Duration,
-    /// `None` for an account that is absent or holds no number.
+    /// The balance of each account, or `None` if the account is missing or its value isn't a number.
     balances: Vec<Option<i64>>,
 }
 
-/// The calls that added 1 to a key.
+/// The results of all calls that incremented one key by 1.
 #[derive(Debug, Default)]
 struct Tally {
     key: String,
-    /// The sum that each acknowledged call made.
+    /// The new value of the key returned by each acknowledged call.
     sums: Vec<i64>,
     unknown: usize,
 }
@@ -70,7 +71,7 @@ fn accounts(task: &Task, bank: usize) -> Vec<String> {
     (0..ACCOUNTS).map(|account| key_of(task, bank, &format!("account/{account}"))).collect()
 }
 
-/// Gives each account its balance.
+/// Creates the accounts of all banks with their initial balance.
 pub(super) async fn open(task: &mut Task) -> Result<(), String> {
     for bank in 0..BANKS {
         let accounts = accounts(task, bank);
@@ -79,9 +80,9 @@ pub(super) async fn open(task: &mut Task) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives these accounts their balance, in one transaction.
+/// Creates `accounts` with their initial balance in one transaction, retrying on errors.
 pub(super) async fn open_accounts(task: &mut Task, accounts: &[String]) -> Result<(), String> {
-    // The requirement keeps a late copy from resetting the accounts.
+    // This condition prevents a delayed duplicate of the request from resetting the accounts.
     let opening = Transaction::new().require_absent(&accounts[0]);
     let opening = accounts.iter().fold(opening, |opening, key| opening.put(key, BALANCE.to_string()));
     let open = |client: Client| -> kv_client::Call<kv_client::Result<()>> {
@@ -136,14 +137,14 @@ async fn transfer(mut task: Task, mover: usize) -> Tally {
     tally
 }
 
-/// Adds an amount to each key in one transaction, and returns the new value of the last.
+/// Adds an amount to each key in one interactive transaction, and returns the new value of the last key.
 pub(super) async fn add_to_each(client: Client, steps: Vec<(String, i64)>) -> kv_client::Result<i64> {
     let transaction = client.transaction(move |txn| {
         let steps = steps.clone();
         async move {
             let mut sum = 0;
             for (key, by) in steps {
-                // An account that is lost or garbled counts as 0, which the next audit shows.
+                // Treat a missing or unparsable account as 0. The next audit will detect it.
                 let held: Option<Entry> = txn.get(&key).await?;
                 sum = held.and_then(|entry| number(&entry.value)).unwrap_or(0).saturating_add(by);
                 txn.put(key, sum.to_string());
@@ -207,7 +208,7 @@ fn judge(record: &Record) -> Finding {
         let acknowledged = sums.len();
         let unknown = tally.unknown;
         let highest = sums.last().copied().unwrap_or(0);
-        // A call of unknown outcome may or may not have counted, so the final value has a range.
+        // Calls with an unknown outcome may or may not have been applied, so the final value can lie in a range.
         match end.get(key).copied().unwrap_or(Some(0)) {
             None => finding.record_violation(format!("{key} holds no number in the end")),
             Some(value) if !(acknowledged as i64..=(acknowledged + unknown) as i64).contains(&value) => finding
@@ -229,7 +230,8 @@ mod tests {
 
     use super::*;
 
-    /// One transfer, and a counter with one unknown increment.
+    /// Builds a record with one audit, one acknowledged transfer, and a counter that has one increment with an unknown
+    /// outcome.
     fn record(balances: [Option<i64>; 2], transfers: i64, sums: &[i64], counter: i64) -> Record {
         Record {
             audits: vec![Audit { bank: 0, at: Duration::ZERO, balances: balances.to_vec() }],

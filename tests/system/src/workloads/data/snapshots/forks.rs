@@ -1,7 +1,8 @@
-//! Independent writers raise one counter each, while snapshots read all counters and gets read single ones.
+//! A workload that looks for long forks. Independent writers each increment one counter, while snapshots read all
+//! counters and gets read single ones.
 //!
-//! In a *long fork* two readers disagree on the order of two writes. No sum shows that, so the judge searches the whole
-//! history for a cycle. A counter's value is its version.
+//! In a *long fork*, two readers disagree about the order of two writes. Checking sums can't detect that, so the
+//! checker searches the whole history for a dependency cycle. A counter's value serves as its version.
 
 use std::time::Duration;
 
@@ -13,11 +14,12 @@ use super::Source;
 use crate::workloads::data::{Finding, Task, number};
 
 const COUNTERS: [&str; 4] = ["a", "b", "{tag}c", "{tag}d"];
-/// The prefix of each reader's snapshots. Two readers may share a cut, and the third needs none.
+/// The key prefix that each snapshot reader covers. The first two span shards, and may share a consistent cut. The
+/// third stays within one hash tag, so it needs no cut.
 const PREFIXES: [&str; 3] = ["", "", "{tag}"];
-/// Number of tasks that get.
+/// Number of tasks that read single counters with gets.
 const GETTERS: usize = 2;
-/// Number of pauses between two reads of all counters.
+/// Number of random delays that a reader waits between reads of all counters.
 const READ_PAUSES: usize = 6;
 
 type Transaction = cycles::Transaction<&'static str>;
@@ -35,7 +37,8 @@ pub(crate) async fn run(mut task: Task) -> Finding {
     task.complete(finding)
 }
 
-/// A call that has just been answered.
+/// Creates the history entry for a call that started at `invoked` and just completed. The caller fills in its reads and
+/// writes.
 fn answered(task: &Task, what: &str, invoked: Duration) -> Transaction {
     Transaction {
         name: format!("{what} at {invoked:.6?}"),
@@ -46,12 +49,14 @@ fn answered(task: &Task, what: &str, invoked: Duration) -> Transaction {
     }
 }
 
-/// A garbled value counts as the first version, so the judge sees a stale read.
+/// Parses a counter's value as its version. An unparsable value maps to version 0, which the checker reports as a stale
+/// read.
 fn version(value: &[u8]) -> u64 {
     number(value).map_or(0, i64::unsigned_abs)
 }
 
-/// The checker needs no record of an increment whose outcome is unknown.
+/// Increments `counter` until the workload stops, and returns the acknowledged increments. The checker doesn't need
+/// those with an unknown outcome.
 async fn write(mut task: Task, counter: &'static str) -> Vec<Transaction> {
     let mut history = Vec::new();
     while task.continue_after_pauses(2).await {
@@ -86,7 +91,7 @@ async fn read_snapshots(mut task: Task, prefix: &'static str) -> Vec<Transaction
         let opened = task.client().snapshot(Keys::prefix(task.key(prefix))).await;
         let Ok(snapshot) = task.record_failure(opened) else { continue };
 
-        // The moment must lie within the opening, however late the reads come.
+        // The snapshot's point in time must lie within the call that opened it, no matter when the reads happen.
         let opening = answered(&task, "snapshot", invoked);
         let reads = read_counters(&mut task, Source::Snapshot(snapshot), prefix).await;
         history.extend(task.record_failure(reads).map(|reads| Transaction { reads, ..opening }));
@@ -107,7 +112,8 @@ async fn read_plainly(mut task: Task) -> Vec<Transaction> {
     history
 }
 
-/// Reads each counter by a get or a scan, with pauses in which the writers go on.
+/// Reads each counter under `prefix` with either a get or a scan. Sleeps between reads, so that the writers can make
+/// progress.
 async fn read_counters(task: &mut Task, source: Source, prefix: &str) -> Result<Vec<(&'static str, u64)>> {
     let mut reads = Vec::new();
     for counter in COUNTERS {

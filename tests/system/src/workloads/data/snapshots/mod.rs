@@ -1,13 +1,13 @@
-//! Three workloads that check that a snapshot shows one moment.
+//! Three workloads that check that a snapshot reflects a single point in time.
 //!
-//! | Workload | Its judge demands |
+//! | Workload | What its checker requires |
 //! |---|---|
-//! | [`sums`] | 5,000 accounts always have the same sum, with and without a hash tag |
-//! | [`forks`] | one order explains all snapshots, gets and writes |
-//! | [`prefixes`] | snapshots and backups have a prefix of each writer's numbered keys |
+//! | [`sums`] | 5,000 accounts always have the same sum, both with and without a hash tag |
+//! | [`forks`] | a single order explains all snapshots, gets and writes |
+//! | [`prefixes`] | snapshots and backups contain a gapless prefix of each writer's numbered keys |
 //!
-//! Each workload also makes its reads without a snapshot, and some of these must fail its check. Otherwise the writers
-//! were too slow to expose a wrong snapshot, and the run proves nothing.
+//! As a control, each workload also performs its reads without a snapshot, and some of those must fail the check.
+//! Otherwise the writers were too slow to expose an inconsistent snapshot, and the run is inconclusive.
 
 pub(super) mod forks;
 pub(super) mod prefixes;
@@ -17,10 +17,11 @@ use kv_client::{Client, Entry, KeyEntry, Keys, Result, Snapshot};
 
 use super::Finding;
 
-/// Plain scans cost as much as snapshots, so a reader gives them up once so many were wrong.
+/// Number of inconsistent plain scans after which a reader stops running them as a control, since they cost as much as
+/// snapshots.
 const WRONG_SCANS_MAX: usize = 10;
 
-/// Where a reader reads.
+/// What a reader reads from: a snapshot, or the live data as a control.
 enum Source {
     Snapshot(Snapshot),
     Plain(Client),
@@ -42,16 +43,17 @@ impl Source {
     }
 }
 
-/// The reads of one kind that have succeeded.
+/// The results of checking all successful reads of one kind, such as snapshots or plain scans.
 #[derive(Debug, Default)]
 struct CheckedReads {
     count: usize,
-    /// The evidence against each that failed the check.
+    /// A description of the inconsistency in each read that failed the check.
     wrong: Vec<String>,
 }
 
 impl CheckedReads {
-    /// Takes the result of a read: its flaw, if it has one. A read that failed shows nothing.
+    /// Records the result of a read, which is `Ok(Some(_))` if it was inconsistent. Reads that returned an error are
+    /// ignored.
     fn add(&mut self, read: Result<Option<String>>) {
         if let Ok(flaw) = read {
             self.count += 1;

@@ -1,6 +1,6 @@
-//! Each writer puts numbered keys, and begins a put only once the one before is acknowledged. So at any moment the
-//! cluster has a prefix of its keys. Snapshots and backups must have such a prefix, with all that was acknowledged
-//! before they began.
+//! A workload in which each writer puts sequentially numbered keys, and only starts a put after the previous one was
+//! acknowledged. At any point in time, the cluster therefore holds a gapless prefix of each writer's keys. Snapshots
+//! and backups must contain such a prefix, including every put that was acknowledged before they started.
 
 use std::{
     num::NonZeroUsize,
@@ -17,18 +17,19 @@ use kv_client::{
 use super::{CheckedReads, Source, WRONG_SCANS_MAX};
 use crate::workloads::data::{Finding, Task, number};
 
-/// Number of writers.
+/// Number of tasks that each write their own sequence of keys.
 const WRITERS: usize = 2;
-/// A reader checks only so many of a writer's acknowledged keys, and all later ones. Backups are checked whole.
+/// Number of a writer's most recently acknowledged keys that a reader checks, in addition to all later keys. Backups
+/// are checked in full.
 const RECENT_KEYS: i64 = 50;
-/// Number of pauses between two scans.
+/// Number of random delays that a reader waits between scans.
 const READ_PAUSES: usize = 6;
-/// Number of pauses between two backups.
+/// Number of random delays to wait between backups.
 const BACKUP_PAUSES: usize = 200;
 
 struct Writer {
     prefix: String,
-    /// The number of acknowledged puts, which is also the number of the next key.
+    /// Number of acknowledged puts, which is also the sequence number of the next key.
     acknowledged: AtomicI64,
 }
 
@@ -68,7 +69,8 @@ pub(crate) async fn run(mut task: Task, takes_backups: bool) -> Finding {
     task.complete(finding)
 }
 
-/// A put that failed is repeated. If it still takes effect later, it changes nothing.
+/// Puts the writer's keys in sequence until the workload stops. A failed put is retried with the same value, so it is
+/// harmless if the original is applied later.
 async fn write(mut task: Task, writer: &Writer) {
     while task.pause_and_continue().await {
         let next = writer.acknowledged();
@@ -79,7 +81,8 @@ async fn write(mut task: Task, writer: &Writer) {
     }
 }
 
-/// Returns the snapshots and the plain scans.
+/// Scans the writers' keys until the workload stops. Returns the check results for snapshots and for plain scans, in
+/// that order.
 async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, CheckedReads) {
     let mut snapshots = CheckedReads::default();
     let mut scans = CheckedReads::default();
@@ -101,7 +104,8 @@ async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, Che
     (snapshots, scans)
 }
 
-/// Scans like a reader that pauses between two pages, just ahead of the writer.
+/// Scans a writer's recent keys in two pages with a delay in between, placing the page boundary just ahead of the
+/// writer. Returns a description of any gap or missing key.
 async fn scan_slowly(task: &mut Task, source: Source, writer: &Writer, acknowledged: i64) -> Result<Option<String>> {
     let first = (acknowledged - RECENT_KEYS).max(0);
     let boundary = writer.key(writer.acknowledged() + 2);
@@ -119,7 +123,7 @@ async fn back_up(task: &mut Task, writers: &[Writer; WRITERS]) -> backup::Result
 
     let mut backups = CheckedReads::default();
     while task.continue_after_pauses(if backups.count == 0 { READ_PAUSES } else { BACKUP_PAUSES }).await {
-        // Under faults a backup may fail, but never be wrong.
+        // Under faults a backup may fail, but must never be incorrect.
         let read = match read_backup(task, &store, writers).await {
             Ok(flaw) => Ok(flaw),
             Err(backup::Error::Cluster(error)) => Err(error),
@@ -150,7 +154,8 @@ fn numbers(entries: &[KeyEntry]) -> Vec<i64> {
     entries.iter().filter_map(|entry| number(&entry.value)).collect()
 }
 
-/// The numbers must begin with the required ones, and have no gap.
+/// Checks that the sequence numbers in `found` are consecutive from the start of `required`, and cover that whole
+/// range. Returns a description of the problem, if there is one.
 fn flaw(prefix: &str, required: Range<i64>, mut found: Vec<i64>) -> Option<String> {
     found.sort_unstable();
     let end = required.start + found.len() as i64;

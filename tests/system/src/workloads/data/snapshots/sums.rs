@@ -1,4 +1,5 @@
-//! Transfers in two banks that are too large for a transaction to read. Auditors add up all accounts in a snapshot.
+//! A workload that transfers money within two banks that are too large to read in one transaction. Auditors sum all of
+//! a bank's accounts in a snapshot.
 
 use futures_util::future::join_all;
 use kv_client::{KeyEntry, Keys, Result};
@@ -9,22 +10,22 @@ use crate::workloads::data::{
     transfers::{BALANCE, add_to_each, open_accounts},
 };
 
-/// The prefix of each bank, and its description.
+/// The key prefix of each bank, and its description for messages.
 const BANKS: [(&str, &str); 2] = [("{tagged}/", "with a tag"), ("spread/", "without a tag")];
-/// Number of accounts of each bank.
+/// Number of accounts in each bank.
 const ACCOUNTS: usize = 5_000;
-/// Number of accounts that one transaction opens.
+/// Number of accounts created per transaction during setup.
 const ACCOUNTS_PER_TRANSACTION: usize = 100;
-/// Number of tasks that transfer within each bank.
+/// Number of tasks that make transfers in each bank.
 const MOVERS: usize = 2;
-/// Number of pauses between two audits of a bank.
+/// Number of random delays that an auditor waits between audits of a bank.
 const AUDIT_PAUSES: usize = 15;
 
 fn account(task: &Task, bank: &str, account: usize) -> String {
     task.key(&format!("{bank}{account:04}"))
 }
 
-/// Gives each account its balance.
+/// Creates the accounts of both banks with their initial balance.
 pub(crate) async fn open(task: &mut Task) -> std::result::Result<(), String> {
     for (bank, _) in BANKS {
         let accounts: Vec<_> = (0..ACCOUNTS).map(|at| account(task, bank, at)).collect();
@@ -49,7 +50,7 @@ pub(crate) async fn run(mut task: Task) -> Finding {
     task.complete(finding)
 }
 
-/// Returns the number of acknowledged transfers.
+/// Transfers money between random accounts until the workload stops. Returns the number of acknowledged transfers.
 async fn transfer(mut task: Task, mover: usize) -> usize {
     let (bank, _) = BANKS[mover % BANKS.len()];
     let mut transfers = 0;
@@ -59,7 +60,8 @@ async fn transfer(mut task: Task, mover: usize) -> usize {
         let amount = task.random.i64(1..=20);
         let mut steps = vec![(account(&task, bank, from), -amount), (account(&task, bank, to), amount)];
 
-        // With its primary key outside the bank, a transfer locks even the accounts of one hash tag.
+        // Put the transaction's primary key outside the bank, so that the transfer takes locks even on accounts that
+        // share a hash tag.
         if task.random.u8(..4) == 0 {
             steps.insert(0, (task.key(&format!("count/{from}")), 1));
         }

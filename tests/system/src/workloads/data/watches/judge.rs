@@ -1,7 +1,8 @@
-//! The judge of watches.
+//! The checker for the watch workload.
 //!
-//! Revisions give the order of a key's puts. The numbers only name them, because a put with an unknown outcome may take
-//! effect after a later one. A loss of history excuses one gap in each key, until the listing has ended.
+//! The puts of a key are ordered by revision. Their numbers only identify them, because a put with an unknown outcome
+//! can be applied after a later one. After a loss of history, one gap per key is allowed until the watch has finished
+//! listing the existing entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,23 +14,23 @@ use super::{CATCH_UP_TIMEOUT, Finding};
 
 #[derive(Debug)]
 pub(super) struct Record {
-    /// Every put, by key and number.
+    /// The outcome of every put, indexed by its key and the number that it wrote.
     pub(super) puts: BTreeMap<(String, i64), PutOutcome>,
     pub(super) watchers: Vec<WatcherLog>,
-    /// The scan after the last put.
+    /// The entries from the final scan after the last put, or its error.
     pub(super) scan: Result<Vec<Version>, String>,
 }
 
-/// The answer to a put.
+/// The outcome of a put, as reported to the writer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PutOutcome {
-    /// It was acknowledged with this revision.
+    /// The put was acknowledged with this revision.
     Done(u64),
     Unknown,
     NotApplied,
 }
 
-/// An entry, as an event or the scan showed it.
+/// One version of a key, as reported by a watch event or the final scan.
 #[derive(Clone, Debug)]
 pub(super) struct Version {
     pub(super) key: String,
@@ -43,10 +44,10 @@ impl fmt::Display for Version {
     }
 }
 
-/// The record of one watcher.
+/// Everything that one watcher observed, in order.
 #[derive(Debug)]
 pub(super) struct WatcherLog {
-    /// Whether it began with the entries that exist. Otherwise it began before the first put.
+    /// Whether the watch started by listing the existing entries. Otherwise, it started before the first put.
     pub(super) initial: bool,
     pub(super) seen: Vec<WatchObservation>,
 }
@@ -57,13 +58,13 @@ pub(super) enum WatchObservation {
     Exists(Version),
     HistoryLost,
     Synced,
-    /// The watch was made anew from its token.
+    /// The watcher restarted its watch from its watch token.
     Resumed,
-    /// Something that this workload never causes.
+    /// An event that should never occur in this workload, with its description.
     Wrong(String),
 }
 
-/// The numbers of the acknowledged puts, by key and revision.
+/// The number written by each acknowledged put, indexed by key and then by revision.
 type AcknowledgedPuts<'a> = BTreeMap<&'a str, BTreeMap<u64, i64>>;
 
 pub(super) fn judge(record: &Record) -> Finding {
@@ -138,7 +139,7 @@ fn judge_scan(record: &Record, acknowledged: &AcknowledgedPuts<'_>, scan: &[Vers
     }
 }
 
-/// Checks that a writer's put can have made this entry.
+/// Checks that `version` could have been produced by one of the recorded puts.
 fn was_put(record: &Record, version: &Version) -> Result<(), String> {
     match record.puts.get(&(version.key.clone(), version.number)) {
         None => Err(format!("{version}, which no writer put")),
@@ -150,14 +151,15 @@ fn was_put(record: &Record, version: &Version) -> Result<(), String> {
     }
 }
 
-/// The knowledge of one watcher after some of its events.
+/// The state of one watcher, which the checker reconstructs by replaying its events.
 struct View<'a> {
     record: &'a Record,
     acknowledged: &'a AcknowledgedPuts<'a>,
     last: BTreeMap<&'a str, &'a Version>,
-    /// The keys and numbers of all events.
+    /// The key and number of every event that the watcher has received so far.
     received: BTreeSet<(&'a str, i64)>,
-    /// During a listing: the keys that events have named since it began.
+    /// The keys that appeared in events since the current listing of existing entries began, or `None` if no listing is
+    /// in progress.
     listed: Option<BTreeSet<&'a str>>,
 }
 
@@ -205,7 +207,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// A put with an unknown outcome may take effect after the scan, so the watcher may be ahead.
+    /// Checks that the watcher caught up with `entry` from the final scan. The watcher may be ahead, because a put with
+    /// an unknown outcome can be applied after the scan.
     fn agrees_with(&self, entry: &Version) -> Result<(), String> {
         match self.last.get(entry.key.as_str()) {
             None => Err(format!("it had no event of that key {CATCH_UP_TIMEOUT:?} later")),
@@ -238,7 +241,8 @@ mod tests {
         WatchObservation::Exists(version(number))
     }
 
-    /// The puts 1, 2 and 5 were acknowledged, 3 has an unknown outcome, and 4 was refused.
+    /// Builds a record in which puts 1, 2 and 5 were acknowledged, put 3 has an unknown outcome, and put 4 was
+    /// rejected.
     fn record(seen: &[WatchObservation]) -> Record {
         let fates = [
             PutOutcome::Done(10),

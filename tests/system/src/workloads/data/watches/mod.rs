@@ -1,8 +1,8 @@
-//! Writers put rising numbers to keys in many shards, and watchers note every event.
+//! The watch workload. Writers put increasing numbers to keys in many shards, and watchers record every event.
 //!
-//! One watcher keeps its watch for the whole run. The others go away again and again, and make their watch anew from the
-//! text of its token, at any client. One of them begins with the entries that exist. In the end a scan reads all keys,
-//! and each watcher has to reach the revisions of that scan.
+//! One watcher keeps the same watch for the whole run. The others repeatedly stop reading, and then resume from their
+//! serialized watch token through a random client. One of those starts by listing the existing entries. At the end, a
+//! scan reads all keys, and every watcher must catch up with the revisions in that scan.
 
 mod judge;
 
@@ -19,27 +19,29 @@ use tokio::time::{Instant, sleep, timeout};
 use self::judge::{PutOutcome, Record, Version, WatchObservation, WatcherLog};
 use super::{Finding, RETRY_DELAY, Task, number, text};
 
-/// Number of writers.
+/// Number of tasks that write the watched keys.
 const WRITERS: usize = 4;
-/// Number of keys of each writer.
+/// Number of keys that each writer owns.
 const KEYS: usize = 4;
-/// The watchers: whether each begins with the entries that exist, and whether it makes its watch anew.
+/// The configuration of each watcher: whether it starts by listing the existing entries, and whether it periodically
+/// resumes from its token.
 const WATCHERS: [(bool, bool); 3] = [(false, false), (false, true), (true, true)];
-/// A watcher reads for so many milliseconds before it goes away.
+/// How long a watcher reads events before it takes a break and resumes from its token, in milliseconds.
 const READING_MILLIS: std::ops::Range<u64> = 100..3_000;
-/// It stays away for at most so many milliseconds.
+/// Maximum time that a watcher waits before resuming from its token, in milliseconds.
 const AWAY_MILLIS_MAX: u64 = 1_000;
-/// A watcher must reach the final scan within this time.
+/// Maximum time for a watcher to catch up with the final scan.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The entries of the final scan, once it has ended.
+/// The entries from the final scan, which are set once that scan completes.
 type FinalScan = Arc<OnceLock<Vec<Version>>>;
 
 pub(super) async fn run(mut task: Task) -> Finding {
     let goal = FinalScan::default();
     let mut watchers = Vec::new();
     for (initial, resumes) in WATCHERS {
-        // A watch from now must have started before the first put. The other kind starts among the puts.
+        // A watch without an initial listing must start before the first put. One with a listing starts while puts are
+        // in progress.
         let watching = if initial { None } else { start(&mut task, false).await };
         watchers.push(watch(task.fork(), watching, resumes, goal.clone()));
     }
@@ -56,7 +58,7 @@ pub(super) async fn run(mut task: Task) -> Finding {
 }
 
 fn version(entry: &KeyEntry) -> Version {
-    // No writer puts 0, so the judge refuses a value that is no number.
+    // Map an unparsable value to 0, which no writer puts, so that the checker rejects it.
     Version { key: text(&entry.key), number: number(&entry.value).unwrap_or(0), revision: entry.revision.0 }
 }
 
@@ -87,7 +89,8 @@ async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
     task.retry(start).await.ok()
 }
 
-/// Notes the events of a watch. Without one, it starts a watch that begins with the entries that exist.
+/// Records the events of a watch until it catches up with the final scan or times out. If `watching` is `None`, first
+/// starts a watch that lists the existing entries.
 async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: FinalScan) -> WatcherLog {
     let mut watched = WatcherLog { initial: watching.is_none(), seen: Vec::new() };
     let watching = match watching {
@@ -101,7 +104,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
 
     let mut reached = BTreeMap::new();
     let mut catching_up = None;
-    // The first turn is short, so that a short run has one.
+    // Keep the first reading period short, so that even a short run resumes a watch.
     let mut leaves = Instant::now() + Duration::from_millis(READING_MILLIS.start);
     loop {
         if let Some(goal) = goal.get() {
@@ -140,7 +143,8 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
     }
 }
 
-/// Stays away for a while, and starts a watch behind the token. After a failure the watcher reads on in its old watch.
+/// Waits for a random time, then starts a new watch after `token`. Returns `None` on failure, in which case the caller
+/// keeps using its old watch.
 async fn resume(task: &mut Task, token: &str, watched: &mut WatcherLog) -> Option<Watching> {
     sleep(Duration::from_millis(task.random.u64(..AWAY_MILLIS_MAX))).await;
     let Ok(parsed) = token.parse::<WatchToken>() else {
