@@ -138,7 +138,7 @@ impl Error {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Timeout)
     }
 
-    /// Returns how long to wait before retrying, if the node suggested a delay.
+    /// Returns how long to wait before retrying, if the node or the client's own backpressure suggested a delay.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.retry_after

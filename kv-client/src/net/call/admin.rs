@@ -22,7 +22,7 @@ use crate::{
     net::{cluster::Cluster, convert, dial::dialer::Dialer},
 };
 
-/// A request to change the cluster's configuration. All admin operations are safe to execute twice.
+/// An admin operation, such as a shard split or a leadership transfer. Every admin operation is safe to execute twice.
 #[derive(Clone, Debug)]
 pub(crate) enum AdminOperation {
     /// Changes a node's member state.
@@ -32,7 +32,7 @@ pub(crate) enum AdminOperation {
     Plan { shard: ShardId, epoch: Epoch, nodes: Vec<NodeId> },
     /// Splits a shard, provided that its shard map row is at `epoch`.
     Split { shard: ShardId, epoch: Epoch },
-    /// Accepts the plan, allowing the cluster to make changes automatically.
+    /// Enables automatic node replacement and shard splitting in a cluster that was upgraded from release 0.1.0.
     Accept,
     /// Transfers a shard's leadership to the node `to`.
     TransferLeadership { shard: ShardId, to: NodeId },

@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// Initial server-side timeout for a changes request. A replica with no changes in the range responds after half of
-/// this timeout, rounded to whole ticks, so this value makes it respond on its next tick (at the default of 50 ms). The
-/// timeout doubles each time a node exceeds it.
+/// this timeout, rounded down to whole ticks, so this value makes it respond on its next tick (at the default of 50
+/// ms). The timeout doubles each time a node exceeds it.
 const INITIAL_SERVER_TIMEOUT: Duration = Duration::from_millis(190);
 
 impl Cluster {

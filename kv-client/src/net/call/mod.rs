@@ -283,7 +283,7 @@ impl Execution {
                 self.unreachable = Some(reason);
                 Failure::ConnectionLost
             }
-            // This node may have missed an update to the users, so allow one retry.
+            // The node that denied the stream may have an outdated user table, so allow one retry.
             LinkError::StreamDenied(reason) if !self.was_stream_denied => {
                 self.was_stream_denied = true;
                 self.unreachable = Some(reason);
