@@ -168,7 +168,7 @@ impl Follower {
         let failures = &mut self.failures;
         failures.denials += u32::from(error.kind() == ErrorKind::Denied);
         failures.is_supported |= error.kind() != ErrorKind::Unsupported;
-        // A node may have missed an update to the users, so retry once after a denial.
+        // The node may have an outdated user table, so retry once after a denial.
         if error.kind() == ErrorKind::Invalid || failures.denials > 1 {
             return Err(error);
         }

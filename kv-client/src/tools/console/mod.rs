@@ -1,5 +1,5 @@
-//! Code shared by the `kv` command-line tool and the `kv-server playground` prompt: options for key commands, the
-//! transaction language, the help layout, and human-readable output.
+//! Code shared by the `kv` command-line tool and the `kv-server playground` prompt: options for the commands that
+//! operate on keys, the transaction language, the help layout, and human-readable output.
 
 pub mod help;
 pub mod options;

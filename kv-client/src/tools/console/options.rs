@@ -1,4 +1,4 @@
-//! Command-line options for key commands, and the client calls that they translate to.
+//! Options for the commands that operate on keys, and the client calls that they translate to.
 
 use std::{ffi::OsString, time::Duration};
 
@@ -218,7 +218,7 @@ pub struct Lock {
     /// How long until the lock expires if its holder dies; a live holder keeps renewing it
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = super::ttl)]
     pub ttl: Duration,
-    /// Maximum time to wait if the lock is already held; 0 tries only once
+    /// Maximum time to wait if the lock is already held; 0 means try only once
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = text::duration)]
     pub wait: Duration,
 }

@@ -246,7 +246,7 @@ impl Load {
         self.shared.results().failures.clone()
     }
 
-    /// Waits until the number of operations given by the plan's `count` have finished.
+    /// Waits until the load has completed the plan's `count` operations.
     pub async fn until_counted(&mut self) {
         while self.callers.join_next().await.is_some() {}
     }
