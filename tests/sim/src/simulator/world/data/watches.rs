@@ -50,7 +50,8 @@ pub(crate) struct ActiveWatch {
 }
 
 impl ActiveWatch {
-    /// Returns the revision in the watch's latest token, if the watch follows a single shard.
+    /// Returns the revision of the first hash range in the watch's latest token, if there is one. This is meaningful
+    /// only if the watch follows a single shard.
     pub(crate) fn token_revision(&self) -> Option<Revision> {
         if let Start::After(token) = &self.start { token.first_place().0 } else { None }
     }

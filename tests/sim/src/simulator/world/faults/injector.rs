@@ -54,7 +54,8 @@ pub enum FaultKind {
     PartitionOneWay,
     /// One link between two nodes drops all messages in one direction.
     Link,
-    /// A node's disk becomes 10 to 1,000 times slower for a while.
+    /// A node's disk becomes slow for a while: WAL syncs take 10 to 1,000 times as long, and checkpoint work 10 times
+    /// as long.
     SlowDisk,
     /// The next fsync on a node's disk fails.
     FailedSync,
@@ -66,7 +67,7 @@ pub enum FaultKind {
     RotFile,
     /// The key index of a stopped node is lost.
     StoreLost,
-    /// A record in the key index of a stopped node is altered.
+    /// One of the persisted key indexes of a stopped node has a bit flipped or is deleted.
     StoreAltered,
     /// A node receives a request to transfer the leadership of a random shard.
     Transfer,
@@ -283,8 +284,8 @@ impl World {
     }
 
     /// Turns a random shard's leader into a zombie: pauses it, and partitions it from its peers (but not from clients)
-    /// for longer than the pause. Whatever it responds afterwards cannot be trusted. The responses to its last requests
-    /// before the pause are held back, so that they arrive when it resumes.
+    /// for longer than the pause. Its state is then stale, so its responses cannot be trusted. The replies to its last
+    /// messages before the pause are held back, so that they arrive when it resumes.
     fn make_zombie(&mut self, fallback_node: usize) {
         let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
         let node = self.leader_of(shard).unwrap_or(fallback_node);

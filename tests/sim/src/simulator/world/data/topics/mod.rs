@@ -43,8 +43,8 @@ use crate::{
     },
 };
 
-/// Time after the last command on a partition by which every delivery is due and the shard's leader must have noticed,
-/// in microseconds. A wait that still finds no message after that missed its wakeup.
+/// Time after a partition's last command by which every delivery is due and the shard's leader must have noticed, in
+/// microseconds. After that, a wait that times out although a message is available counts as a missed wakeup.
 const MISSED_WAKEUP_MICROS: u64 = 15_000_000;
 
 /// The state of all the simulated publishers, consumers, subscribers and operators of the topic.

@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// Partitions a node from its peers for a while, and resets its connections so that all of them detect this
+    /// Partitions a node from its peers for a while, and resets its connections so that both sides detect the partition
     /// immediately.
     pub(crate) fn reject(&mut self, node: usize) {
         let cuts = self.peer_links_of(node);

@@ -204,8 +204,8 @@ pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
     Some(format!("bit {bit} of {path}"))
 }
 
-/// Corrupts the WAL up to five times, using every kind of corruption, and returns a description of the faults. `older`
-/// is an earlier copy of the disk that supplies stale sectors.
+/// Corrupts the WAL up to five times, each time in a randomly chosen way, and returns a description of the faults.
+/// `older` is an earlier copy of the disk that supplies stale sectors.
 pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mut Rng) -> Option<String> {
     let mut told = Vec::new();
     for _ in 0..rng.u32(1..6) {

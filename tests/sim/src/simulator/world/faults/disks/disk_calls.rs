@@ -3,7 +3,7 @@
 //! lost files.
 //!
 //! Each seed disables each kind with a probability of two in three. The fault atlas decides which disks may be
-//! corrupted. A stalled disk completes no calls for 10 to 30 seconds, for either the WAL or checkpoints.
+//! corrupted. A stalled disk completes no calls for 10 to 30 seconds, which blocks both the WAL and checkpoints.
 //!
 //! *Never produced*: the cases listed in [`super::corruption`]; a disk that stays slow or keeps failing for longer than
 //! a run.

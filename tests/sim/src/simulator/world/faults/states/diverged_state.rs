@@ -207,7 +207,7 @@ impl World {
         self.report_fact(&Fact::StateReset { place, index });
     }
 
-    /// Commits a write (by opening a session) in each shard that has a possibly diverged replica.
+    /// Requests a write (opening a session) in each shard that has a possibly diverged replica.
     pub(crate) fn write_to_diverged_shards(&mut self) {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
