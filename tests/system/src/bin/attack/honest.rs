@@ -174,7 +174,8 @@ impl HonestClients {
     }
 
     /// Stops the clients, reads back every key of the recorded workloads, and checks the history. Returns a message for
-    /// each guarantee that was violated or undecided, and for each kind of failed call.
+    /// each problem: a violated or undecided guarantee, a kind of failed call, keys that couldn't be read, or a new
+    /// client that didn't read its own write.
     pub(crate) async fn judge(mut self) -> Result<Vec<String>, String> {
         self.newcomer_task.abort();
         self.load.stop().await;

@@ -2,7 +2,8 @@
 //!
 //! The node must refuse to start if its data can't be trusted, and must repair itself if nothing was lost. The other
 //! nodes must keep serving throughout. Once the node is back, it must serve every key of its shards from its own
-//! replicas. These checks only apply if no other fault was active at the same time, since that could explain a failure.
+//! replicas. The refusal to start is always checked. The other checks only apply if no other fault was active at the
+//! same time, since that could explain a failure.
 //!
 //! Only a fixed minority of the nodes is ever corrupted, so a quorum of intact copies always remains. At most once per
 //! run, `flip` corrupts the WAL of one of them permanently. That node must refuse to start, and stays down.

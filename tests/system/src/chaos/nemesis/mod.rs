@@ -33,7 +33,7 @@ use crate::chaos::{
     world::World,
 };
 
-/// A fault injector, named as in Jepsen. Each variant injects one kind of fault.
+/// A fault injector, which Jepsen calls a nemesis. Each variant injects one kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Nemesis {
     Kill,

@@ -103,8 +103,10 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     Ok(true)
 }
 
-/// Pauses a node with SIGSTOP for a while. The fault only counts if none of its threads ran during the pause. If the
-/// node leads the most shards, also measures how long each of them takes to accept a write again.
+/// Pauses a node with SIGSTOP for a while. The fault only counts if none of its threads ran during the pause.
+///
+/// Half of the time, this targets the node that leads the most shards. If that pause lasts at least `FREEZE`, it also
+/// measures how long each of those shards takes to accept a write again.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     let (busy, led) = if random.bool() { busiest(world, &world.status().await?) } else { (None, Vec::new()) };

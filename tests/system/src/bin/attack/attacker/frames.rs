@@ -90,7 +90,8 @@ pub(super) fn streaming(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Batch" }
 }
 
-/// Returns the path of a unary gRPC method on `port`. The peer port has none, so its streaming method is used instead.
+/// Returns the path of the gRPC method to send single-message requests to. This is a unary method on the client port,
+/// but the streaming `Exchange` method on the peer port.
 pub(super) fn single(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Put" }
 }
