@@ -58,8 +58,8 @@ fn read(path: String) -> Result<String, String> {
 }
 
 /// Returns the number of files that a process has open. Since Linux 6.2, this is the size of its `fd` directory. Older
-/// kernels require listing the directory, which for 10,000 files takes as long as a client call is allowed to in the
-/// `attack` test.
+/// kernels require listing the directory, which for 10,000 files takes long enough to distort the latencies that the
+/// `attack` test measures.
 fn files(process: u32) -> Result<u64, String> {
     let directory = format!("/proc/{process}/fd");
     let told = fs::metadata(&directory).map_err(|error| error.to_string())?.len();

@@ -19,8 +19,8 @@ const BOUNDED_MS: std::ops::Range<u64> = 20..2_000;
 /// Range of write deadlines in the `sessions` workload, in milliseconds. They are close to the typical write latency,
 /// so that only some writes complete in time.
 const SHORT_DEADLINE_MS: std::ops::Range<u64> = 1..40;
-/// Maximum number of async write tokens that a task keeps in order to check their durability later. Beyond that, the
-/// oldest is evicted.
+/// Maximum number of async write tokens that a task keeps in order to check their durability later. Beyond that, each
+/// new token evicts an earlier one.
 const TOKENS_KEPT: usize = 16;
 
 /// Runs one task of `workload` in a loop, until the load is stopped.

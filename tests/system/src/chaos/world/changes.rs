@@ -61,8 +61,8 @@ pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     (has_level && world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
 }
 
-/// Records a completed change as a fault, and returns whether it completed. A change that failed or timed out is
-/// recorded as a missed deadline and stops the run, because the membership is then unknown.
+/// Records a completed change as a fault, and returns whether it completed. Unless a node is permanently down, a change
+/// that failed or timed out is recorded as a missed deadline and stops the run, because the membership is then unknown.
 pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done: Result<String, String>) -> bool {
     match done {
         Ok(detail) => {

@@ -224,8 +224,8 @@ impl Task {
         !self.is_stopping()
     }
 
-    /// Sleeps for `pauses` random delays, then returns whether the task should keep running. Used to space out
-    /// expensive calls.
+    /// Sleeps `pauses` times, each for a random time of up to `PAUSE_MILLIS_MAX` ms, and returns whether the task
+    /// should keep running. Returns early if the workload is stopping. Used to space out expensive calls.
     async fn continue_after_pauses(&mut self, pauses: usize) -> bool {
         for _ in 0..pauses {
             if !self.pause_and_continue().await {

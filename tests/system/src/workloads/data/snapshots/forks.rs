@@ -19,7 +19,7 @@ const COUNTERS: [&str; 4] = ["a", "b", "{tag}c", "{tag}d"];
 const PREFIXES: [&str; 3] = ["", "", "{tag}"];
 /// Number of tasks that read single counters with gets.
 const GETTERS: usize = 2;
-/// Number of random delays that a reader waits between reads of all counters.
+/// Delay between a reader's passes over all counters, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
 const READ_PAUSES: usize = 6;
 
 type Transaction = cycles::Transaction<&'static str>;

@@ -22,9 +22,9 @@ const WRITERS: usize = 2;
 /// Number of a writer's most recently acknowledged keys that a reader checks, in addition to all later keys. Backups
 /// are checked in full.
 const RECENT_KEYS: i64 = 50;
-/// Number of random delays that a reader waits between scans.
+/// Delay between a reader's scans, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
 const READ_PAUSES: usize = 6;
-/// Number of random delays to wait between backups.
+/// Delay between backups, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
 const BACKUP_PAUSES: usize = 200;
 
 struct Writer {

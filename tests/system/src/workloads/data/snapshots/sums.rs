@@ -18,7 +18,7 @@ const ACCOUNTS: usize = 5_000;
 const ACCOUNTS_PER_TRANSACTION: usize = 100;
 /// Number of tasks that make transfers in each bank.
 const MOVERS: usize = 2;
-/// Number of random delays that an auditor waits between audits of a bank.
+/// Delay between audits of a bank, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
 const AUDIT_PAUSES: usize = 15;
 
 fn account(task: &Task, bank: &str, account: usize) -> String {
