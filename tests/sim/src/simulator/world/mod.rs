@@ -142,9 +142,9 @@ pub(super) enum Event {
     LeaderLoss(LeaderLossEvent),
     /// A step in the fault that keeps a deposed leader from learning that it was replaced.
     StaleLeader(StaleLeaderEvent),
-    /// The simulator makes directory operations fail on a node's disk.
+    /// The simulator makes one of the next directory operations on a node's disk fail.
     DirectoryFault,
-    /// The simulator partitions a node that is receiving a Raft snapshot from its peers, if there is such a node.
+    /// The simulator looks for a node that is receiving a Raft snapshot, and partitions that node from its peers.
     StreamCut,
     /// The simulator injects a fault of the given kind.
     Fault { kind: FaultKind },

@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// Returns the user as whom a client currently opens and uses sessions.
+    /// Returns the user identity with which a client currently opens and uses sessions.
     pub(crate) fn user_of(&self, client: usize) -> UserId {
         let has_users = self.membership.users.is_on && self.plan.members.older == 0;
         if has_users { UserId(client as u64 + 1) } else { UserId::NOBODY }

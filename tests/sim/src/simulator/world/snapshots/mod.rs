@@ -6,9 +6,9 @@
 //!
 //! Requests reach a node regardless of network partitions, so they also reach deposed leaders.
 //!
-//! *Never produced*: a snapshot that stays open for six hours, a coordinator's snapshot limits, a denied request, and a
-//! restore that closes a pinned shard. Pins of a replica whose state was ever deliberately corrupted are read, but the
-//! results are not checked.
+//! *Never produced*: a snapshot that stays open for six hours, a coordinator that reaches its limits on open snapshots,
+//! a denied request, and a restore that closes a pinned shard. Pins of a replica whose state was ever deliberately
+//! corrupted are read, but the results are not checked.
 
 mod costs;
 mod reading;
