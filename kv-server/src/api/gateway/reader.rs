@@ -131,8 +131,8 @@ pub(super) fn items<S: Source>(source: S, revoked: RevocationSignal) -> BoxStrea
     stream::unfold(Some(Box::new((source, revoked))), step).fuse().boxed()
 }
 
-/// Returns a future that resolves when a read-only client loses any of its current permissions. The resulting error has
-/// the outcome `NotApplied`.
+/// Returns a future that resolves when the client of a read-only request loses any of its current permissions. The
+/// resulting error has the outcome `NotApplied`.
 pub(crate) fn wait_for_revocation(shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
     wait_for_revocation_with(Outcome::NotApplied, shared, caller)
 }

@@ -5,7 +5,7 @@
 //!
 //! The handlers are plain `async fn`s instead of implementations of the generated traits. `async_trait` gives each
 //! method its own lifetime bounds, so rustc had to prove separately for each that all of the node's state is `Send`.
-//! That accounted for a third of its checking.
+//! Those proofs accounted for a third of rustc's work in checking this crate.
 
 use std::{any::Any, collections::HashMap, future::ready, sync::Arc};
 
