@@ -74,7 +74,7 @@ impl Condition {
     }
 
     /// Returns the revision that the key must have for a write to succeed, or `None` if the write is unconditional.
-    /// Rejects `Present`, which the PUT and PATCH handlers check themselves.
+    /// Rejects `NotAt`, and also `Present`, which the PUT and PATCH handlers check themselves.
     pub(super) fn for_write(self) -> Result<Option<u64>, Error> {
         match self {
             Self::Always => Ok(None),

@@ -42,12 +42,12 @@ use crate::net::limits::{
     memory::{PortMemory, SMALL_VALUE_BYTES, no_memory_for_request},
 };
 
-/// Maximum number of connections reserved for health checks, which otherwise get an eighth of the port. Another eighth,
-/// up to `SHORT_REQUEST_SLOTS_MAX`, is reserved for short requests.
+/// Maximum number of connections reserved for health checks, which get an eighth of the port's connections up to this
+/// limit. Another eighth, up to `SHORT_REQUEST_SLOTS_MAX`, is reserved for short requests.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 const SHORT_REQUEST_SLOTS_MAX: usize = 128;
-/// Request bodies are read without waiting until requests use the client memory limit divided by this number. After
-/// that, large bodies queue for a second budget of the same size.
+/// Request bodies are read immediately as long as requests use less than the client memory limit divided by this
+/// number. Beyond that, large bodies queue for a second budget of the same size.
 const BODIES_DIVISOR: usize = 3;
 /// How long a request body may wait for memory before the request is rejected.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,7 +8,8 @@ use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt, reload, util
 
 use crate::output;
 
-/// The logging modules that have moved, as pairs of their path in release 0.1.1 and their current path.
+/// The modules that emit log lines and have since moved, as pairs of their path in release 0.1.1 and their current
+/// path.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("access", "shared::security"),
     ("audit", "telemetry::audit"),

@@ -87,7 +87,7 @@ pub(crate) struct Recover {
     /// Modify the directories so that the cluster can restart from them. Without this option, nothing is changed.
     #[arg(long)]
     pub(crate) apply: bool,
-    /// Recover directories whose write-ahead log is missing or corrupt from their checkpoints. Writes after those
+    /// If a directory's write-ahead log is missing or corrupt, recover it from its checkpoints. Writes after those
     /// checkpoints are lost.
     #[arg(long)]
     pub(crate) from_checkpoints: bool,
