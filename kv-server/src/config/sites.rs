@@ -9,7 +9,7 @@ use super::Config;
 /// headers that browsers send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sites {
-    /// Whether `--http-data` is set. The next two fields correspond to `--ui` and `--ui-write`.
+    /// Whether `--http-data` is set. Likewise, `has_page` corresponds to `--ui` and `has_editor` to `--ui-write`.
     pub(crate) has_keys: bool,
     pub(crate) has_page: bool,
     pub(crate) has_editor: bool,

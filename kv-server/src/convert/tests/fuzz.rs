@@ -263,7 +263,7 @@ fn an_admin_operation() {
 
         match read {
             Ok(Ok(command)) => command.split([' ', '(', '{']).next().unwrap_or_default().to_owned(),
-            // Cut the message off at the first digit, since numbers and quoted names vary between inputs.
+            // Cut the message off at the first digit, since numbers vary between inputs.
             Ok(Err(error)) => {
                 error.message().split(|letter: char| letter.is_ascii_digit()).next().unwrap_or_default().to_owned()
             }

@@ -43,8 +43,8 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The key index may use the process's open file limit divided by this number. Network connections use up to three
-/// quarters of the limit.
+/// The key index may keep open as many files as the process's open file limit divided by this number. Network
+/// connections use up to three quarters of the limit.
 const FILES_DIVISOR: u64 = 8;
 /// Index memory per MiB of checkpoint files below which the node logs a warning. With less, files of small records get
 /// poor Bloom filters or none.
@@ -459,8 +459,8 @@ impl StateStore for KeyIndex {
         if has_any { self.pins.replaced(pins) } else { Replaced::default() }
     }
 
-    /// Returns half of the key index's file descriptors. The other half is for reads, and for compactions that finish
-    /// before the core drops a pin.
+    /// Returns the maximum number of replaced files that pins may hold, which is half of the key index's file
+    /// descriptors. The other half is for reads, and for compactions that finish before the core drops a pin.
     fn replaced_files_max(&self) -> u64 {
         self.shared.limits.open_max / 2
     }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Limits slow reads to a fraction of the event loop's time: one divided by this number.
+/// Slow reads may take at most the event loop's time divided by this number.
 const STALL_TIME_DIVISOR: u32 = 8;
 /// Maximum time that the event loop may spend in consecutive slow reads before it is throttled. The last read may
 /// overshoot this.
