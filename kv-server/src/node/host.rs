@@ -62,7 +62,7 @@ impl Host {
     }
 
     /// Waits until all members have stopped, and returns the reason. As soon as one member stops, the others are shut
-    /// down.
+    /// down, unless it is an additional member that was removed from the cluster.
     pub async fn ended(&self) -> Ending {
         let endings = join_all(self.members.iter().enumerate().map(|(index, member)| async move {
             let ending = member.ended().await;

@@ -24,12 +24,12 @@
 //! # Copies of a value
 //!
 //! In user space, the leader copies a put's value six times: from the HTTP/2 frame to the message, to the Raft entry
-//! (`command.rs` in the core), to the WAL block (`log/block.rs`), to one envelope for each of two followers, and to its
-//! memtable record. A follower copies the value to the message, the WAL block and the record. Values of up to 4 KiB are
-//! copied once more, so that a small value does not keep a large buffer alive (`convert/mod.rs`). Each replica also
-//! copies entries of up to 32 KiB into its in-memory Raft log (`log/entry_data.rs`). Raft itself shares data and copies
-//! nothing. With three replicas, this adds up to 12 to 17 copies. The kernel adds another eight, for sockets and page
-//! caches.
+//! (`command/encoding.rs` in the core), to the WAL block (`log/block.rs`), to one envelope for each of two followers,
+//! and to its memtable record. A follower copies the value to the message, the WAL block and the record. A follower
+//! copies entries of up to 4 KiB once more, so that a small value does not keep a large buffer alive
+//! (`convert/raft.rs`). Each replica also copies entries of up to 32 KiB into its in-memory Raft log
+//! (`log/entry_data.rs`). Raft itself shares data and copies nothing. With three replicas, this adds up to 12 to 17
+//! copies. The kernel adds another eight, for sockets and page caches.
 //!
 //! A checkpoint copies the value into a block of its file. A get copies it out of the memtable or the key index, and
 //! again into the response message. The first copy is avoided if the value is in the memtable and takes more than 4 KiB

@@ -124,8 +124,8 @@ pub(crate) struct PortMemory {
     /// be closed.
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
-    /// Semaphore that enforces [`EXTRA_STREAMS_MAX`]. The next two fields enforce [`WAITING_STREAMS_MAX`] and
-    /// [`DISCARDS_MAX`].
+    /// Semaphore that enforces [`EXTRA_STREAMS_MAX`]. `waiting_streams` and `discards` enforce [`WAITING_STREAMS_MAX`]
+    /// and [`DISCARDS_MAX`].
     pub(crate) extra_streams: Arc<Semaphore>,
     pub(crate) waiting_streams: Arc<Semaphore>,
     pub(crate) discards: Arc<Semaphore>,

@@ -299,7 +299,8 @@ impl Poll {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Returns how long to wait before resending this poll after its response was dropped because memory was low.
+    /// Returns how long to wait before resending this poll after its response was dropped. There is only a delay if the
+    /// poll was deferred because the port was low on memory, and not if just the backlog was full.
     pub(crate) fn retry_delay(&self) -> Duration {
         if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }

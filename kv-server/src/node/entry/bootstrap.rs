@@ -31,7 +31,7 @@ pub(crate) struct BootstrapDriver {
 }
 
 impl BootstrapDriver {
-    /// Starts the bootstrap protocol from the state in the data directory. The WAL directory must already exist.
+    /// Starts the bootstrap protocol from the state in the data directory. The WAL must already exist.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or conflicts with the data directory, or if the start can't be recorded on

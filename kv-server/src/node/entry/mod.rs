@@ -36,8 +36,8 @@ pub(crate) enum ClusterEntry {
 }
 
 impl ClusterEntry {
-    /// Starts or resumes bootstrapping or joining, depending on the state of the data directory. The WAL directory must
-    /// already exist. `entropy` is a random number, and `own` describes how to reach this node.
+    /// Starts or resumes bootstrapping or joining, depending on the state of the data directory. The WAL must already
+    /// exist. `entropy` is a random number, and `own` describes how to reach this node.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or conflicts with the data directory, or on a disk error.

@@ -177,8 +177,8 @@ mod tests {
         assert_eq!(send(&mut byte_limit, &mut now, 256 * MIB, &of(0, 0, false), true), 0.0);
         let took = send(&mut ByteLimiter::new(now), &mut now, 10 * MIB, &of(0, 0, true), true);
         assert!((19.0..20.0).contains(&took), "{took} s");
-        // Debt built up without memory pressure doesn't have to be repaid immediately, but no additional credit is
-        // given.
+        // The 256 MiB of debt from before the memory pressure still counts, so the connection can't send more until
+        // enough of it is forgiven at the throttled rate.
         let took = send(&mut byte_limit, &mut now, 2 * MIB, &of(0, 0, true), true);
         assert!(took > 400.0, "{took} s");
     }

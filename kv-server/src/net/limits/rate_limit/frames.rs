@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// Length of the HTTP/2 client connection preface, in bytes.
 const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
-/// The HTTP/2 frame type of a DATA frame. The other frame types follow.
+/// The HTTP/2 frame type of a DATA frame.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
