@@ -138,8 +138,8 @@ impl Server {
             tls.serve_clients_at(host_of(&description.client_address));
         }
 
-        // This must come after `open_log`: it may write the identity file, and a directory with an identity but no WAL
-        // is considered corrupt.
+        // This must come after `open_log`: `ClusterEntry::begin` may write the identity file, and a directory with an
+        // identity but no WAL is considered corrupt.
         let entry = ClusterEntry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
 
         let (batches, batches_in) = mpsc::channel();
@@ -295,7 +295,7 @@ impl Server {
     /// From now on it reports that it is not ready. Returns immediately; use [`Server::ended`] to wait for completion.
     pub fn shutdown(&self) {
         self.shared.stop.request(Ending::Shutdown);
-        // Once a stop is requested, the reason becomes "the node stops" regardless of the argument.
+        // Once a stop is requested, the reason becomes "the node is shutting down" regardless of the argument.
         self.shared.lifecycle.set_unready(None);
     }
 

@@ -22,8 +22,8 @@ const BYTES_MIN: usize = 4 * 1024 * 1024;
 /// Maximum size of one envelope (a batch of messages) in bytes. A single larger message is sent in an envelope of its
 /// own.
 const ENVELOPE_BYTES_MAX: usize = 1024 * 1024;
-/// How long a lane must be disconnected before its messages fall back to the main connection. A normal reconnect takes
-/// less time.
+/// How long the bulk lane must be disconnected before its messages fall back to the main connection. A normal reconnect
+/// takes less time.
 const FALLBACK_WAIT: Duration = Duration::from_secs(1);
 
 /// The bounded send queue of one peer connection.

@@ -17,7 +17,8 @@ pub(crate) async fn sample_rates(shared: Arc<Shared>) {
     }
 }
 
-/// Samples the sizes of the node's replicas once per `minute`, which is the core's configured length of a minute.
+/// Samples the sizes of the node's replicas once per `minute`, which is the core's failure detection interval
+/// (`silence_ticks`), nominally one minute.
 pub(crate) async fn sample_sizes(shared: Arc<Shared>, minute: Duration) {
     loop {
         sleep(minute).await;

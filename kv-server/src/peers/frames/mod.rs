@@ -178,7 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
         Ok((Self { stream, reader, handshake_time: began.elapsed() }, answer))
     }
 
-    /// Sends envelopes and keepalives until the stream is exhausted, the connection closes, or the peer sends an
+    /// Sends envelopes and keepalives until `envelopes` is exhausted, the connection closes, or the peer sends an
     /// envelope. In the last case, returns the peer's envelope.
     pub(super) async fn send(
         self,

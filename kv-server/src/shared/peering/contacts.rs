@@ -225,7 +225,7 @@ impl PeerContacts {
         self.had_inbound_peer.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether any peer has connected to this node since it started.
+    /// Returns whether any peer on another host has opened a regular connection to this node since it started.
     pub(crate) fn had_inbound_peer(&self) -> bool {
         self.had_inbound_peer.load(Ordering::Relaxed)
     }

@@ -42,9 +42,9 @@ impl Hub {
         must_shrink.then(|| quarter / self.feeds.borrow().len().max(1))
     }
 
-    /// Closes sockets until memory usage will drop to half of the budget or no candidates remain. Sockets that have
-    /// been blocked for too long go first. If memory has been tight for long enough, the sockets that use the most
-    /// memory follow.
+    /// Closes sockets until the memory that stays in use is at most half of the budget, or no candidates remain.
+    /// Sockets that have been blocked for too long go first. If memory has been tight for long enough, the sockets that
+    /// use the most memory follow.
     pub(super) fn free_memory(&self, tight_for: Duration) {
         let blocked_timeout =
             if self.is_memory_full() { BLOCKED_TIMEOUT_WHEN_FULL } else { BLOCKED_TIMEOUT_WHEN_TIGHT };
