@@ -92,7 +92,7 @@ impl TestCluster {
     /// cluster.
     ///
     /// # Errors
-    /// Fails if the node doesn't exist.
+    /// Fails if the node doesn't exist, if no node is running, or if the cluster rejects the change as invalid.
     pub async fn drain(&self, node: u64) -> Result<(), Failure> {
         self.drain_with(node, |_| {}).await
     }
@@ -101,7 +101,7 @@ impl TestCluster {
     /// description of the remaining work whenever that changes.
     ///
     /// # Errors
-    /// Fails if the node doesn't exist.
+    /// Fails if the node doesn't exist, if no node is running, or if the cluster rejects the change as invalid.
     pub async fn drain_with(&self, node: u64, mut on_progress: impl FnMut(&str)) -> Result<(), Failure> {
         self.change_node(node, v1::Standing::Draining, &mut on_progress).await?;
         self.until(&mut on_progress, |map| remaining_replicas(map, NodeId(node))).await;
@@ -112,7 +112,7 @@ impl TestCluster {
     /// node is then stopped, and the call returns once it is no longer a member. Its data directory is left in place.
     ///
     /// # Errors
-    /// Fails if the node doesn't exist.
+    /// Fails if the node doesn't exist, if no node is running, or if the cluster rejects the change as invalid.
     pub async fn remove(&mut self, node: u64) -> Result<(), Failure> {
         self.remove_with(node, |_| {}).await
     }
@@ -121,7 +121,7 @@ impl TestCluster {
     /// remaining work whenever that changes.
     ///
     /// # Errors
-    /// Fails if the node doesn't exist.
+    /// Fails if the node doesn't exist, if no node is running, or if the cluster rejects the change as invalid.
     pub async fn remove_with(&mut self, node: u64, mut on_progress: impl FnMut(&str)) -> Result<(), Failure> {
         self.change_node(node, v1::Standing::Leaving, &mut on_progress).await?;
         let id = NodeId(node);

@@ -174,7 +174,8 @@ impl TestCluster {
         Ok(struck)
     }
 
-    /// Clears all faults: restores links and disks, resumes stalled nodes, and restarts stopped nodes.
+    /// Clears every kind of [`Nemesis`] fault: restores links and disks, resumes stalled nodes, and restarts stopped
+    /// nodes.
     ///
     /// # Errors
     /// Fails if a node can't be restarted.

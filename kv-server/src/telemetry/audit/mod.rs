@@ -4,7 +4,8 @@
 //! - For a transaction, the `what` field is `transact_put`, `transact_delete`, `transact_increment` or `transact_get`.
 //! - For a topic command, the key is the partition's head key, and `what` is `topic_` followed by `append`, `claim`,
 //!   `ack`, `retry_dead`, `discard_dead`, `rewind`, `purge`, `remove_group`, `configure`, `sweep` or `close`.
-//! - An operation that is repeated within a minute is only logged once.
+//! - Every attempt of an operation gets its own line. Only the meta shard's event list (`kv audit`) omits an operation
+//!   that repeats the previous one within a minute.
 //! - Events attributed to `cluster` are written by the meta shard's leader.
 //! - The file is only readable by its owner.
 //!

@@ -99,7 +99,7 @@ impl RequestMetrics {
         }
     }
 
-    /// Counts `count` received requests, which came either directly from a client or were forwarded by another node.
+    /// Counts `count` received requests, either sent directly by a client or forwarded by another node.
     pub(crate) fn record_received(&self, count: usize, is_from_node: bool) {
         let counter = if is_from_node { &self.from_nodes } else { &self.received };
         counter.inc_by(count as u64);

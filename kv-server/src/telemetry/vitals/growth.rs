@@ -16,8 +16,8 @@ const SAMPLES_MAX: usize = 24 * 60;
 #[derive(Default)]
 pub(super) struct Growth(VecDeque<(Instant, f64)>);
 
-/// Estimates the size in bytes of one copy of all the cluster's data by extrapolating from the local replicas. Returns
-/// `None` if no local replica is live, in the map and not splitting.
+/// Estimates the size in bytes of one copy of all the cluster's data by extrapolating from the local replicas. Only
+/// live replicas that are in the shard map and not being split are used. Returns `None` if there are none.
 pub(super) fn cluster_bytes(replicas: &[ShardStatus], map: &ShardMap) -> Option<f64> {
     let sized = replicas.iter().filter(|own| own.live && !map.members.is_splitting(own.shard)).filter_map(|own| {
         let arc = map.row(own.shard).filter(|row| row.replicas.iter().any(|place| place.replica == own.replica))?.arc?;
