@@ -85,7 +85,7 @@ const SLOW_MICROS: f64 = 50.0;
 impl Target<'_> {
     /// Runs `test` on the corpus and on generated inputs. `test` describes each input in one or more lines. An input is
     /// kept for further mutation if one of its lines is new, ignoring digits. It is also kept if it is the first to
-    /// reach one of the core's coverage points, or reaches one a number of times whose power-of-two bucket is new.
+    /// reach one of the core's coverage points, or if its hit count for a point falls into a new power-of-two bucket.
     ///
     /// # Panics
     /// Panics if `test` panics.

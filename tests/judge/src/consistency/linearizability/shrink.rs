@@ -128,7 +128,7 @@ impl Shrinker {
         let mut answers: Vec<_> =
             operations.iter().filter_map(|operation| operation.completed.as_ref()).map(|(at, _)| at.event).collect();
         answers.sort_unstable();
-        // If a prefix is not linearizable, no longer prefix is, so a binary search finds the shortest.
+        // If a prefix is not linearizable, neither is any longer one, so a binary search finds the shortest.
         let first = answers.partition_point(|event| !self.has_no_order(&truncate_at(&operations, *event)));
         match answers.get(first) {
             Some(event) => truncate_at(&operations, *event),

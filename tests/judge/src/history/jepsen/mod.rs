@@ -328,7 +328,7 @@ impl<'a> HistoryBuilder<'a> {
 }
 
 fn element(value: &Value<'_>) -> Element {
-    // Most of a history consists of such numbers, so avoid allocating a string for them.
+    // Most elements in a history are integers, so avoid allocating a string for them.
     if let Value::Atom(atom) = value
         && let Ok(number) = atom.parse()
     {
