@@ -48,8 +48,8 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
         ("one node after the other crashes while a key has a deadline", 1_798_492_309),
         // A writer conflicts with readers in two shards one after the other, and backs off after each conflict.
         ("transactions that only read meet a writer", 1_798_492_320),
-        // The writer's first turns to commit start late, so it achieves less than half of its commits in the first four
-        // seconds.
+        // Random backoff delays the writer's first chances to commit, so in the first four seconds it achieves less
+        // than half of its uncontended throughput.
         ("transactions that only read meet a writer", 86),
         // Enough clients write in opposite key orders that some of each kind finish their backoff on every tick. The
         // first seed has this on two nodes, and the second on one.

@@ -233,8 +233,8 @@ fn recycled_segments_are_used_again_and_none_is_made() {
     for index in 300..400 {
         world.append(vec![entry(1, index, 1, 2_000), boundary(1, index - 1, 1)]);
     }
-    // That was 100 blocks of 5 sectors. Every 6 blocks require a segment rotation, which takes an end block, a table
-    // block, and a rename with its sync.
+    // That was 100 blocks of 5 sectors. Every 6 blocks require a segment rotation, which takes a closing block, a shard
+    // table block, and a rename with its sync.
     let counters = world.disk.take_counters();
     assert!(counters.writes <= 100 + 2 * 18, "{counters:?}");
     assert!(counters.bytes_written < 100 * 2_560 + 36 * 1_024, "no segment is zeroed: {counters:?}");
