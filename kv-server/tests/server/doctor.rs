@@ -163,7 +163,8 @@ async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
     }
     until(async || metric(&cluster, 1, "kv_disk_merge_bytes").await >= 2e6).await;
 
-    // Simulate an upgrade: older releases didn't record in `limits` whether they kept compaction headroom.
+    // Simulate an upgrade from an older release, which didn't write the `limits` file that records the headroom it
+    // kept.
     let limits = cluster.data(1).join("limits");
     until(async || limits.exists()).await;
     cluster.kill(1).unwrap();

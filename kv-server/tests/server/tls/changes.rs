@@ -126,7 +126,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
     let load = Load::begin(&cluster.url()).await;
     let watcher = Caller::named(&used, &[]);
     let old_user = text_of(&Authority::open(&used).unwrap().user("old").unwrap());
-    // This channel uses the old CA, so it couldn't reconnect after the rotation.
+    // This channel never reconnects, so using it later shows that existing connections survive the rotation.
     let mut kept = ClusterClient::new(watcher.channel(cluster.addresses(1).unwrap().client).await);
     kept.topology(v1::TopologyRequest::default()).await.unwrap();
     let authority = Authority::open(new.path()).unwrap();
