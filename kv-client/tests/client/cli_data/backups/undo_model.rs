@@ -1,9 +1,9 @@
 //! Model-based test of `kv undo`: runs seeded random histories on a real node and compares the result with a model.
 //!
 //! A single writer performs random puts, deletes, transactions and expirations, and records the state after each one.
-//! Two backups and up to two shard splits run concurrently, so each backup could have captured any of several states.
-//! `kv undo` is then started and killed repeatedly while another writer overwrites some of the keys. The final result
-//! must match the model's for some pair of those candidate states.
+//! Two backups run concurrently with it, so each could have captured any of several states. Each backup may be followed
+//! by a shard split. `kv undo` is then started and killed once or twice while another writer overwrites some of the
+//! keys, and finally runs to completion. The result must match the model's for some pair of those candidate states.
 //!
 //! Set `KV_SEEDS=100..200` to run the slow test with other seeds.
 

@@ -98,7 +98,7 @@ async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_r
     check_tickets(&client, folder.path()).await;
     check_timers(&client, Origin::Directories).await;
 
-    // A node drops lines that it can't parse, so the old line must have survived.
+    // A node drops the lines that it can't parse, so the old line only survives if this build can read it.
     let runs = read("2/runs");
     assert_eq!(runs.strip_prefix(&released_run).map(|since| since.lines().count()), Some(1), "{runs}");
 }
