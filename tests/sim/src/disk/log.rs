@@ -12,7 +12,8 @@ const DIRECTORY: &str = "log";
 #[derive(Clone, Debug)]
 pub struct SimLogDisk {
     disk: SimDisk,
-    /// Contains the WAL directory once its entry in the parent directory was synced through this handle.
+    /// The directories whose entries in their parent directory were synced through this handle. Only the WAL directory
+    /// can be in this set.
     durable: BTreeSet<String>,
 }
 

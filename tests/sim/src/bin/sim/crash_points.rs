@@ -7,7 +7,7 @@ use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
 use super::out::print_line;
 
-/// Number of disk states visited for each test in which a whole cluster keeps running after the crash.
+/// Number of disk states to check for each additional run in which the whole cluster keeps running after a crash.
 const STATES_PER_CLUSTER: u64 = 5_000;
 
 /// Tests crash recovery from about `states` disk states for each of `runs` seeds. The states are divided evenly between

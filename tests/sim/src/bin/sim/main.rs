@@ -87,7 +87,8 @@ struct Arguments {
     /// Uses short runs with a topic's publishers, consumers and subscribers. A third of the runs also take backups.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups"])]
     topics: bool,
-    /// Uses short runs that open many read snapshots, and injects faults at each step of taking a snapshot's cut.
+    /// Uses short runs that open many read snapshots, and injects faults at random steps while the snapshots' cuts are
+    /// taken.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics"])]
     snapshots: bool,
     /// Writes a text trace of all events to this file, or to standard output for `-`.

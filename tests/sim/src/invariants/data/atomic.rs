@@ -29,8 +29,8 @@ struct Call {
     at: Moment,
     run_outcome: Option<CommandOutcome>,
     is_refused: bool,
-    /// The log entry in which the write was acknowledged before it committed, if any. `blocked` lists the entries in
-    /// which a lock blocked the write.
+    /// The log entry named by the write's async acknowledgement, if there was one. `blocked` lists the entries in which
+    /// a lock blocked the write.
     accepted: Option<(LogIndex, Term)>,
     blocked: Vec<(LogIndex, Term)>,
 }
