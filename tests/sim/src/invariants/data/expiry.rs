@@ -1,6 +1,6 @@
 //! No key expires early (specific to kv): between the request that sets a key's TTL and the key's expiry, at least the
-//! TTL elapses on the fastest clock in the run. Each forward clock jump can add one maximum step of a node's steady
-//! clock, which limits the effect of jumps.
+//! TTL elapses on the fastest clock in the run. Each forward clock jump may count as up to `STEADY_STEP_MICROS_MAX` of
+//! elapsed time, which is the most that a node's steady clock advances between two event loop turns.
 
 use std::collections::BTreeMap;
 

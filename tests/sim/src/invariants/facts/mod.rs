@@ -345,8 +345,9 @@ pub enum Fact {
         requested_age_micros_max: Option<u64>,
         /// The staleness reported in the response, in microseconds on the replica's clock, or `None` if unknown.
         reported_age_micros: Option<u64>,
-        /// The simulated time at which the state was still current according to the response. This is when the
-        /// replica's clock showed the response time minus the reported age.
+        /// The simulated time at which the response claims that its data was still current, or `None` if the age is
+        /// unknown. This is when the replica's clock showed the response time minus the reported age. An age of 0
+        /// claims a linearizable read, so the request's arrival time is used instead.
         current_at_micros: Option<u64>,
     },
     /// A replica's state was verified again, or was corrupted by the simulator and is no longer checked. The replica

@@ -31,8 +31,8 @@ pub struct Ledger {
     /// since then.
     pub(super) exists: bool,
     has_begun: bool,
-    /// Whether the last step ran at cluster level 5 or later. `may_search` is set if messages parked at level 4 also
-    /// remained before that step.
+    /// Whether the partition's last command or expiry ran at cluster level 5 or later. `may_search` is set if, in
+    /// addition, messages parked at level 4 still remained when it began.
     lists_retries: bool,
     may_search: bool,
     limits: Limits,
@@ -47,8 +47,8 @@ pub struct Ledger {
     ids: BTreeMap<Vec<u8>, Publication>,
     dropped: u64,
     groups: BTreeMap<Name, Deliveries>,
-    /// The messages written by the step that will be checked next, with their offsets. `deleted` holds the offsets that
-    /// the step deleted.
+    /// The messages written by the command or expiry that will be checked next, with their offsets. `deleted` holds the
+    /// offsets that it deleted.
     written: Vec<(u64, Value)>,
     deleted: Vec<u64>,
     /// The simulated time of the partition's last command or expiry, in microseconds.
@@ -405,8 +405,8 @@ impl Ledger {
         self.published.push(message);
     }
 
-    /// Records the messages that the current step parked (removed from the partition's list without deleting them).
-    /// [`Self::end`] checks them.
+    /// Records the messages that the current command or expiry parked (removed from the partition's list without
+    /// deleting them). [`Self::end`] checks them.
     fn take_parked(&mut self) {
         let Self { listed, head, deleted, records, .. } = self;
         let parked: Vec<_> = listed

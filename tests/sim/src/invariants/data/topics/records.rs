@@ -24,8 +24,8 @@ pub(super) struct Records {
     pub(super) first_tuning: Option<Tuning>,
     /// The offsets of messages that were at some point stored without being listed in the partition's head record.
     pub(super) ever_outside_head: BTreeSet<u64>,
-    /// The offsets of the messages parked by the step that will be checked next. The following fields hold that step's
-    /// other changes: the groups that it wrote, the slots that a command emptied, and the deduplication ids that
+    /// The offsets of the messages parked by the command or expiry that will be checked next. The following fields hold
+    /// its other changes: the groups that it wrote, the slots that a command emptied, and the deduplication ids that
     /// expired.
     pub(super) newly_parked: Vec<u64>,
     pub(super) groups: Vec<(Name, Group)>,
@@ -84,7 +84,7 @@ impl Records {
         self.pins.contains_key(&offset)
     }
 
-    /// Checks whether the step may have used its deletion budget on records other than messages.
+    /// Checks whether the current command or expiry may have used its deletion budget on records other than messages.
     pub(super) fn has_swept(&self) -> bool {
         !self.emptied.is_empty() || !self.pins.is_empty() || !self.extra.retired.is_empty()
     }
@@ -107,8 +107,8 @@ impl Records {
         self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
     }
 
-    /// Returns the retries that the current step took from a group's return queue and whose offsets still have another
-    /// retry waiting.
+    /// Returns the retries that the current command or expiry took from a group's return queue and whose offsets still
+    /// have another retry waiting.
     pub(super) fn returned_duplicates(&self, name: &Name) -> Vec<Retry> {
         let returned = self.emptied.iter().filter_map(|emptied| match emptied {
             (Slot::Return { group_id, .. }, Timer::Retry(retry)) if self.name_of(*group_id) == Some(name) => {
