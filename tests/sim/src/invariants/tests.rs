@@ -58,7 +58,7 @@ fn every_judge_of_facts_is_asked() {
     ];
 
     for (property, facts) in streams {
-        // The model checker ignores unknown shards, so it needs a real layout.
+        // The reference model ignores unknown shards, so it needs a real layout.
         let layout = if property == "the model of the state" { model::tests::layout() } else { ShardMap::default() };
         let mut checkers = Checkers::new(BOUNDS, &layout);
         let violation = judge(&facts, |at, fact| checkers.check(at, fact)).unwrap_err();

@@ -32,7 +32,7 @@
 //! | `image 1`, `rollback 1` | copies the disk; crashes the node and replaces its disk with that copy |
 //! | `free 1 1000` | reports 1,000 bytes of free disk space to node 1 |
 //! | `leave 1` | notifies node 1 that it is about to be stopped |
-//! | `losetree 1`, `lietree 1` | deletes the key index; silently alters or drops one record in it |
+//! | `losetree 1`, `lietree 1` | deletes the key index; silently corrupts or removes one persisted file index |
 //! | `differ 1` | alters the in-memory state without a log entry |
 //! | `spoil 1 delta` | flips a bit in the last file whose path contains `delta` |
 //! | `files 1`, `status` | lists the files of node 1's replica of shard 1; prints the status of all replicas |

@@ -39,7 +39,7 @@ pub(crate) const KINDS: [(DiskFault, &str, f64); 8] = [
 pub(crate) const FAILED_NAMES: &str = "failed-names";
 /// Name of the fault counter for key indexes that lost their most recent writes.
 pub(crate) const TREE_WENT_BACK: &str = "tree-went-back";
-/// Name of the fault counter for key indexes that lost their large values.
+/// Name of the fault counter for power losses that truncate a node's persisted file indexes.
 pub(crate) const VALUES_WERE_LOST: &str = "values-were-lost";
 
 /// Returns the names of all disk faults that are not part of [`crate::simulator::plan::Faults`].

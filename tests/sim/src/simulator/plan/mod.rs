@@ -237,8 +237,8 @@ pub struct Faults {
     pub rot_file: f64,
     /// Rate per minute at which a node loses its key index while it is down.
     pub store_lost: f64,
-    /// Rate per minute at which a record in a node's key index is altered, removed or resurrected while the node is
-    /// down.
+    /// Rate per minute at which one of a node's persisted file indexes is deleted or has a bit flipped while the node
+    /// is down.
     pub store_altered: f64,
     /// Rate per minute of leadership transfers requested by an operator.
     pub transfer: f64,

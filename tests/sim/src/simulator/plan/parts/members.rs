@@ -26,7 +26,8 @@ pub struct Members {
     pub fourth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
-    /// Percentage of build changes that are downgrades, among the cases in which a downgrade is possible.
+    /// Percentage of build changes that choose the node's older build instead of the newest one. It has no effect if
+    /// `older` is 0.
     pub back_percent: u32,
     /// Number of machines that join the cluster during the run.
     pub joins: u64,
