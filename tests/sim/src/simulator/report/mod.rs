@@ -49,7 +49,8 @@ pub struct Counts {
     pub applied: u64,
     /// Number of checkpoints written.
     pub checkpoints: u64,
-    /// Number of replica states loaded from a checkpoint and verified at startup.
+    /// Number of times that a replica's state was loaded from its checkpoint files, for example at startup or after a
+    /// snapshot install.
     pub loads: u64,
     /// Number of times a replica lost its state and had to fetch it from a peer.
     pub states_lost: u64,
@@ -127,7 +128,8 @@ pub struct Counts {
     pub faults: [u64; 17],
     /// Number of fault bursts of each kind, in the order of [`crate::simulator::plan::bursts::Burst`].
     pub bursts: [u64; bursts::KINDS],
-    /// Number of faults injected by [`crate::simulator::world::faults::disks::disk_calls`], keyed by fault name.
+    /// Number of faults injected by [`crate::simulator::world::faults::disks::disk_calls`] and
+    /// `faults::disks::directories`, keyed by fault name.
     pub disk_faults: BTreeMap<&'static str, u64>,
     /// Number of client operations, keyed by operation kind and result.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,

@@ -18,7 +18,7 @@ use fastrand::Rng;
 use crate::simulator::plan::{Plan, mix};
 
 /// Maximum total size of the values in one Raft entry, in bytes. An entry contains all writes that clients send in one
-/// event loop turn, and must fit in a WAL segment along with the segment's table.
+/// event loop turn, and must fit in a WAL segment after the shard table that starts every segment.
 const VALUES_IN_FLIGHT_BYTES_MAX: usize = 100 * 1024;
 
 impl Plan {

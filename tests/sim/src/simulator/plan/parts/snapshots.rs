@@ -14,8 +14,8 @@ pub struct Snapshots {
     pub users: u64,
     /// Maximum pause between two snapshots of the same reader, in microseconds.
     pub pause_micros_max: u64,
-    /// Maximum time that a reader keeps a snapshot open, in microseconds. Most snapshots are kept for a twentieth of
-    /// this time.
+    /// Maximum time that a reader keeps a snapshot open, in microseconds. Three in four snapshots are kept for at most
+    /// a twentieth of this time.
     pub keep_micros_max: u64,
     /// Percentage of snapshots that their reader never closes.
     pub abandoned_percent: u32,

@@ -16,7 +16,8 @@ use crate::{
 };
 
 /// Limits the memory for Raft log entries to about two seconds of writes. Writes arrive at about half the rate limit
-/// for moves, so files are sent four times as fast as new data is written.
+/// for moves, and each written byte lets a snapshot stream send two extra bytes, so files are sent four times as fast
+/// as new data is written.
 pub(super) fn little_memory(plan: &mut Plan) {
     plan.workload.keys = 1_000;
     plan.workload.value_bytes_max = 1_000;

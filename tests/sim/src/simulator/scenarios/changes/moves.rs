@@ -230,7 +230,8 @@ pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(META_SHARD);
     stage.crash(b);
     stage.crash(c);
-    // Holds on replica moves don't apply to the meta shard.
+    // Check member states instead of replica moves, because the meta shard drops a long-unreachable node without
+    // waiting for it to be declared dead.
     let moves =
         |world: &World| world.membership.map.members.standings.values().any(|standing| *standing == Standing::Dead);
     if stage.within(20 * SECOND, moves) {
