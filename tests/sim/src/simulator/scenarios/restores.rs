@@ -108,8 +108,8 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
     }
 }
 
-/// Runs a cluster through its faults until it is healthy again. Returns `None` if the cluster never reached the level
-/// that has generations, because an initial member never came back.
+/// Runs a cluster through its faults until it is healthy again. Returns `None` if an initial member never came back, so
+/// that the cluster never reached the feature level that introduces generations.
 fn copied(seed: u64, trace: Trace) -> Option<World> {
     let mut plan = recovery::draw_plan(seed);
     plan.faults_micros = plan.faults_micros.min(8_000_000);
@@ -211,8 +211,8 @@ impl World {
         }
 
         let shard = newcomer.place.shard;
-        // Released clients don't send a generation. Their watches are rejected only while their position is ahead of
-        // the shard.
+        // Clients from earlier releases don't send a generation. Their watches are rejected only while their position
+        // is ahead of the shard's revision.
         let ahead = Changes { generation: None, revision: Revision(u64::MAX / 2), ..survivor.place.clone() };
         for node in 0..self.machines.len() {
             if !self.machines[node].shard_status(shard).is_some_and(|status| status.live) {

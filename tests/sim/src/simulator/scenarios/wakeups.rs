@@ -46,8 +46,8 @@ pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 const NODES: u64 = 3;
 const ROUNDS: u64 = 40;
-/// Number of idle ticks after which a new cluster has reached its feature level, and replicas no longer track their
-/// last callers.
+/// Number of idle ticks after which a new cluster has reached its feature level, and no replica still counts as watched
+/// because of an earlier request.
 const IDLE_TICKS: u64 = 90;
 const DEADLINE_MILLIS: u64 = 10_000;
 /// The keys that the watch scenario writes and watches. Some are prefixes of others.

@@ -11,8 +11,8 @@
 //! Two properties are checked here: a well-behaved client never has a request rejected as invalid, and in the quiet
 //! phase every key accepts a write and serves a read.
 //!
-//! *Never produced here*: a write that changes between retries, an operation that its caller abandons, or more than
-//! eight open operations.
+//! *Never produced here*: a write that changes between retries, or an operation that its caller abandons. In randomly
+//! generated plans, a client's workload keeps at most eight operations open.
 
 use std::collections::BTreeMap;
 
@@ -297,7 +297,7 @@ impl World {
                 here.requests.insert(id, (number, node));
                 self.counts.attempts += 1;
 
-                // A sessionless write is never retried, so a short timeout would gain nothing.
+                // A sessionless write is not resent after a timeout, so a short timeout would gain nothing.
                 let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
                 let timeout = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
                 let waits = answer_micros_max.min(timeout) + wait_micros(&request.operation);

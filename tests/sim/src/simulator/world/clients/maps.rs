@@ -1,8 +1,8 @@
 //! Shard maps of the simulated clients. A client fetches a map when its router needs one, nodes may push maps along
-//! with their responses, and some clients start with a stale map.
+//! with their responses, and some clients start with a stale map. That initial map has the correct shards, but with the
+//! wrong owners.
 //!
-//! *Never produced here*: invalid maps (the decoder and its validation have their own tests); arcs that move between
-//! two maps, or obsolete epochs, since no arc moves yet. A stale map differs only in the owners of its shards.
+//! *Never produced here*: invalid maps (the decoder and its validation have their own tests).
 
 use kv_core::{shard_map::ShardMap, types::MapVersion};
 

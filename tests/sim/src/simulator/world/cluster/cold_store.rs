@@ -126,7 +126,8 @@ impl StateStore for ColdStore {
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        // A put can refer to keys that another command in the same entry reads, and no replica can prefetch those keys.
+        // Don't count blocking reads of forged keys. A forged put can refer to keys that another command in the same
+        // entry reads, and no replica can prefetch those keys.
         let is_forged = key.get(1..).is_some_and(|name| name.starts_with(FORGED_PREFIX));
         self.cache.borrow_mut().waits += usize::from(!is_forged);
         self.store.get(tree, key)

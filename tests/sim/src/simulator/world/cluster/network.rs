@@ -73,7 +73,7 @@ pub struct NetworkCounts {
     pub lost: u64,
     /// Number of envelopes that were delivered twice.
     pub duplicated: u64,
-    /// Number of envelopes that were delivered very late.
+    /// Number of extra delays applied to envelopes: random late deliveries, held links and injected disturbances.
     pub late: u64,
 }
 
@@ -248,7 +248,7 @@ pub(crate) struct Connection {
     pub(crate) to_start: u64,
     pub(crate) from_start: u64,
     pub(crate) hello: Hello,
-    /// The sender's introduction, which identifies the current start of its data directory.
+    /// The start history of the sender's data directory, as sent in the handshake.
     pub(crate) introduction: Rc<Introduction>,
 }
 

@@ -161,8 +161,8 @@ impl World {
         let client = rng.usize(..self.clients.len());
         let (forged, value) = record(rng, &partition);
 
-        // A read-only transaction's primary shard is the shard of this key, so the transaction locks the partition's
-        // keys.
+        // Sometimes read an unrelated key first. In a read-only transaction, that key's shard becomes the primary
+        // shard, so the transaction has to lock the partition's keys.
         if rng.u32(..100) < self.plan.data.spread_percent {
             transaction.reads.insert(0, key(rng.usize(..KEYS.0), 0));
         }

@@ -39,8 +39,8 @@ pub(super) enum UsagePattern {
     LongDelays,
     /// The partition receives large batches, and most deliveries fail or are abandoned, so retries wait in timers.
     RetryStorm,
-    /// A queue with a retry storm in which every other message keeps failing, so the partition's head record overflows
-    /// into pages.
+    /// A queue with a retry storm in which every second message fails repeatedly, so the partition's head record
+    /// overflows into pages.
     Scattered,
 }
 
