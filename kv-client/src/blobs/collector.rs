@@ -27,11 +27,11 @@ use crate::{
 
 /// Maximum number of piece deletes that a garbage collection has in flight.
 const CONCURRENT_DELETES_MAX: usize = 64;
-/// Maximum number of upload registrations that a writer checks for garbage after committing a blob. The commit itself
-/// adds at most one.
+/// Maximum number of unfinished or obsolete uploads that a writer checks for garbage after committing a blob. Each
+/// commit makes at most one more upload obsolete.
 const WRITER_REGISTRATIONS_MAX: u64 = 8;
-/// Base limit on the number of garbage pieces that a writer deletes after committing a blob. The limit grows by two for
-/// each piece that the writer stored.
+/// Maximum number of garbage pieces (stored chunks of obsolete blobs) that a writer deletes after committing a blob.
+/// The writer may delete two more for each piece of the blob that it wrote.
 const WRITER_PIECES_MAX: u64 = 256;
 
 /// Statistics from a garbage collection of a blob bucket.
@@ -48,16 +48,16 @@ pub struct Collected {
 }
 
 impl Bucket {
-    /// Deletes all garbage whose [grace period](Bucket::grace) has expired, and starts the grace period of abandoned
-    /// uploads. Every put also does some of this work automatically. It is safe to collect concurrently with writers,
-    /// readers and other collections.
+    /// Deletes all of the bucket's garbage whose [grace period](Bucket::grace) has expired, and starts the grace period
+    /// of abandoned uploads. Every put also does some of this work automatically. It is safe to collect concurrently
+    /// with writers, readers and other collections.
     ///
     /// If a disk is full, a grace period can't be recorded, so abandoned uploads are deleted immediately.
     ///
     /// # Errors
     /// Fails for the same reasons as [`Client::delete`](crate::Client::delete), and is always safe to retry. Returns
-    /// `Invalid`, naming the key, if one of the bucket's keys has an unrecognized value. If that key is an upload's
-    /// record, the remaining garbage is deleted before the error is returned.
+    /// `Invalid`, naming the key, if one of the bucket's keys has an unrecognized value. If that key is the record that
+    /// tracks an upload, the collection still deletes all other garbage before it returns the error.
     pub fn collect_garbage<'a>(&self) -> Collect<'a> {
         Collect {
             bucket: self.clone(),
@@ -70,13 +70,15 @@ impl Bucket {
         }
     }
 
-    /// Deletes all pieces of an upload. The upload must not be a committed blob, or still be able to become one.
+    /// Deletes all stored pieces of a blob upload. The caller must ensure that the upload is not a live blob and can no
+    /// longer be committed.
     pub(super) async fn delete_pieces(&self, upload: UploadId) -> Result<()> {
         self.collect_garbage().delete_pieces(upload).await
     }
 
-    /// Collects a bounded amount of garbage after a writer commits a blob. The scan starts at the writer's own random
-    /// upload id, so that garbage that is not due yet can't hide other garbage for long.
+    /// Collects a bounded amount of garbage after a writer commits a blob. The scan of uploads starts at the new blob's
+    /// upload id, which is random. With a fixed starting point, uploads still in their grace period could keep the scan
+    /// from reaching expired ones.
     pub(super) async fn collect_some(&self, written: &Blob) {
         let pieces_max = WRITER_PIECES_MAX + 2 * written.size.div_ceil(PIECE_BYTES as u64);
         let mut collect = Collect { pieces_max, ..self.collect_garbage() };
@@ -100,17 +102,17 @@ impl Bucket {
 
 /// A request to garbage-collect a bucket, created by [`Bucket::collect_garbage`].
 ///
-/// Every blob put also checks 8 uploads and collects any expired garbage among them. It deletes up to 256 pieces, plus
-/// two for each piece that it wrote.
+/// Every blob put also runs a small collection, which checks up to 8 uploads for expired garbage. That collection
+/// deletes at most 256 pieces, plus two for each piece that the put wrote.
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct Collect<'a> {
     bucket: Bucket,
     is_deep: bool,
-    /// Whether marking an upload as garbage failed because a disk is full. No more marks are attempted after that,
-    /// since each rejection takes a full deadline.
+    /// Whether a write that marks an upload as garbage was rejected because a disk is full. If so, the collection
+    /// attempts no more such writes, since each would only fail once its deadline expires.
     is_disk_full: bool,
-    /// The error for the first record that could not be decoded. It is returned after the remaining garbage has been
-    /// collected.
+    /// The error for the first bucket record that could not be decoded. The collection continues, and returns this
+    /// error when it is done.
     foreign: Option<Error>,
     pieces_max: u64,
     on_progress: OnProgress<'a>,
@@ -118,12 +120,12 @@ pub struct Collect<'a> {
 }
 
 impl<'a> Collect<'a> {
-    /// Also collects orphaned pieces, which no manifest or upload registration references. An interrupted restore can
-    /// leave such pieces behind. One deep collection starts their grace period, and a later one deletes them. For each
-    /// blob in the bucket, a deep collection makes one scan request and keeps one id in memory.
+    /// Makes this a deep collection, which also collects orphaned pieces: stored chunks that belong to no blob and no
+    /// registered upload. One deep collection starts their grace period, and a later one deletes them. For each blob in
+    /// the bucket, a deep collection makes one scan request and keeps one id in memory.
     ///
-    /// A writer also leaves orphaned pieces if it is suspended for longer than its lease plus the grace period, then
-    /// writes more pieces, and then crashes.
+    /// An interrupted restore can leave orphaned pieces behind. So can a writer that is suspended for longer than its
+    /// lease plus the grace period, then writes more pieces, and then crashes.
     ///
     /// If a disk is full, orphaned pieces are deleted only if the [grace period](Bucket::grace) is zero.
     pub fn deep(mut self) -> Self {
@@ -181,8 +183,9 @@ impl<'a> Collect<'a> {
         self.foreign.map_or(Ok(self.done), Err)
     }
 
-    /// Decodes an upload registration and advances its collection by one step. If the registration or its blob's
-    /// manifest can't be decoded, saves the error for later so that the collection can continue.
+    /// Decodes the registration record of a blob upload, and garbage-collects the upload if its lease or grace period
+    /// has expired. If the registration or the blob's manifest can't be decoded, saves the error for later so that the
+    /// collection can continue.
     async fn visit(&mut self, entry: &KeyEntry) -> Result<()> {
         let advanced = match self.bucket.registration_of(entry) {
             Ok(registration) => self.advance(registration).await,
@@ -197,8 +200,8 @@ impl<'a> Collect<'a> {
         }
     }
 
-    /// Starts the grace period for an upload whose pieces nothing references, or deletes the pieces immediately if the
-    /// grace period is zero.
+    /// Starts the grace period for an orphaned blob upload, which has stored pieces but no manifest or registration. If
+    /// the grace period is zero, deletes the pieces immediately.
     async fn collect_orphan(&mut self, upload: UploadId) -> Result<()> {
         let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
         match self.mark(&mut orphan, Stage::Orphan).await? {
@@ -214,8 +217,8 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Advances a registration whose timer has expired: marks an abandoned upload as garbage, or deletes garbage whose
-    /// grace period is over.
+    /// Performs the next garbage collection step for a blob upload. If its lease has expired, marks the upload as
+    /// garbage. If its grace period has expired, deletes the upload.
     async fn advance(&mut self, mut registration: Registration) -> Result<()> {
         if registration.stage == Stage::Orphan || !self.is_due(&registration).await? {
             return Ok(());
@@ -236,8 +239,8 @@ impl<'a> Collect<'a> {
         }
     }
 
-    /// Returns whether a live blob's manifest references this registered upload. That can happen because restoring a
-    /// prefix mixes keys from two points in time.
+    /// Returns whether a registered upload holds the contents of a live blob. Committing a blob normally unregisters
+    /// its upload, but restoring a key prefix can mix keys from two points in time.
     async fn is_blob(&mut self, registration: &Registration) -> Result<bool> {
         let blob = self.bucket.head(&registration.name).await?;
         Ok(blob.is_some_and(|blob| blob.upload == registration.upload))
@@ -249,8 +252,8 @@ impl<'a> Collect<'a> {
         Ok(!has_timer)
     }
 
-    /// Marks an upload with `stage` and starts its grace period, unless its writer or another collector updated the
-    /// registration first.
+    /// Sets a blob upload's state to `stage` and starts its grace period. Does nothing if the upload's writer or
+    /// another garbage collector updated the registration first.
     async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<MarkOutcome> {
         if self.is_disk_full {
             return Ok(MarkOutcome::DiskFull);
@@ -272,7 +275,7 @@ impl<'a> Collect<'a> {
         Ok(if self.is_due(registration).await? { MarkOutcome::Due } else { MarkOutcome::NotDue })
     }
 
-    /// Deletes the pieces of an upload, and then its registration.
+    /// Deletes the stored pieces of a blob upload, and then the registration record that tracks the upload.
     async fn remove(&mut self, registration: &Registration) -> Result<()> {
         self.delete_pieces(registration.upload).await?;
         if self.done.pieces < self.pieces_max && self.unregister(registration).await? {
@@ -281,8 +284,8 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Removes an abandoned upload using only deletes, for when a disk is full. Deletes the registration first, and
-    /// then the pieces.
+    /// Removes an abandoned blob upload without any puts, which a full disk would reject. Deletes the upload's
+    /// registration record first, and then its pieces.
     async fn remove_unmarked(&mut self, registration: &Registration) -> Result<()> {
         // A writer's bounded collection could stop halfway, and leave pieces that nothing references.
         if self.pieces_max < u64::MAX {
@@ -329,8 +332,8 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Deletes an upload's registration if it is unchanged, and returns whether it was deleted. The upload's writer
-    /// rewrites the registration if it may have stored more pieces.
+    /// Deletes a blob upload's registration record unless it changed since it was read, and returns whether it was
+    /// deleted. The check is needed because a writer that may have stored more pieces rewrites the record.
     async fn unregister(&mut self, registration: &Registration) -> Result<bool> {
         match self
             .bucket
@@ -345,10 +348,10 @@ impl<'a> Collect<'a> {
 
 /// The result of trying to mark an upload as garbage and start its grace period.
 enum MarkOutcome {
-    /// The upload was marked and has no grace period left, so it can be deleted now.
+    /// The upload is now marked as garbage and its grace period is over, so it can be deleted.
     Due,
-    /// The upload can't be deleted yet: its grace period is running, or its writer or another collector updated it
-    /// first.
+    /// The upload can't be deleted yet. Either its grace period has not expired, or its writer or another garbage
+    /// collector updated it concurrently.
     NotDue,
     DiskFull,
 }

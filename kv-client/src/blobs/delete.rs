@@ -51,8 +51,9 @@ impl DeleteBlob {
         Err(Error::not_applied(ErrorKind::DiskFull, message).with_retry_after(refusal.retry_after()))
     }
 
-    /// Deletes the blob's manifest and then its pieces, without the puts that a full disk would reject. No garbage
-    /// registration is written, so only a deep collection can find any pieces left behind.
+    /// Deletes the blob's manifest and then its pieces, without the puts that a full disk would reject. The pieces are
+    /// not registered as garbage, so if any are left behind, only a deep garbage collection (`Collect::deep`) can find
+    /// them.
     async fn run_without_puts(&self) -> Result<bool> {
         let bucket = &self.bucket;
 

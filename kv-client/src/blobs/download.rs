@@ -31,7 +31,7 @@ pub struct Download {
     blob: Blob,
     /// The byte range of the blob that has not been yielded yet.
     left: Range<u64>,
-    /// The read-ahead tasks for the next pieces, in order.
+    /// The tasks that prefetch the blob's next pieces, in piece order.
     reads: VecDeque<JoinHandle<Result<Bytes>>>,
     /// The running SHA-256 of the downloaded bytes, or `None` if only part of the blob is being read.
     digest: Option<digest::Context>,
@@ -153,7 +153,7 @@ impl fmt::Debug for Download {
     }
 }
 
-/// Reads one piece of a blob, and checks that it has the expected size.
+/// Reads the blob's piece (stored chunk) with index `number`, and checks that the piece has the expected size.
 async fn read(bucket: Bucket, blob: Blob, number: u64) -> Result<Bytes> {
     let piece = bucket.read(&bucket.piece_key(blob.upload, number)).await?;
     if let Some(piece) = piece.filter(|piece| piece.value.len() as u64 == (blob.size - number * PIECE).min(PIECE)) {

@@ -90,7 +90,8 @@ pub(crate) enum BlobImportOutcome {
 pub(crate) struct BucketImport {
     bucket: Bucket,
     overwrites: bool,
-    /// The uploads that were already registered in the cluster when the import started. Loaded on first use.
+    /// The ids of the unfinished or garbage blob uploads that the target cluster already had when the import started.
+    /// Loaded on first use.
     registered: OnceCell<BTreeSet<UploadId>>,
     deferred: Mutex<DeferredKeys>,
 }
@@ -98,7 +99,8 @@ pub(crate) struct BucketImport {
 #[derive(Debug, Default)]
 struct DeferredKeys {
     manifests: BTreeMap<String, Blob>,
-    /// The source's upload registrations and timers, by key: the upload id, the value and the time to live.
+    /// The imported records that track unfinished or garbage uploads (registrations and their timers). Maps each key to
+    /// its upload id, value and time to live.
     upkeep: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
 }
 
@@ -107,8 +109,8 @@ impl BucketImport {
         Self { bucket, overwrites, registered: OnceCell::new(), deferred: Mutex::default() }
     }
 
-    /// Imports one key of the bucket. Pieces are written immediately, and all other keys are deferred until
-    /// [`Self::finish`]. Returns whether the key was written.
+    /// Imports one key of a blob bucket. Blob data pieces are written immediately, while manifests and other metadata
+    /// keys are deferred until [`Self::finish`]. Returns whether this call wrote the key.
     pub(crate) async fn put(&self, role: BlobKey, value: Bytes, ttl: Option<Duration>) -> Result<bool> {
         let (key, upload) = match role {
             BlobKey::Piece(upload, number) => {
@@ -133,8 +135,8 @@ impl BucketImport {
         Ok(false)
     }
 
-    /// Commits the deferred manifests, then writes the deferred registrations and timers. Returns the number of keys
-    /// written, and the blobs that had to be skipped.
+    /// Finishes the bucket's import by writing the deferred metadata: first the blob manifests, then the records that
+    /// track unfinished or garbage uploads. Returns the number of keys written, and the blobs that had to be skipped.
     pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobImportOutcome)>)> {
         let DeferredKeys { manifests, upkeep } = std::mem::take(&mut *lock(&self.deferred));
         let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
@@ -159,8 +161,8 @@ impl BucketImport {
         Ok((written, left_out))
     }
 
-    /// Commits a blob's manifest if all of its pieces exist. Returns the blob's name, the outcome, and whether the
-    /// manifest counts as a written key.
+    /// Commits an imported blob's manifest if all of the blob's pieces exist. Returns the blob's name, the outcome, and
+    /// whether to include the manifest in the import's count of written keys.
     async fn commit(&self, blob: Blob) -> Result<(String, BlobImportOutcome, bool)> {
         let present = self.bucket.head(&blob.name).await?;
         let is_same = present.as_ref().is_some_and(|present| present.upload == blob.upload);
@@ -196,8 +198,9 @@ impl BucketImport {
         looks.try_all(|piece| ready(piece.is_some())).await
     }
 
-    /// Returns the id under which to import an upload: its own id or, if the cluster has already registered that id,
-    /// one derived from it. The derivation is deterministic, so a repeated import picks the same id.
+    /// Returns the id under which to import a blob upload. This is normally the upload's original id. If the cluster
+    /// has already registered that id, a new id is derived from it deterministically, so that a repeated import picks
+    /// the same id.
     async fn free_id(&self, mut upload: UploadId) -> Result<UploadId> {
         let registered = self.registered.get_or_try_init(|| self.registered_uploads()).await?;
         while registered.contains(&upload) {

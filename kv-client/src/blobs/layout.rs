@@ -55,19 +55,20 @@ impl fmt::Display for UploadId {
     }
 }
 
-/// The state of an upload that is not a live blob.
+/// The state of a blob upload that is either still being written or awaiting garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// The upload is in progress, and its writer may still commit it.
     Writing = 0,
     /// The upload was replaced, deleted or abandoned, and can no longer be committed.
     Garbage = 1,
-    /// A deep collection found the upload's pieces, but no manifest or registration for them. The blob's name is
-    /// unknown.
+    /// A deep garbage collection found stored pieces of this upload, but no blob manifest or upload registration that
+    /// references them. The name of the blob is therefore unknown.
     Orphan = 2,
 }
 
-/// The record that tracks an upload which is not a live blob, because it is either still being written or garbage.
+/// The record that tracks a blob upload while it is being written or awaiting garbage collection. Committing the upload
+/// removes the record.
 pub(super) struct Registration {
     pub(super) upload: UploadId,
     pub(super) stage: Stage,
@@ -144,8 +145,8 @@ impl Bucket {
         decode().ok_or_else(|| foreign(key))
     }
 
-    /// Adds writes to a transaction that register an upload in `stage` and set its timer: the lease for an upload in
-    /// progress, and otherwise the grace period.
+    /// Extends the transaction `to` so that it registers a blob upload in `stage` and sets the upload's timer key. The
+    /// timer's TTL is the lease duration for an upload in progress, and the grace period for any other stage.
     pub(super) fn register(&self, to: Transaction, upload: UploadId, stage: Stage, name: &str) -> Transaction {
         let registered = to.put(self.registration_key(upload), [&[VERSION, stage as u8], name.as_bytes()].concat());
         match if stage == Stage::Writing { LEASE } else { self.grace } {
@@ -154,8 +155,8 @@ impl Bucket {
         }
     }
 
-    /// Adds deletes of an upload's registration and timer to a transaction, on the condition that the registration is
-    /// still at `revision`.
+    /// Extends the transaction `to` so that it deletes a blob upload's registration and timer keys. The transaction
+    /// then requires the registration to still be at `revision`.
     pub(super) fn unregister(&self, to: Transaction, upload: UploadId, revision: Revision) -> Transaction {
         let key = self.registration_key(upload);
         to.require(&key, revision).delete(&key).delete(self.timer_key(upload))

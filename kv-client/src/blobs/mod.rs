@@ -65,7 +65,8 @@ use crate::{
     },
 };
 
-/// The size in bytes of each piece of a blob, except the last. This value is part of the storage format.
+/// Size in bytes of the pieces into which a blob is split for storage. The last piece may be smaller. This value is
+/// part of the storage format.
 pub const PIECE_BYTES: usize = 512 * 1024;
 /// Maximum length of a blob's name, in bytes. Longer names are rejected with `Invalid`.
 pub const NAME_BYTES_MAX: usize = 1_024;
@@ -75,10 +76,10 @@ pub const GRACE_DEFAULT: Duration = Duration::from_secs(15 * 60);
 pub(crate) const BLOBS: &str = "blobs/";
 /// Maximum length of a bucket's name, in bytes. Longer names are rejected with `Invalid`.
 const BUCKET_BYTES_MAX: usize = 128;
-/// Maximum number of pieces that an upload or download has in flight. The next piece starts when one completes.
+/// Maximum number of blob pieces that one upload or download transfers concurrently.
 const CONCURRENT_PIECES_MAX: usize = 16;
-/// The timeout for each step of a blob transfer, as a multiple of the client's deadline. It is generous because a step
-/// can queue behind 8 MiB of pieces, and its failure wastes the whole transfer.
+/// Timeout for each request of a blob transfer, as a multiple of the client's deadline. It is generous because a
+/// request can queue behind 8 MiB of blob data, and one failed request wastes the whole transfer.
 const DEADLINES_PER_STEP: u32 = 6;
 
 impl Client {
@@ -91,9 +92,9 @@ impl Client {
 
 /// A handle to a bucket of blobs, created by [`Client::blobs`]. The bucket's keys start with `blobs/BUCKET/`.
 ///
-/// Reads are linearizable and writes are synchronous, regardless of the client's defaults. A transfer has no overall
-/// deadline; instead, each step gets six times the client's deadline. Calls fail with `Invalid` if a name is invalid,
-/// or if one of the bucket's keys has an unrecognized value.
+/// Reads are linearizable and writes are synchronous, regardless of the client's defaults. An upload or download has no
+/// overall deadline; instead, each of its requests gets six times the client's deadline. Calls fail with `Invalid` if a
+/// name is invalid, or if one of the bucket's keys has an unrecognized value.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Bucket {
@@ -119,9 +120,9 @@ pub struct Blob {
 }
 
 impl Bucket {
-    /// Sets the grace period: how long the pieces of a blob that this handle replaces or deletes are kept, so that
-    /// readers can finish. Abandoned uploads that this handle finds are kept for the same time, so that pieces still in
-    /// flight can arrive.
+    /// Sets the grace period for garbage collection. When this handle replaces or deletes a blob, the old data is kept
+    /// for this long so that readers can finish. Abandoned uploads found through this handle are also kept for this
+    /// long, so that their in-flight writes can land first.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
@@ -195,16 +196,18 @@ impl Bucket {
             .with_key(self.manifest_key(name).as_bytes()))
     }
 
-    /// Commits `change`, and registers the replaced blob's upload as garbage in the same transaction. The first write
-    /// in `change` must be to the blob's manifest.
+    /// Commits the transaction `change`, which replaces or deletes a blob, and atomically registers the old blob's data
+    /// as garbage. The first write in `change` must be to the blob's manifest.
     async fn replace(&self, name: &str, condition: Option<Revision>, change: Transaction) -> Result<Revision> {
         let register = |change, old| self.register(change, old, Stage::Garbage, name);
         self.replace_with(name, condition, change, register).await.map(|(revision, _)| revision)
     }
 
-    /// Commits `change` to a blob's manifest, along with the writes that `give_up` adds to dispose of the old blob's
-    /// upload. Retries if another writer changes the blob concurrently. Returns the new revision and the old upload's
-    /// id, if any.
+    /// Commits the transaction `change`, which replaces or deletes a blob's manifest. If the blob already exists,
+    /// `give_up` is called to add the writes that dispose of its old upload. Retries if another writer changes the blob
+    /// concurrently.
+    ///
+    /// Returns the new revision and the old upload's id, if any.
     async fn replace_with(
         &self,
         name: &str,

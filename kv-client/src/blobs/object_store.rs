@@ -28,8 +28,8 @@ const CONCURRENT_DELETES_MAX: usize = 16;
 /// Maximum number of blobs that `list_with_delimiter` reads from one subdirectory before it starts a new scan to skip
 /// the rest of that subdirectory.
 const SKIPPED_BLOBS_MAX: usize = 1_000;
-/// Maximum size of a get, in bytes, for which the size in the manifest is trusted. A larger get first checks that
-/// [`SAMPLES`] random pieces exist.
+/// Maximum size of a blob read, in bytes, that trusts the size recorded in the blob's manifest. A larger read first
+/// verifies that size by checking that [`SAMPLES`] random pieces exist.
 const TRUSTED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const SAMPLES: usize = 4;
 
@@ -142,9 +142,10 @@ impl Bucket {
         download.ok_or_else(|| Error::NotFound { path: path.to_string(), source: "the blob is absent".into() })
     }
 
-    /// Before a large read, checks that a few random pieces in `range` exist. `GetResult::bytes` allocates the whole
-    /// range up front, so a manifest with a forged size would abort the process. Such a blob is missing nearly all of
-    /// its pieces, so sampling detects it.
+    /// Sanity-checks a blob's size before a large read, by checking that a few random pieces in `range` exist.
+    ///
+    /// `GetResult::bytes` allocates the whole range up front, so a manifest that falsely claims a huge size would abort
+    /// the process. Nearly all pieces of such a blob would be missing, so sampling detects it.
     async fn check_size(&self, blob: &Blob, range: &Range<u64>) -> error::Result<()> {
         if range.end - range.start > TRUSTED_BYTES_MAX {
             for _ in 0..SAMPLES {
@@ -212,8 +213,8 @@ impl MultipartUpload for Multipart {
         self.upload.take().ok_or_else(ended)?.commit(None).await.map(written).map_err(failed(&self.path))
     }
 
-    /// Aborts the upload, or does nothing if `complete` or `abort` was already called. `WriteMultipart` aborts after a
-    /// failed completion, and an error here would mask the completion's error.
+    /// Aborts the upload. Succeeds without doing anything if `complete` or `abort` was already called, because
+    /// `WriteMultipart` calls `abort` when `complete` fails, and an error here would mask the original error.
     async fn abort(&mut self) -> Result<()> {
         let Some(upload) = self.upload.take() else { return Ok(()) };
         upload.abort().await.map_err(failed(&self.path))

@@ -28,7 +28,7 @@ use crate::{
     },
 };
 
-/// A future that writes one piece of a blob, and resolves to the piece's size in bytes.
+/// A future that writes one piece (stored chunk) of a blob, and resolves to the number of bytes written.
 pub(super) type PieceWrite = Call<Result<u64>>;
 
 /// A registered blob upload in progress. Dropping it stops the lease renewals, which leaves the upload to be
@@ -81,8 +81,8 @@ impl Upload {
         if self.rest.len() == PIECE_BYTES { self.cut_rest() } else { None }
     }
 
-    /// Turns the buffered bytes into a piece, and returns the future that writes it. Returns `None` if no bytes are
-    /// buffered.
+    /// Flushes the buffered bytes as one piece of the blob, and returns the future that writes the piece. Returns
+    /// `None` if the buffer is empty.
     pub(super) fn cut_rest(&mut self) -> Option<PieceWrite> {
         let rest = std::mem::take(&mut self.rest);
         (!rest.is_empty()).then(|| self.write(rest.into()))
@@ -106,7 +106,7 @@ impl Upload {
         })
     }
 
-    /// Commits the upload as the blob's new contents, and then collects a bounded amount of the bucket's garbage.
+    /// Commits the upload as the blob's new contents, and then runs a small, bounded garbage collection on the bucket.
     pub(super) async fn commit(mut self, condition: Option<Revision>) -> Result<Blob> {
         let committed = self.write_manifest(condition).await;
         self.renewals.abort();
@@ -146,8 +146,8 @@ impl Upload {
         }
     }
 
-    /// Cleans up the upload after `error`. If the commit's outcome is unknown, the upload may now be the live blob, so
-    /// only the lease renewals are stopped.
+    /// Cleans up a blob upload that failed with `error`. If the commit's outcome is unknown, the upload may have become
+    /// the live blob, so this only stops renewing the lease and leaves the data in place.
     pub(super) async fn fail(self, error: &Error) {
         if error.outcome() != Outcome::NotApplied {
             return;
@@ -159,8 +159,8 @@ impl Upload {
         }
     }
 
-    /// Aborts the upload by registering it as garbage. The write is unconditional, because a writer that was suspended
-    /// for a long time may have stored pieces after a collector removed the registration.
+    /// Aborts the upload by registering it as garbage. The registration is written even if a garbage collector already
+    /// removed it, because a writer that was suspended for a long time may have stored more pieces since then.
     pub(super) async fn abort(self) -> Result<()> {
         self.renewals.abort();
         let garbage = self.bucket.register(Transaction::new(), self.id, Stage::Garbage, &self.name);
@@ -170,8 +170,8 @@ impl Upload {
         }
     }
 
-    /// Deletes the upload's pieces immediately, which works even if a disk is full. The registration is kept, so that a
-    /// collector later finds any piece whose write was still in flight.
+    /// Deletes the upload's pieces immediately, which works even if a disk is full. The upload stays registered, so
+    /// that a later garbage collection finds any piece whose write was still in flight.
     async fn free_space(self) -> Result<()> {
         self.renewals.abort();
         self.bucket.delete_pieces(self.id).await
@@ -190,8 +190,9 @@ impl fmt::Debug for Upload {
     }
 }
 
-/// Periodically renews an upload's lease, for as long as its registration is unchanged. Each renewal recreates the
-/// timer key, so an upload survives an outage of any length unless a collector claims it in the meantime.
+/// Periodically renews a blob upload's lease, until the upload's registration changes. Each renewal recreates the
+/// lease's TTL key, so the upload survives an outage of any length unless a garbage collector claims it in the
+/// meantime.
 async fn renew(bucket: Bucket, id: UploadId, registered: Revision) {
     let renewal = Transaction::new()
         .put_with_ttl(bucket.timer_key(id), "", LEASE)

@@ -47,7 +47,7 @@ async fn export() -> Vec<KeyEntry> {
     client.scan(..).await.unwrap()
 }
 
-/// Imports `entries`, and returns the number of topics and blobs that were skipped, or `None` if the import failed.
+/// Imports `entries`. Returns how many topics and blobs the import skipped, or `None` if the import failed.
 async fn import(client: &Client, entries: Vec<KeyEntry>) -> Option<usize> {
     let mut catalog = Catalog::default();
     for entry in &entries {
@@ -62,7 +62,8 @@ async fn import(client: &Client, entries: Vec<KeyEntry>) -> Option<usize> {
     Some(import.finish().await.ok()?.left_out.len())
 }
 
-/// Runs typical operator calls on the imported topic and blob, and returns which of them succeeded.
+/// Exercises the imported topic and blob with calls that an operator might make, such as describe, read, delete and
+/// garbage-collect. Returns whether each call succeeded.
 async fn read(client: &Client) -> Vec<bool> {
     let topic = client.topic("t");
     let bucket = client.blobs("b");

@@ -19,8 +19,8 @@ use crate::{
 /// Maximum number of concurrent blob lookups when comparing a backup with the cluster.
 const CONCURRENT_LOOKUPS_MAX: usize = 64;
 
-/// An inventory of the topics and blobs in a backup or export, which also tracks which of their keys are *selected* for
-/// restoring.
+/// An inventory of the topics and blobs in a backup or export. It also tracks which of their keys are selected to be
+/// restored.
 #[derive(Debug, Default)]
 pub struct Catalog {
     topics: BTreeMap<Name, TopicKeys>,
@@ -35,7 +35,8 @@ struct TopicKeys {
 
 #[derive(Debug, Default)]
 struct BucketKeys {
-    /// The blobs whose manifests are selected. Selecting a manifest implicitly selects its pieces.
+    /// The blobs whose manifest keys are selected to be restored. Selecting a manifest also selects the blob's data
+    /// pieces.
     selected: Vec<Blob>,
     uploads: BTreeMap<UploadId, UploadKeys>,
 }
@@ -44,7 +45,7 @@ struct BucketKeys {
 struct UploadKeys {
     pieces: u64,
     has_selected_pieces: bool,
-    /// Whether a manifest or a registration references this upload.
+    /// Whether the backup has a blob manifest or an upload registration that references this upload.
     is_named: bool,
 }
 
@@ -56,8 +57,8 @@ pub struct Chosen {
     blobs: BTreeMap<(String, UploadId), Blob>,
     /// Number of chosen topic and blob keys that are missing from the cluster.
     pub missing_keys: u64,
-    /// Number of keys in the blobs that were excluded because the cluster already has a different blob with the same
-    /// name.
+    /// Total number of keys of the blobs that the restore skips because the cluster already has a different blob under
+    /// the same name.
     pub present_keys: u64,
     /// The manifest keys of the cluster's blobs that the restore would overwrite.
     pub overwritten: BTreeSet<Bytes>,
@@ -66,7 +67,7 @@ pub struct Chosen {
 }
 
 impl Catalog {
-    /// Records one entry of the backup or export. Returns whether the entry is [part of a topic or
+    /// Adds one entry of a backup or export to the catalog. Returns whether the entry is [part of a topic or
     /// blob](super::is_part).
     pub fn note(&mut self, key: &[u8], value: &Bytes, is_selected: bool) -> bool {
         if let Some((name, role)) = TopicKey::of(key, value) {
@@ -94,8 +95,8 @@ impl Catalog {
         true
     }
 
-    /// Returns the topics and blobs that are both selected and complete. Selected ones that are incomplete are reported
-    /// in `left_out`.
+    /// Returns the topics and blobs to restore: those that are selected and complete. Any that are selected but
+    /// incomplete are reported in the result's `left_out` field.
     pub fn choose(self) -> Chosen {
         let mut chosen = Chosen::default();
         for (name, TopicKeys { parts, selected }) in self.topics.into_iter().filter(|(_, topic)| topic.selected > 0) {
@@ -126,8 +127,8 @@ impl Catalog {
 }
 
 impl BucketKeys {
-    /// Returns a message if some selected pieces can't be restored because their blob's manifest is missing or not
-    /// selected. Pieces that were already garbage in the source don't count as missing a manifest.
+    /// Returns a warning if some blob pieces selected for the restore will be skipped because their blob's manifest is
+    /// missing or not selected. A piece that was already garbage in the source is not expected to have a manifest.
     fn pieces_left_out(&self, bucket: &str) -> Option<String> {
         let mut selected = self.uploads.values().filter(|upload| upload.has_selected_pieces);
         if let unnamed @ 1.. = selected.clone().filter(|upload| !upload.is_named).count() {
@@ -140,8 +141,9 @@ impl BucketKeys {
 }
 
 impl Chosen {
-    /// Compares the chosen topics and blobs with the cluster, and excludes the topics that already exist there. With
-    /// `only_missing`, also excludes blobs whose names are taken by different blobs.
+    /// Compares the topics and blobs to be restored with the cluster's contents, and excludes topics that already
+    /// exist. If `only_missing` is set, also excludes each blob for which the cluster has a different blob of the same
+    /// name.
     pub async fn compare(&mut self, client: &Client, only_missing: bool) -> Result<()> {
         for (name, keys) in std::mem::take(&mut self.topics) {
             if !TopicImport::new(client, name.clone(), false).exists().await? {
@@ -178,12 +180,13 @@ impl Chosen {
         self.topics.values().sum::<u64>() + self.blobs.values().map(|blob| 1 + blob.pieces()).sum::<u64>()
     }
 
-    /// Returns whether any blob was chosen. A blob's pieces can be in any shard.
+    /// Returns whether the restore includes any blobs. If so, their pieces may be in any shard.
     pub fn has_blobs(&self) -> bool {
         !self.blobs.is_empty()
     }
 
-    /// Returns whether an entry belongs to a chosen topic or blob, or `None` if it is not a topic or blob key at all.
+    /// Returns whether an entry belongs to a topic or blob that will be restored. Returns `None` for an ordinary key,
+    /// which is not part of any topic or blob.
     pub fn has(&self, key: &[u8], value: &Bytes) -> Option<bool> {
         if let Some((name, _)) = TopicKey::of(key, value) {
             return Some(self.topics.contains_key(&name));

@@ -11,8 +11,8 @@ use std::{
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A bitmask of the signals that a command has listened for. Bits are never cleared, because the handlers stay
-/// installed too.
+/// A bitmask of the signals for which a `kv` subcommand installed a handler. Bits are never cleared, because handlers
+/// are never uninstalled.
 static HANDLED_SIGNALS: AtomicU64 = AtomicU64::new(0);
 
 fn bit(kind: SignalKind) -> u64 {

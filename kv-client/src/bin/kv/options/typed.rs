@@ -6,12 +6,13 @@ use std::{ffi::OsString, ops::RangeInclusive, time::Duration};
 pub(crate) use kv_client::text::{loose_duration as duration, size};
 use kv_client::{NodeId, ShardId, text::exact_size};
 
-/// Prefixes accepted before a node id, longest first. `SHARD` is the equivalent for shard ids.
+/// Prefixes accepted before a node id on the command line, as in `node2` or `n2`, longest first. The constant `SHARD`
+/// lists the prefixes for shard ids.
 const NODE: [&str; 3] = ["nodes", "node", "n"];
 const SHARD: [&str; 3] = ["shards", "shard", "s"];
 
-/// Joins argument pairs such as `node 2` and `shard 7` into single arguments, for the `kv node` and `kv shard`
-/// commands. `at` is the index of the subcommand in `arguments`.
+/// Merges command-line argument pairs such as `node 2` or `shard 7` into one argument, so that they parse as an id.
+/// Applies only to the `kv node` and `kv shard` commands. `at` is the index of that subcommand in `arguments`.
 pub(crate) fn joined(arguments: Vec<OsString>, at: usize) -> Vec<OsString> {
     if !arguments.get(at).is_some_and(|command| command == "node" || command == "shard") {
         return arguments;
@@ -67,7 +68,7 @@ pub(crate) fn shard(text: &str) -> Result<ShardId, String> {
     number(text, &SHARD).map(ShardId).map_err(|why| format!("{why}; {example}"))
 }
 
-/// Parses a number, optionally preceded by one of the prefixes in `kinds`.
+/// Parses a numeric id that may start with one of the prefixes in `kinds`, such as the `n` in `n2`.
 fn number(text: &str, kinds: &[&str]) -> Result<u64, String> {
     let lower = text.trim().to_ascii_lowercase();
     let digits = kinds.iter().find_map(|kind| lower.strip_prefix(kind)).unwrap_or(&lower);

@@ -34,8 +34,8 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     typed::duration(&pasted::text(text))
 }
 
-/// Removes copy-and-paste artefacts from an endpoint list. Spaces and dashes in the query string's file names are
-/// preserved.
+/// Removes copy-and-paste artefacts, such as enclosing quotes and invisible characters, from an endpoint list. The
+/// query string after `?` keeps its spaces and dashes, since it may contain file names.
 #[allow(clippy::unnecessary_wraps, reason = "clap takes a parser that returns a result")]
 pub(super) fn endpoints(text: &str) -> Result<String, Infallible> {
     Ok(match pasted::bare(text).split_once('?') {

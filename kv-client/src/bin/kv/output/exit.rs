@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use kv_client::{Error, ErrorKind, Outcome, text::shown_lines};
 
-/// Advice to print when a newly issued token may have been lost before the user received it.
+/// Advice to print when the cluster may have issued a new authentication token that the user never received.
 pub(crate) const LOST_TOKEN: &str =
     "`kv user rotate` replaces a lost token, and `kv-server new-administrator` that of the last administrator.";
 
@@ -21,7 +21,7 @@ pub(crate) enum Exit {
     NotReady {
         /// The error message, which describes what is not ready.
         message: String,
-        /// Whether the command waited for the cluster to become ready.
+        /// Whether the command waited for readiness before failing. If so, the exit code is 6 instead of 5.
         waited: bool,
     },
     /// A client operation failed. The exit code, usually 2 to 8, depends on the error's kind and outcome.
@@ -109,8 +109,8 @@ impl From<Error> for Exit {
     }
 }
 
-/// Returns advice for a failed administration request, or `None` for a rejection, whose message already says what to
-/// do.
+/// Returns advice to print after a failed cluster administration request. Returns `None` if the cluster rejected the
+/// request, since the error message then already says what to do.
 fn advice_on_operation(error: &Error) -> Option<&'static str> {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => Some(

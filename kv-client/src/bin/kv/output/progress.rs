@@ -128,7 +128,7 @@ pub(crate) struct Display {
     bar: Option<ProgressBar>,
     /// The state that the last progress line described, and when that line was printed.
     last: Option<(ProgressKey, Instant)>,
-    /// The earliest time at which [`Display::show_wait`] may print its next line.
+    /// The earliest time at which [`Display::show_wait`] may print another progress line.
     quiet_until: Instant,
 }
 
@@ -147,8 +147,8 @@ impl Display {
         Self { bar, last: None, quiet_until: Instant::now() + FIRST_LINE_AFTER }
     }
 
-    /// Shows the progress of a wait that is not tied to an operation, as in `kv status --wait`. `awaited` describes the
-    /// conditions that are still unmet.
+    /// Shows progress while waiting for cluster conditions, as in `kv status --wait`, rather than for a submitted admin
+    /// operation. `awaited` describes the conditions that are still unmet.
     pub(crate) fn show_wait(&mut self, percent: usize, awaited: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(percent as u64);

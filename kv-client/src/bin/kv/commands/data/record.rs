@@ -20,11 +20,11 @@ use crate::output::shown;
 pub(crate) struct Record {
     /// The operation to perform, such as `put` or `get`. Valid only in `kv txn`.
     pub(crate) op: Option<String>,
-    /// Whether a put keeps the key's time to live. Valid only in `kv txn`, which removes the field from the record. If
-    /// it is still `true`, `Record::ttl` fails.
+    /// Whether a put keeps the key's time to live. Valid only in `kv txn`, which clears this field after reading it.
+    /// Anywhere else, `Record::ttl` rejects a value of `true`.
     pub(crate) keep_ttl: Option<bool>,
-    /// The amount to add to a counter. Valid only in an `incr` of `kv txn`, which removes the field from the record. If
-    /// it is still set, `Record::ttl` fails.
+    /// The amount to add to a counter. Valid only for the `incr` operation of `kv txn`, which clears this field after
+    /// reading it. Anywhere else, `Record::ttl` rejects the field.
     pub(crate) by: Option<Value>,
     key: Option<Value>,
     key64: Option<Value>,
@@ -51,8 +51,8 @@ impl Record {
         bytes("value", [self.value.take(), self.value64.take(), self.value_hex.take()])
     }
 
-    /// Parses the record's time to live, if it has one. Also fails if a transaction-only field (`keep_ttl` or `by`) is
-    /// still set.
+    /// Parses the record's time to live, if it has one. Fails if the value is invalid, or if the record still has
+    /// `keep_ttl` or `by` set, since only `kv txn` accepts those fields.
     pub(crate) fn ttl(&self) -> Result<Option<Duration>, String> {
         if self.keep_ttl == Some(true) {
             return Err("\"keep_ttl\" belongs to a put of `kv txn`".to_owned());
@@ -75,7 +75,8 @@ impl Record {
 /// The error message for a JSON entry that has no value.
 pub(crate) const NO_VALUE: &str = "the value is missing; write \"value\" or \"value64\", and \"\" for an empty one";
 
-/// The error message for importing the marker line that ends a failed snapshot export.
+/// The error message for importing an incomplete export. A failed snapshot export ends with a marker line, which
+/// triggers this error.
 pub(crate) const INCOMPLETE: &str = "the export failed here, so it is incomplete; export again, and import all of it";
 
 /// Converts an entry to the JSON object that `kv export` prints for it.

@@ -39,11 +39,11 @@ impl Source {
     }
 }
 
-/// Runs `command` against a snapshot of the key range `snapshot_of`, or against the live cluster if that is `None`. The
-/// snapshot is closed no matter how the command ends.
+/// Runs `command` against a snapshot of the key range `snapshot_of`, or against the live cluster if `snapshot_of` is
+/// `None`. The snapshot is closed no matter how the command ends.
 ///
-/// The command must print through [`Output::part`](crate::output::Output::part). Otherwise a slow consumer of the
-/// output would block the snapshot's renewals.
+/// The command must print through [`Output::part`](crate::output::Output::part). With a blocking write, a slow consumer
+/// of the output would keep the snapshot from being renewed.
 pub(super) async fn read(
     client: Client,
     snapshot_of: Option<Keys>,

@@ -252,8 +252,8 @@ mod tests {
         }
     }
 
-    /// Parses `bytes`, and returns the line or element number that the error message names. Returns `None` if the input
-    /// has no invalid statement.
+    /// Parses `bytes` as a transaction script, and returns the line number or JSON array position reported in the parse
+    /// error. Returns `None` if no statement is invalid.
     fn place(bytes: &[u8]) -> Option<usize> {
         let why = parse(bytes).err().filter(|why| !why.starts_with("there is no statement"))?;
         let rest = why.strip_prefix("line ").or_else(|| why.strip_prefix("element "));

@@ -19,8 +19,8 @@ use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
 /// Approximate maximum size of one write to standard output, in bytes. Watch events that have already arrived are
 /// batched up to this size.
 const PART_BYTES: usize = 64 * 1024;
-/// How long to wait after a signal for a write to standard output to finish. The process that reads the output may
-/// already have received all of the data.
+/// How long to let a pending write to standard output finish once a signal has arrived. The write is not abandoned
+/// immediately, because the reading process may already have received all of its data.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// Runs `kv watch` until a signal arrives, the cluster rejects the watch or standard output is closed. Keeps retrying

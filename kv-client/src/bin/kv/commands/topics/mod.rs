@@ -23,8 +23,8 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// How long to wait after a signal for a write to standard output to finish. The process that reads the output may
-/// already have received all of the data.
+/// How long to let a pending write to standard output finish once a signal has arrived. The write is not abandoned
+/// immediately, because the reading process may already have received all of its data.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// A stream of the signals that ask `kv` to exit. A signal that arrives while the stream is not being polled is
@@ -46,8 +46,8 @@ fn tolerate_transient(error: Error) -> Result<(), Error> {
     Ok(())
 }
 
-/// Appends one line for `message` to `text`, in the selected output format. JSON output also includes the fields
-/// returned by `object`. Raw output contains only the value.
+/// Formats a topic message as one line in the selected output format, and appends the line to `text`. For JSON output,
+/// `object` supplies additional fields. Raw output contains only the message's value.
 fn add_message(text: &mut Vec<u8>, message: &Message, object: impl FnOnce() -> Value, output: &Output) {
     match output.format {
         Format::Table => text.extend((message_line(message) + "\n").bytes()),

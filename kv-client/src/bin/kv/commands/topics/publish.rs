@@ -28,8 +28,8 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-/// Size of the input buffer of `kv publish`, in bytes. A batch consists of one line plus the complete lines already
-/// buffered after it, so a line never waits for more input.
+/// Size of the input buffer of `kv publish`, in bytes. Each published batch contains the next line and any further
+/// complete lines already in this buffer, so publishing never waits for a batch to fill up.
 const BUFFER_BYTES: usize = 512 * 1024;
 /// The UTF-8 byte order mark. It can appear at the start of any line if several files were concatenated.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -144,8 +144,8 @@ impl Lines {
         }
     }
 
-    /// Publishes a batch of lines. If the batch is rejected as invalid or because the topic is full, retries with half
-    /// the size. That fills the topic's remaining capacity, and isolates the line that fails.
+    /// Publishes a batch of lines. If a batch is rejected because it is invalid or the topic is full, halves the batch
+    /// size and retries. This publishes as many lines as possible, and identifies the first line that fails.
     async fn publish(&mut self, mut lines: &[Bytes]) -> Result<(), Exit> {
         let mut at_once = lines.len();
         while !lines.is_empty() {

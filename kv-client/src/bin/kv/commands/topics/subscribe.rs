@@ -52,7 +52,7 @@ struct Follower<'a> {
     written: Position,
     /// Number of messages remaining until `--limit` is reached.
     left: u64,
-    /// Buffered output for the messages after the `written` position.
+    /// Formatted messages that were received but not yet written to standard output.
     text: Vec<u8>,
     output: &'a Output,
 }
@@ -92,7 +92,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Appends `first` to the output buffer, along with any other items that have already arrived.
+    /// Appends the received item `first` to the output buffer, followed by any further items that the subscription can
+    /// return without waiting.
     fn gather(&mut self, first: &Received) -> kv_client::Result<()> {
         self.add(first);
         while self.left > 0

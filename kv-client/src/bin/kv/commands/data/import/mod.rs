@@ -54,8 +54,8 @@ use crate::{
 /// Maximum total size of the keys and values that were read but not yet written, in bytes. The reader thread blocks at
 /// this limit.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Capacity of the channel from the import's reader thread to the writer, in entries. The reader blocks when it is
-/// full. The writer can buffer the same number again.
+/// Capacity of the channel from the import's reader thread to the writer, in entries. The reader blocks when the
+/// channel is full. The writer has its own buffer of the same size.
 const READ_AHEAD: usize = 32;
 
 /// Exit code of an import that skipped a topic, a blob or an etcd key. It is the same code as for a failed condition.
@@ -191,8 +191,8 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     }
 }
 
-/// Sends an entry to the writer, first waiting until it fits in the memory budget. Returns `false` if the writer has
-/// stopped.
+/// Sends an import entry to the task that writes to the cluster, after waiting until the entry fits in the memory
+/// budget. Returns `false` if that task has stopped.
 async fn enqueue(
     entry: Entry,
     budget: &Arc<Semaphore>,
@@ -286,9 +286,11 @@ async fn write(
     }
 }
 
-/// Receives the next item like `recv`, but drains the channel in batches and buffers the rest in `taken`. Otherwise
-/// every entry would wake the reader thread, which costs more than parsing the entry. Cancel safe: no item is lost if
-/// the future is dropped.
+/// Receives the next item from `channel`, draining the channel in batches and keeping the rest of each batch in
+/// `taken`. Receiving items one by one would wake the reader thread for every entry, which costs more than parsing the
+/// entry.
+///
+/// Cancel safe: no item is lost if the future is dropped.
 async fn receive<T>(channel: &mut mpsc::Receiver<T>, taken: &mut Vec<T>) -> Option<T> {
     if taken.is_empty() {
         channel.recv_many(taken, READ_AHEAD).await;
@@ -310,8 +312,8 @@ mod tests {
         Entry { line, next_line: line + 1, key: key.into(), value: value.into(), ttl: None, is_from_etcd: false }
     }
 
-    /// Imports `keys` as lines 1, 3, 5 and so on, each with its line number as the value. Returns the line to resume
-    /// at, and the result.
+    /// Imports `keys` as if they were on input lines 1, 3, 5 and so on, using each key's line number as its value.
+    /// Returns the line number at which to resume, and the import's result.
     async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, StopReason>) {
         let (sender, read) = mpsc::channel(keys.len());
         let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));

@@ -31,8 +31,8 @@ pub(super) struct Object {
     /// The first line on which the next object can start.
     pub(super) next_line: u64,
     pub(super) text: String,
-    /// The object's role if it is an element of an etcd dump's `kvs` array, or the object that encloses the array.
-    /// `None` otherwise.
+    /// Which part of an etcd dump this object is: an element of the `kvs` array, or the outer object that contains the
+    /// array. `None` if the object is not from an etcd dump.
     pub(super) part: Option<Part>,
 }
 
@@ -43,7 +43,8 @@ pub(super) enum Part {
     RangeResponse,
 }
 
-/// An error at a given line of an import's input. All objects on earlier lines were already yielded.
+/// An error at a given line of an import's input. By the time it is reported, the reader has returned all JSON objects
+/// on earlier lines.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct InputError {
     pub(super) line: u64,
@@ -59,7 +60,8 @@ pub(super) struct Objects<R> {
     line: u64,
     offset: usize,
     is_in_array: bool,
-    /// The enclosing object of the etcd dump whose `kvs` array is currently being read, if any.
+    /// The partially read outer object of an etcd dump. Set while the elements of the dump's `kvs` array are being
+    /// read.
     dump: Option<OpenObject>,
 }
 
@@ -74,7 +76,8 @@ struct OpenObject {
 }
 
 impl OpenObject {
-    /// Returns whether the text read so far ends with the opening bracket of the object's top-level `kvs` array.
+    /// Returns whether the object's text so far ends with a top-level `"kvs": [`, which starts the list of keys in an
+    /// etcd dump.
     fn is_at_kvs(&self) -> bool {
         let name = || self.bytes.strip_suffix(b"[")?.trim_ascii_end().strip_suffix(b":");
         self.brackets.open == b"{[" && name().is_some_and(|name| name.trim_ascii_end().ends_with(b"\"kvs\""))
@@ -87,8 +90,8 @@ impl<R: Read> Objects<R> {
         Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None })
     }
 
-    /// Returns the next object, or `None` at the end of the input. An object is returned as soon as its line ends or
-    /// the next object starts, so a pipe that stalls after a complete line does not delay it.
+    /// Returns the next JSON object, or `None` at the end of the input. An object is returned as soon as its line ends
+    /// or the next object starts, so reading from a pipe never waits for input beyond a complete line.
     pub(super) fn next(&mut self) -> Result<Option<Object>, InputError> {
         loop {
             self.skip_gap(None)?;
@@ -162,9 +165,11 @@ impl<R: Read> Objects<R> {
         }
     }
 
-    /// Skips the whitespace, commas and array brackets between objects. Stops at the next object, the end of the line
-    /// or the end of an etcd dump's `kvs` array. Any other character is an error, which is attributed to line `behind`
-    /// (where the preceding object started) if given, and otherwise to the current line.
+    /// Skips the whitespace, commas and array brackets between JSON objects. Stops at the next object, the end of the
+    /// line or the end of an etcd dump's `kvs` array.
+    ///
+    /// Any other character is an error. It is reported at line `behind`, where the preceding object started, or at the
+    /// current line if `behind` is `None`.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), InputError> {
         let mut strange = Vec::new();
         let mut column = 0;
@@ -264,9 +269,12 @@ impl Brackets {
         Self { open: Vec::new(), quotes: Quotes::default(), last: b':' }
     }
 
-    /// Scans the next chunk of input, and returns how many of its bytes belong to the object. If the object ends in
-    /// this chunk, also returns `Ok` for a complete object, or the reason it is malformed. Stops early when a top-level
-    /// field opens an array, so that the caller can check for etcd's `kvs`.
+    /// Scans the next chunk of input for the end of the current JSON object. Returns how many bytes of the chunk belong
+    /// to the object. If the object ends in this chunk, the second value is `Ok`, or the reason why the object is
+    /// malformed.
+    ///
+    /// Stops early when a top-level field opens an array, so that the caller can check for the `kvs` array of an etcd
+    /// dump.
     fn scan(&mut self, piece: &[u8]) -> (usize, Option<Result<(), &'static str>>) {
         let mut at = 0;
         loop {
@@ -305,7 +313,8 @@ pub(super) struct Quotes {
 }
 
 impl Quotes {
-    /// Advances by one byte, and returns whether that byte is part of a string, including its quotes.
+    /// Processes the next byte of JSON text, and returns whether the byte is part of a string literal. The enclosing
+    /// quotes count as part of the literal.
     pub(super) fn cover(&mut self, byte: u8) -> bool {
         let was_open = self.is_open;
         self.is_open ^= byte == b'"' && !self.is_escaped;

@@ -59,7 +59,8 @@ impl<R: Read> Text<R> {
         &self.piece[begin..self.consumed]
     }
 
-    /// Validates bytes from this reader as UTF-8. The error message is phrased for the input's original encoding.
+    /// Checks that `bytes` returned by this reader are valid UTF-8. If the input was transcoded from UTF-16, the error
+    /// message reports invalid UTF-16 instead.
     pub(super) fn checked<'a>(&self, bytes: &'a [u8]) -> Result<&'a str, String> {
         std::str::from_utf8(bytes).map_err(|error| match self.decoder.is_utf16() {
             false => {

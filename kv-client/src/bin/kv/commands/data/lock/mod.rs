@@ -97,8 +97,8 @@ pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     Ok(signals.chain(stream::pending()))
 }
 
-/// Waits to acquire the lock, unless a signal arrives first. After a signal, an acquisition attempt in flight is
-/// completed and then rolled back. A second signal aborts immediately.
+/// Waits to acquire the lock, unless a signal arrives first. On the first signal, waits for any acquisition attempt in
+/// flight, and releases the lock if that attempt succeeded. A second signal aborts immediately.
 async fn acquire(
     client: &Client,
     options: &options::Lock,

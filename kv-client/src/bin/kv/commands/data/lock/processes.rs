@@ -19,7 +19,8 @@ use nix::{
 };
 use rustix::process::{WaitOptions, wait};
 
-/// The environment variable that identifies which command a process descends from.
+/// The environment variable that `kv` sets to a unique id for each command it spawns. Descendant processes inherit it,
+/// which lets `kv` trace them back to their command.
 const MARK_VARIABLE: &str = "KV_COMMAND_ID";
 
 /// Process-wide registry of the running child commands. It is shared by all process trees, because `wait` can return
@@ -27,9 +28,10 @@ const MARK_VARIABLE: &str = "KV_COMMAND_ID";
 static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(), started: 0, families: 0 });
 
 struct Commands {
-    /// The slot that receives each running command's exit status, keyed by process id.
+    /// The running child commands by process id, each with a cell that is set to its exit status when it is reaped.
     running: BTreeMap<u32, Arc<OnceLock<Termination>>>,
-    /// Number of commands started so far. `families` counts those whose `ProcessTree` has not been dropped yet.
+    /// Number of child commands started so far. The `families` field counts the commands whose `ProcessTree` has not
+    /// been dropped yet.
     started: u64,
     families: usize,
 }
@@ -67,8 +69,8 @@ impl Commands {
 /// A child command and all of its descendant processes.
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
-    /// The command's process id. It can't be reused by another process until the command is reaped and `termination` is
-    /// set.
+    /// The process id of the child command. The OS can't reuse this id until the command is reaped, which also sets
+    /// `termination`.
     command: u32,
     /// The command's sequence number among all commands started by this process, counting from 1.
     number: u64,
@@ -76,9 +78,11 @@ pub(crate) struct ProcessTree {
     /// The known processes of the tree, as a map from process id to start time. The start time guards against process
     /// id reuse.
     members: BTreeMap<u32, String>,
-    /// The processes that existed before the command started, used to recognize children that `kv` inherited, for
-    /// example through a shell's `exec`. The map is empty if `kv` had no children. `None` if `kv` can't adopt orphans,
-    /// or if another command was running at the time.
+    /// The system's processes just before the command started, or an empty map if `kv` had no children then. Used to
+    /// recognize children that `kv` inherited (for example through a shell's `exec`), which don't belong to the
+    /// command.
+    ///
+    /// `None` if `kv` can't adopt orphaned processes, or if another command was running at the time.
     preexisting_children: Option<BTreeMap<u32, Process>>,
 }
 
@@ -127,8 +131,8 @@ impl ProcessTree {
         Ok(Self { command: id, number, termination, members: BTreeMap::new(), preexisting_children })
     }
 
-    /// Returns how the command terminated, or `None` if it is still running. Also reaps any adopted processes that
-    /// exited.
+    /// Returns how the command terminated, or `None` if it is still running. Also reaps any exited orphan processes
+    /// that `kv` adopted as a subreaper.
     pub(crate) fn termination(&mut self) -> Option<Termination> {
         Commands::lock().reap();
         self.termination.get().copied()
@@ -179,8 +183,9 @@ impl ProcessTree {
         }
     }
 
-    /// Returns whether a child process of `kv` descends from this command. If no other command has run concurrently,
-    /// every new child does, even one that cleared its environment.
+    /// Returns whether a child process of `kv`, such as an adopted orphan, descends from this command. This is normally
+    /// determined from the process's environment. If no other command has run concurrently, every new child counts as a
+    /// descendant, even if it cleared its environment.
     fn is_own(&self, id: u32, process: &Process) -> bool {
         match &self.preexisting_children {
             Some(strangers) if Commands::lock().started == self.number => {

@@ -35,8 +35,8 @@ struct Runner {
     has_exit: watch::Sender<bool>,
 }
 
-/// Consumes messages from `topic`, running the command once for each. Returns the number of deliveries that failed or
-/// were lost, or 0 if a signal stopped the consumer.
+/// Consumes messages from `topic`, running the user's command once per message. Returns the number of deliveries that
+/// failed or were lost, or 0 if a signal stopped the consumer.
 pub(super) async fn run(topic: &Topic, args: Consume) -> Result<u64, Exit> {
     let consume = topic.consume(&args.group).visibility(args.visibility);
     let runner =

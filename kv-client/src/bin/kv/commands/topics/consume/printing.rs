@@ -17,7 +17,8 @@ use crate::{
     output::{Output, exit::Exit},
 };
 
-/// How long to wait on exit for an in-flight request that claims messages, so that those messages can be released.
+/// How long to wait on exit for the response to an in-flight claim request, so that any messages it claimed can be
+/// released back to the consumer group.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -58,8 +59,8 @@ pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Resul
     Ok(failed)
 }
 
-/// Fetches batches of messages for a consumer. With `--limit` or `--wait`, it claims each batch separately instead of
-/// streaming. That costs a few reads per batch, but never claims more messages than needed.
+/// Fetches batches of messages for `kv consume`. With `--limit` or `--wait`, each batch is claimed separately instead
+/// of being streamed. This costs a few extra reads per batch, but avoids claiming more messages than needed.
 struct BatchSource {
     consume: topics::Consume,
     is_endless: bool,
