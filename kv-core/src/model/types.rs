@@ -12,13 +12,13 @@ pub const KEY_BYTES_MAX: usize = 4 * 1024;
 /// Maximum value size in bytes. Larger values are rejected as invalid.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The amount by which shard epochs and replica ids are bumped when a cluster is recovered from quorum loss. The bump
-/// skips values that the lost nodes may have issued without the survivors' knowledge. See [`crate::model::leap`] for
-/// the corresponding bump of revisions and map versions.
+/// The amount added to shard epochs and replica ids when a cluster is recovered from quorum loss. This skips any values
+/// that the lost nodes issued but the surviving nodes never saw. Revisions and shard map versions are bumped as
+/// described in [`crate::model::leap`].
 pub const RECOVERY_BUMP: u64 = 1 << 32;
 
-/// A random, non-zero 40-bit id for a period of a shard's history. It distinguishes histories that diverged after
-/// starting from copies of the same disks.
+/// A random, non-zero 40-bit id for a period of a shard's history. If a shard is restarted from a copy of its disks,
+/// these ids distinguish its new history from the one that originally followed the copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
@@ -143,8 +143,7 @@ number!(
 impl UserId {
     /// The user id of all clients while authentication is disabled.
     pub const NOBODY: Self = Self(0);
-    /// The owner of the sessions that nodes open for internal use. Using a reserved id keeps clients from accessing
-    /// those sessions.
+    /// The reserved user id that owns the sessions that nodes open for internal use, so that no client can access them.
     pub const NODE: Self = Self(u64::MAX);
 }
 
@@ -306,8 +305,8 @@ pub enum Durability {
     /// The write is acknowledged after a quorum has synced it to disk and the leader has applied it.
     #[default]
     Sync,
-    /// The write is acknowledged as soon as the leader has it in memory. If that leader crashes or loses leadership, a
-    /// bounded amount of the most recent async writes may be lost.
+    /// The write is acknowledged as soon as the leader has it in memory. If that leader crashes or loses leadership,
+    /// the most recent async writes may be lost, up to a bounded amount.
     Async,
 }
 

@@ -35,8 +35,8 @@ use crate::{
     },
 };
 
-/// The interval in ticks between membership housekeeping runs, which raise feature levels, trim sessions and report to
-/// the meta shard.
+/// The interval in ticks between the node's membership housekeeping runs. Each run raises feature levels, trims client
+/// sessions and reports to the meta shard.
 const MEMBERS_TICKS: u64 = 10;
 
 impl Node {
@@ -87,8 +87,8 @@ impl Node {
         }
     }
 
-    /// Handles a report of free disk space. If space is short, snapshot pins are dropped to free their files before the
-    /// node has to reject writes or runs out of compaction headroom.
+    /// Handles a report of free disk space. If space is low, drops the state pinned for snapshots to free its files,
+    /// before the node has to reject writes or runs out of compaction headroom.
     fn handle_free_space(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
         let lacking = self.environment.pressure.disk_bytes_wanted(&self.environment.settings).saturating_sub(bytes);
         let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(lacking, scope));
@@ -289,8 +289,9 @@ impl Node {
         replicas.work_on(shard, cx, |replica, cx| replica.peer_message(from, message, cx));
     }
 
-    /// Returns `about`, the shard that a message refers to, if this node has a replica of it and the sender may have
-    /// one too. Otherwise returns `None`, and the message must be dropped.
+    /// Checks that this node and the sender `from` share the shard `about`, which an incoming message refers to.
+    /// Returns the shard if this node has a replica of it and the sender may have one too. If the result is `None`, the
+    /// message must be dropped.
     #[inline]
     fn shard_shared_with(
         &mut self,
@@ -387,7 +388,8 @@ impl Node {
         Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
     }
 
-    /// Rejects an operation that the cluster is not ready for, regardless of which shard it targets.
+    /// Rejects an operation that the cluster can't perform yet, for example because its feature level is too low. The
+    /// check doesn't depend on the target shard.
     #[inline]
     fn check_operation(&mut self, operation: &Operation) -> Result<(), Error> {
         let view = self.environment.view();

@@ -17,8 +17,8 @@ use crate::model::{
 const EXTRA_FORMAT: u32 = u32::from_le_bytes(*b"\xffTX1");
 /// Maximum deduplication window, in milliseconds. Longer windows are rejected.
 const DEDUP_MILLIS_MAX: u64 = 24 * 3_600 * 1_000;
-/// Maximum number of return queues left over from removed consumer groups. Every command drains the newest one, faster
-/// than groups can fill other queues.
+/// Maximum number of return queues (queues of due retries) left over from removed consumer groups. Every topic command
+/// drains the newest leftover queue, and does so faster than groups can fill other queues.
 const RETIRED_MAX: usize = 1_024;
 
 /// The retry backoff and deduplication options of a topic. Like the topic's limits, they can be changed after creation.
@@ -104,7 +104,7 @@ impl MessageTotals {
 pub struct ReturnQueue {
     /// The id of the consumer group that owns the queue. A group that is removed and re-added gets a new id.
     pub group_id: u64,
-    /// The range of positions that the queue's entries occupy. A purge may leave gaps in it.
+    /// The range of sequence numbers that the queued retries occupy. Purging the topic may leave gaps in the range.
     pub positions: Range<u64>,
 }
 
@@ -140,12 +140,13 @@ impl ReturnQueue {
     }
 }
 
-/// Additional consumer group state that is not part of the `Group` record's format.
+/// Additional state of a consumer group, mainly about its retries. It is stored separately because the format of the
+/// `Group` record can't change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupExtra {
     /// The consumer group's name.
     pub name: Name,
-    /// Whether a new message takes priority the next time that both a new message and a retry are ready for delivery.
+    /// Whether to deliver a new message rather than a retry, the next time that both are ready.
     pub new_goes_first: bool,
     /// Number of the group's retries that are waiting in timers or in its return queue.
     pub retries: u64,
@@ -164,17 +165,20 @@ pub struct Extra {
     pub is_ordered: bool,
     /// The next unused number. Timer numbers and group ids are both allocated from this counter.
     pub counter: u64,
-    /// Count and size of the delayed messages that are waiting in timers.
+    /// Count and total size of the delayed messages that are not due yet.
     pub delayed: MessageTotals,
-    /// Totals for the stored messages whose offsets the head does not list: messages listed in [pages](super::Page),
-    /// and messages that level 4 parked (unlisted while a retry waits). `count` covers both kinds. `bytes` covers only
-    /// parked messages, because the head already counts the bytes of the paged ones.
+    /// Totals for the stored messages that the partition's head record doesn't list. These are either listed in
+    /// [overflow pages](super::Page) or *parked*: feature level 4 stopped listing a message while its retry was
+    /// waiting.
+    ///
+    /// `count` covers both kinds. `bytes` covers only parked messages, because the head already counts the size of
+    /// those in overflow pages.
     pub parked: MessageTotals,
     /// Total number of retries in timers and return queues, including those of removed groups.
     pub retries: u64,
     /// Additional per-group state. A consumer group only gets an entry once it needs one.
     pub groups: Vec<GroupExtra>,
-    /// The return queues of removed groups, which sweeps drain over time.
+    /// The queues of due retries that removed consumer groups left behind. Later topic commands drain them gradually.
     pub retired: Vec<ReturnQueue>,
 }
 
@@ -200,8 +204,8 @@ impl Extra {
         self.groups.iter_mut().find(|group| group.returns.group_id == group_id)
     }
 
-    /// Removes a consumer group, and moves its return queue to `retired` unless the queue is empty. The group's timers
-    /// remain until they fire, at which point their group id no longer matches any group.
+    /// Removes a consumer group. If its queue of due retries isn't empty, the queue moves to `retired`. The group's
+    /// retry timers remain until they fire, and then no longer match any group's id.
     pub(crate) fn retire(&mut self, name: &Name) {
         let Some(at) = self.groups.iter().position(|group| group.name == *name) else { return };
         let returns = self.groups.remove(at).returns;
@@ -213,13 +217,14 @@ impl Extra {
         self.counter - 1
     }
 
-    /// Returns an upper bound on the number of timers ever created in the partition.
+    /// Returns an upper bound on the number of timers (for delayed messages and retries) ever created in the partition.
     #[must_use]
     pub fn timers_created_max(&self) -> u64 {
         self.counter.saturating_sub(self.groups.len() as u64)
     }
 
-    /// Returns the totals of the messages that count towards the partition's limits but are not listed in its head.
+    /// Returns the count and size of the messages that count towards the partition's limits but that its head record
+    /// doesn't list, such as delayed messages.
     #[must_use]
     pub fn outside_head(&self) -> MessageTotals {
         self.delayed.plus(self.parked)
@@ -264,7 +269,7 @@ impl Extra {
         Ok(stored.filter(|extra| extra.topic_id == topic_id).unwrap_or_else(|| Self { topic_id, ..Self::default() }))
     }
 
-    /// Decodes a partition's `extra` record.
+    /// Decodes a topic partition's `extra` record, which holds additional options and counters.
     ///
     /// # Errors
     /// Fails if the entry is not a valid `extra` record.
@@ -295,8 +300,8 @@ impl Extra {
     }
 }
 
-/// Writes `number` as a varint, clamped to `NUMBER_MAX` so that the record can still be decoded. Only the numbers in a
-/// forged record can reach that bound.
+/// Writes `number` as a varint, clamped to `NUMBER_MAX` so that the record can still be decoded. A number can only
+/// reach that bound if a user wrote a fabricated record directly to the topic's keys.
 pub(super) fn put_number(out: &mut Vec<u8>, number: u64) {
     put_varint(out, number.min(NUMBER_MAX));
 }

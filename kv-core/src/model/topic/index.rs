@@ -13,20 +13,20 @@ use crate::model::{
 
 /// Number of consecutive offsets covered by one page.
 const PAGE_OFFSETS: u64 = 8_192;
-/// Maximum number of offset pages per partition, limited because every command reads the page index. Offsets that would
-/// need more pages stay in the head.
+/// Maximum number of overflow pages of message offsets per partition. The limit exists because every topic command
+/// reads the index of all pages. Offsets that would need more pages stay in the partition's head record.
 pub(crate) const PAGES_MAX: usize = 8_192;
 
-/// The index of a partition's offset pages. It also records the progress of cleanup work that spans several commands.
-/// Most partitions have no index.
+/// The index of a topic partition's overflow pages, which list the message offsets that don't fit in its head record.
+/// The index also tracks cleanup work that spans several commands. Most partitions have no index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Index {
     /// One `(page number, offset count)` pair per page, sorted by page number. Pages are never empty.
     pub pages: Vec<(u64, u64)>,
-    /// The offset at which the sweep in progress resumes.
+    /// The offset at which the next command resumes the sweep that deletes fully consumed messages.
     pub swept: u64,
-    /// The progress of the search for parked messages, if one is running. No parked messages remain at or above this
-    /// offset.
+    /// How far the downward search for parked messages (stored, but unlisted while a retry waits) has got, or `None` if
+    /// no search is running. No parked messages remain at or above this offset.
     pub searched: Option<u64>,
 }
 
@@ -102,8 +102,8 @@ impl Record for Index {
     }
 }
 
-/// An overflow page of stored message offsets that are not listed in the partition's head. All offsets in a page have
-/// the same [page number](Self::number_of).
+/// An overflow page, which lists message offsets that don't fit in the partition's head record. All offsets in a page
+/// have the same [page number](Self::number_of).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page(pub Offsets);
 

@@ -78,11 +78,12 @@ pub enum KeyKind {
     Slot(Slot),
     /// The pin that keeps the message at the given offset stored while retries are waiting.
     Pin(u64),
-    /// The stored result of a publish with a deduplication id.
+    /// The result of the first publish with a given deduplication id, which is returned for duplicates.
     Id,
     /// The failure reasons of a consumer group's dead-lettered messages.
     Reasons,
-    /// An empty key whose deadline keeps the shard's clock running.
+    /// A key with an empty value and a TTL. Its pending expiry makes the replicas preserve the shard's clock, on which
+    /// delivery deadlines are measured.
     Clock,
     /// The index of the partition's offset pages.
     Index,
@@ -90,22 +91,23 @@ pub enum KeyKind {
     Page(u64),
 }
 
-/// Identifies the key in which a delayed message or a retry is waiting.
+/// Identifies the key that holds a waiting delayed message or retry: either a timer, or an entry in a queue of due
+/// retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
     /// A timer, whose key expires when the delayed message or retry is due.
     Timer {
         /// The timer's sequence number. Timers with the same deadline fire in this order.
         number: u64,
-        /// The size of the delayed message in bytes, or 0 for a retry. It is part of the key so that the leader can
-        /// limit the size of an expiry batch without reading values.
+        /// The size of the delayed message in bytes, or 0 for a retry. The size is encoded in the timer's key, so that
+        /// the leader can limit the size of an expiry batch without reading values.
         bytes: u64,
     },
     /// An entry in a consumer group's return queue, which holds the retries that are due.
     Return {
-        /// The id of the consumer group that owns the queue.
+        /// The id of the consumer group that the queued retry belongs to.
         group_id: u64,
-        /// The entry's position in the return queue.
+        /// The entry's position in its consumer group's queue of due retries.
         position: u64,
     },
 }
@@ -151,7 +153,7 @@ impl Partition {
         Some((partition, offset))
     }
 
-    /// Checks whether `key` is a consumer group's key. Change events for these keys carry no value.
+    /// Checks whether `key` holds a consumer group's progress record. Watch events for these keys omit the value.
     #[must_use]
     pub fn is_group(key: &[u8]) -> bool {
         parse(key).is_some_and(|(_, _, rest)| rest.starts_with(b"g/"))
@@ -205,14 +207,15 @@ impl Partition {
         }
     }
 
-    /// Returns the key prefixes of the partition's timers and of its return queues, in the order in which a retry moves
-    /// through them.
+    /// Returns the two key prefixes under which the partition's retries wait: first that of the timers, then that of
+    /// the queues to which retries move once they are due.
     #[must_use]
     pub fn slot_prefixes(&self) -> [Key; 2] {
         [self.key(b"t/", b""), self.key(b"q/", b"")]
     }
 
-    /// Returns the key of the pin that keeps the message at `offset` stored for waiting retries.
+    /// Returns the key of the reference count that keeps the message at `offset` from being deleted while retries of it
+    /// are waiting.
     #[must_use]
     pub fn pin(&self, offset: u64) -> Key {
         self.key(b"p/", &digits(offset))

@@ -84,9 +84,11 @@ pub struct Head {
     pub bytes: u64,
     /// Number of messages that were dropped because they expired or the partition was full.
     pub dropped: u64,
-    /// Whether the queue may still store messages that all groups have settled, for example after a group was removed.
+    /// Whether the partition may still store messages that every consumer group is done with, and that can be deleted.
+    /// This can happen after a group is removed, for example.
     pub needs_sweep: bool,
-    /// The offsets of the stored messages, except those that [`Extra::parked`](super::Extra::parked) counts.
+    /// The offsets of the stored messages. Messages that are listed in overflow pages, or unlisted while a retry waits,
+    /// are omitted here and counted in [`Extra::parked`](super::Extra::parked).
     pub stored: Offsets,
     /// The names of the partition's consumer groups.
     pub groups: Vec<Name>,
@@ -128,8 +130,8 @@ impl Head {
 /// The progress of a consumer group in one partition. An offset below `next` is *settled* if it is neither pending nor
 /// dead-lettered.
 ///
-/// A retry that is waiting in a timer counts as settled in this record. Its [pin](super::Pin) keeps the message from
-/// being deleted.
+/// A message that is waiting for a retry timer counts as settled in this record. A separate [reference
+/// count](super::Pin) keeps that message from being deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     /// The group's read position. No message at or above this offset has been delivered.
@@ -145,7 +147,7 @@ pub struct Group {
 pub struct PendingDelivery {
     /// The offset of the delivered message.
     pub offset: u64,
-    /// The token of the claim that holds the delivery, or 0 if it is unclaimed.
+    /// The token of the consumer's claim on this message, or 0 if no consumer has claimed it.
     pub token: u64,
     /// The time at which the message can be claimed again.
     pub due: LogTime,
@@ -159,14 +161,15 @@ impl PendingDelivery {
         self.token != 0 && self.due > now
     }
 
-    /// Checks whether this entry is only a placeholder, which blocks an ordered partition while a delivery that started
-    /// before a rewind is in flight. A placeholder has that delivery's token and due time.
+    /// Checks whether this entry is a placeholder rather than a real delivery. When a consumer group is rewound while a
+    /// delivery is in flight, a placeholder keeps an ordered partition blocked. It carries the claim token and due time
+    /// of that delivery.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.token != 0 && self.attempts == 0
     }
 
-    /// Checks whether the delivery is due for a reason other than a failed attempt: it was released, revived by an
-    /// operator, or invalidated by a restore.
+    /// Checks whether the message is due for redelivery for a reason other than a failed attempt: its consumer released
+    /// it, an operator revived it, or a restore invalidated its claim.
     pub(crate) fn is_untried(&self) -> bool {
         self.due == LogTime(0)
     }
@@ -193,8 +196,8 @@ impl Group {
         }
     }
 
-    /// Returns the index of the pending delivery at `offset` if the claim `token` still holds it. Otherwise fails with
-    /// `Refusal::Late`.
+    /// Returns the index of the pending delivery at `offset`. Fails with `Refusal::Late` unless that delivery is still
+    /// claimed with `token`.
     pub(crate) fn find_held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
         let at = self.find(offset).map_err(|_| Refusal::Late)?;
         let pending = &self.pending[at];
@@ -228,8 +231,9 @@ impl Group {
 
     /// Decodes a consumer group record.
     ///
-    /// If the revision stored in the record differs from the entry's revision, the record was restored or imported. Its
-    /// timestamps then come from a different clock, so all of its deliveries become unclaimed and immediately due.
+    /// If the revision stored in the record differs from the entry's revision, the record was restored or imported, and
+    /// its timestamps come from a different clock. In that case, all pending deliveries are decoded as unclaimed and
+    /// immediately due.
     ///
     /// # Errors
     /// Fails if the entry is not a valid group record.

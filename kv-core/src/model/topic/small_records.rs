@@ -55,7 +55,8 @@ pub struct Retry {
     pub attempts: u32,
 }
 
-/// The value stored under a timer key. When a timer moves to a return queue, the queue entry keeps the same value.
+/// The payload of a topic timer: a delayed message or a retry. When a retry becomes due and moves to its consumer
+/// group's queue, the queue entry stores the same payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Timer {
     /// A delayed message, which is published when the timer fires.
@@ -106,18 +107,18 @@ impl Record for Timer {
 /// A reference count that keeps a message stored while retries of it are waiting in timers or return queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pin {
-    /// Number of waiting retries that refer to the message.
+    /// Number of scheduled redeliveries of the message that are still waiting.
     pub retries: u64,
-    /// The size of the message in bytes, if it is *parked*: its key still exists, but level 4 removed it from the list
-    /// of stored offsets.
+    /// The size of the message in bytes if it is *parked*, or `None` if it isn't. A parked message still exists, but
+    /// was removed from the partition's list of offsets while the cluster ran at feature level 4.
     pub parked_bytes: Option<u64>,
 }
 
 impl Pin {
-    /// Decodes a pin record, and returns the topic id and the pin.
+    /// Decodes a message's retry reference count, and returns it along with the topic id.
     ///
     /// # Errors
-    /// Fails if the entry is not a valid pin record.
+    /// Fails if the entry is not a valid record of this type.
     pub fn decode(entry: Entry) -> Decoded<(u64, Self)> {
         Self::of_entry(entry)
     }
@@ -136,7 +137,7 @@ impl Record for Pin {
     }
 }
 
-/// The record stored under a deduplication id is the result that a duplicate publish returns.
+/// Stores the result of a publish under its deduplication id, so that a duplicate publish can return the same result.
 impl Record for Publication {
     const FORMAT: [u8; 4] = *b"\xffTI1";
 
@@ -150,8 +151,8 @@ impl Record for Publication {
     }
 }
 
-/// The failure reasons of a consumer group's dead-lettered messages, by offset. A message has no reason if its consumer
-/// crashed.
+/// The failure reasons of a consumer group's dead-lettered messages, by offset. No reason is recorded for a message
+/// whose consumer crashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadLetterReasons(pub BTreeMap<u64, Bytes>);
 

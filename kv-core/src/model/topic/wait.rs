@@ -19,13 +19,13 @@ pub struct Wait {
     pub topic_id: u64,
     /// The messages to wait for.
     pub awaited: Awaited,
-    /// Number of messages that the consumer intends to claim. That many messages are reserved for it and don't wake
-    /// other waiters.
+    /// Number of messages that the consumer intends to claim. When the consumer is woken, this many messages are
+    /// reserved for it, so they don't wake other waiting consumers.
     pub count: u32,
     /// The timeout in milliseconds, after which the wait completes without messages.
     pub millis: u64,
-    /// The hash from the subscriber's [`Cursor`](super::Cursor), if the subscriber accepts messages inline in the
-    /// response.
+    /// The hash of the last message that the subscriber read, taken from its [`Cursor`](super::Cursor). `None` if the
+    /// subscriber doesn't accept messages inline in the response.
     pub last_hash: Option<u64>,
 }
 

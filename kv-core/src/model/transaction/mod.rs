@@ -27,7 +27,8 @@ pub const TRANSACTION_KEYS_MAX: usize = 128;
 /// transactions are rejected as invalid.
 pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Encoded in place of the requirement count to mark a transaction that has increments or a topic command.
+/// A marker that starts the encoding of a transaction with increments or a topic command. Other transactions start with
+/// their number of requirements, which is always smaller.
 const COMPUTED_WRITES_MARKER: u64 = 255;
 
 /// An atomic multi-key transaction. If all requirements hold, the reads and then the writes are executed at a single
@@ -42,8 +43,8 @@ pub struct Transaction {
     pub mutations: Vec<Mutation>,
     /// The counters to increment, each with the amount to add. An increment preserves the key's expiry deadline.
     pub increments: Vec<(Key, i64)>,
-    /// An optional command on a topic partition. The partition's shard becomes the transaction's primary shard, so the
-    /// keys that the command computes never have to be locked in advance.
+    /// An optional command on a topic partition. The partition's shard then becomes the primary shard, which decides
+    /// the commit. As a result, the keys that the command writes never have to be locked in advance.
     pub topic: Option<Box<TopicCommand>>,
     /// The transaction's idempotency key, if it is sent in a client session.
     pub session: Option<SessionStamp>,
@@ -66,7 +67,7 @@ pub enum Lifetime {
     Forever,
     /// The key expires after the given time to live.
     For(Ttl),
-    /// The key keeps its existing expiry deadline, if any. Requires level 3.
+    /// The key keeps its existing expiry deadline, if any. Requires cluster feature level 3.
     Kept,
 }
 
@@ -91,7 +92,7 @@ pub enum Transacted {
     Committed {
         /// The revision of each mutation, followed by that of each increment. Deleting a nonexistent key gives 0.
         revisions: Vec<Revision>,
-        /// The result of each read, or `None` if the session no longer retains the results.
+        /// The result of each read, or `None` if the client's session no longer stores the results.
         reads: Option<Vec<Option<Entry>>>,
         /// The result of the transaction's topic command, if it had one.
         topic: Option<TopicResult>,
@@ -100,13 +101,13 @@ pub enum Transacted {
     Unmet {
         /// The index of a failed requirement. In a single-shard transaction, this is the first one that failed.
         requirement: usize,
-        /// The current revision of the requirement's key, or 0 if the key does not exist.
+        /// The current revision of the key whose requirement failed, or 0 if the key does not exist.
         current: Revision,
     },
     /// The cross-shard transaction was aborted because it conflicted with another transaction or took too long. Nothing
     /// was applied, and a retry with a new sequence number may succeed.
     Aborted,
-    /// The transaction was not applied because an increment or its topic command was rejected.
+    /// The transaction was not applied, because its topic command or one of its increments was rejected.
     Refused(Refusal),
 }
 
@@ -118,8 +119,9 @@ impl Transaction {
         self.written_keys().chain(required).chain(&self.reads)
     }
 
-    /// Iterates over the keys that the transaction writes: the topic partition's head, then the counters, then the
-    /// mutations. Counters precede mutations because a counter in the primary shard needs no lock.
+    /// Iterates over the keys that the transaction writes: the head key of its topic partition, then the incremented
+    /// counters, then the puts and deletes. The first key determines the primary shard, so counters come early: a
+    /// counter in the primary shard needs no lock.
     pub fn written_keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let heads = usize::from(self.topic.is_some());
         let counters = self.increments.len();
@@ -133,7 +135,8 @@ impl Transaction {
         })
     }
 
-    /// Checks whether the transaction has writes that the shard must compute, that is, an increment or a topic command.
+    /// Checks whether the transaction has an increment or a topic command. The shard computes the values that these
+    /// write, rather than receiving them from the client.
     #[must_use]
     pub fn computes(&self) -> bool {
         self.topic.is_some() || !self.increments.is_empty()
@@ -152,8 +155,9 @@ impl Transaction {
         tags.next().is_some_and(|first| tags.any(|tag| tag != first))
     }
 
-    /// Returns the requirements, reads and writes whose keys are at ring positions matching `has`. The result has no
-    /// topic command or session, because it is meant for shards other than the primary.
+    /// Returns a transaction with only the requirements, reads and writes whose keys have a hash ring position that
+    /// satisfies `has`. The result is meant for a non-primary shard in two-phase commit, so it has no topic command or
+    /// session.
     #[must_use]
     pub fn part(&self, has: impl Fn(Position) -> bool) -> Self {
         let has = |key: &Key| has(ring::position(key.as_bytes()));
@@ -280,7 +284,7 @@ impl Transaction {
         }
     }
 
-    /// Encodes the transaction without its session stamp.
+    /// Encodes the transaction without its `session` field (the idempotency key).
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
         // No transaction has 255 requirements, so the marker can't be mistaken for a requirement count. Transactions
         // without the marker keep the level 2 encoding.

@@ -24,8 +24,8 @@ pub enum UserChange {
     /// Enables authentication with the given administrator. All existing users are removed except those named in the
     /// list.
     Enable(User, Vec<String>),
-    /// Adds or replaces an administrator, and enables authentication. It is requested by the owner of a node's data
-    /// directory.
+    /// Adds or replaces an administrator, and enables authentication. This change is requested by someone who owns a
+    /// node's data directory.
     NewAdministrator(User),
 }
 
@@ -137,9 +137,9 @@ impl fmt::Display for UserChange {
 }
 
 impl User {
-    /// Returns the user with `token` as its current token. Older tokens stay valid for at most `overlap` seconds after
-    /// the Unix time `seconds`. A second rotation also keeps the original token valid, because the response that
-    /// carried the second token may have been lost.
+    /// Returns this user with `token` as the current token. Older tokens stay valid for at most `overlap` seconds after
+    /// the Unix time `seconds`. This includes tokens replaced by earlier rotations, because the client may never have
+    /// received the result of the previous rotation.
     fn rotated(mut self, token: TokenHash, seconds: u64, overlap: u64) -> Result<Self, UserChangeError> {
         // The overlap also caps the validity of older tokens, so an overlap of 0 invalidates all of them.
         self.former.push((self.token, u64::MAX));

@@ -135,7 +135,7 @@ impl Users {
         self.version
     }
 
-    /// Returns whether authentication is enabled. The table is not enforced until it is.
+    /// Returns whether authentication is enabled. The user table is only enforced if it is.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.is_on

@@ -21,14 +21,14 @@ pub struct Rights {
     pub monitor: bool,
     /// Whether the user may change the cluster and its users. This implies `monitor`, but grants no access to keys.
     pub admin: bool,
-    /// Whether the user may take backups, which contain all keys and all users. Requires level 3.
+    /// Whether the user may take backups, which contain all keys and all users. Requires cluster feature level 3.
     pub backup: bool,
 }
 
 /// The permission that a request or operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need<'a> {
-    /// Any permission at all is sufficient.
+    /// The user needs at least one permission, of any kind.
     Any,
     /// Permission to read the given key.
     Read(&'a [u8]),
@@ -44,8 +44,8 @@ pub enum Need<'a> {
     Admin,
     /// Permission to take backups. Administrators who can read all keys have it implicitly.
     Backup,
-    /// Permission to close the cluster for a restore. It requires an administrator who can write all keys, because no
-    /// other user could complete the restore.
+    /// Permission to close the cluster to normal writes in order to restore a backup. Only an administrator who can
+    /// write all keys has it, because no other user could complete the restore.
     Restore,
 }
 

@@ -13,8 +13,8 @@ fn writes(prefix: &'static str) -> Rights {
     Rights { write: vec![prefix.into()], ..Rights::default() }
 }
 
-/// Applies `change` at Unix time 100, authenticated with token number `by`. Also checks that the command and the
-/// resulting table survive an encoding round trip, and that a rejected change leaves the store unmodified.
+/// Applies `change` at Unix time 100, as the user whose test token is numbered `by`. Also checks that the command and
+/// the resulting table survive an encoding round trip, and that a rejected change leaves the store unmodified.
 fn change(user_store: &mut UserStore, by: u8, change: UserChange) -> Result<(), UserChangeError> {
     let command =
         UserStoreCommand::Record(token(by), AuditEvent { seconds: 100, ..AuditEvent::default() }, Some(change));

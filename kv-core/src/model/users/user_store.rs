@@ -42,15 +42,15 @@ impl AuditEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "it travels in a box")]
 pub enum UserStoreCommand {
-    /// A read barrier that changes nothing. If it succeeds, a subsequent read of the user store is linearizable, and
-    /// the credential belonged to an administrator at the given Unix time.
+    /// A read barrier that changes nothing. Success confirms that the credential belonged to an administrator at the
+    /// given Unix time, and makes a subsequent read of the user store linearizable.
     Read(Credential, u64),
     /// Records an audit event, and applies the accompanying user change, if any.
     Record(Credential, AuditEvent, Option<UserChange>),
     /// Replaces the user table with the nodes' copy, if that is newer. This only happens after a cluster recovery.
     Restore(Arc<Users>),
-    /// Records an audit event that was not requested by a user, unless the store already has one with the same
-    /// description. Requires [`Level::CLUSTER_EVENTS`].
+    /// Records an audit event that no user request caused, unless the audit log already has an event with the same
+    /// description. Requires the feature level [`Level::CLUSTER_EVENTS`].
     Event(AuditEvent),
 }
 

@@ -24,8 +24,8 @@ pub(super) struct CommitAttempt {
     stamp: SessionStamp,
     owner: TransactionId,
     granted: Vec<GrantedLock>,
-    /// Number of keys whose `Prepare` is still in flight. Keys are counted rather than steps, because a shard split may
-    /// divide a step.
+    /// Number of keys whose `Prepare` request is still in flight. This counts keys rather than requests, because a
+    /// shard split may divide one request into several.
     unanswered: usize,
     /// Total size of the values returned by the `Prepare` steps, in bytes.
     read_bytes: usize,
@@ -35,14 +35,14 @@ pub(super) struct CommitAttempt {
     cause: Option<Error>,
     /// Whether a `Decide` was sent, which means that the transaction may have committed.
     may_commit: bool,
-    /// The keys for which a read-only transaction holds the [turn](super::readers) among this node's readers. Empty for
-    /// other transactions.
+    /// The keys that this read-only transaction has taken from the node's [reader queues](super::readers), and for
+    /// which other readers must wait. Empty for other transactions.
     turns: BTreeSet<Key>,
 }
 
 impl CommitAttempt {
-    /// Starts a commit attempt, and returns it along with the first step to send. `primary` is the state of the primary
-    /// shard.
+    /// Starts a two-phase commit attempt, and returns it along with the first protocol step to send. `primary` is the
+    /// state of the primary shard, which decides the commit.
     pub(super) fn begin(
         transaction: &Transaction,
         stamp: SessionStamp,
@@ -77,8 +77,9 @@ impl CommitAttempt {
         (attempt, step.unwrap_or(Step::Prepare(Prepare { owner, part, read_bytes_max, is_read_only })))
     }
 
-    /// Handles the result of the `Prepare` for one `part` of the `whole` transaction. `budget_bytes` is the node's
-    /// remaining memory budget for read values. Returns how many bytes of that budget the attempt consumed.
+    /// Handles the result of the `Prepare` step for `part`, which is one shard's share of the transaction `whole`.
+    /// `budget_bytes` is the node's remaining memory budget for values that transactions read. Returns how many bytes
+    /// of that budget were consumed.
     pub(super) fn handle_prepare_result(
         &mut self,
         whole: &Transaction,
@@ -116,9 +117,9 @@ impl CommitAttempt {
         0
     }
 
-    /// Records the granted locks, and returns the size of the values retained. If the values exceed the transaction
-    /// size limit or `budget_bytes`, they are dropped and the attempt aborts. The locks are always recorded, because
-    /// they must be released later.
+    /// Records the locks that a `Prepare` step acquired, and returns the size in bytes of the values read with them. If
+    /// the values exceed the transaction size limit or `budget_bytes`, they are dropped, the attempt aborts and the
+    /// result is 0. The locks are always recorded, because they must be released later.
     fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<GrantedLock>, budget_bytes: usize) -> usize {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
@@ -162,7 +163,8 @@ impl CommitAttempt {
         }))
     }
 
-    /// Returns a `Resolve` step, which aborts the transaction unless it is already decided, and fetches the decision.
+    /// Returns the `Resolve` step for this commit attempt. That step aborts the transaction if it is still undecided,
+    /// and fetches the final decision.
     pub(super) fn resolve(&self) -> Step {
         assert_eq!(self.unanswered, 0, "a Resolve names all locks that were granted");
         debug_assert!(self.abort_reason.is_some(), "a coordinator resolves only an attempt that it has given up");
@@ -176,9 +178,9 @@ impl CommitAttempt {
         self.abort_reason = Some(self.abort_reason.map_or(reason, |known| known.min(reason)));
     }
 
-    /// Records that one of the attempt's steps failed with `kind`, and gives up on the attempt. If a `Decide` was
-    /// already sent, the transaction may still commit. Full-disk and overload errors are saved, so that they can be
-    /// reported to the client.
+    /// Abandons the commit attempt because one of its steps failed with `kind`. If a `Decide` step was already sent,
+    /// the transaction may still commit. Full-disk and overload errors are saved, so that they can be reported to the
+    /// client.
     pub(super) fn fail(&mut self, kind: ErrorKind) {
         self.mark_aborted(AbortReason::Aborted);
         self.cause = self.cause.take().or(match kind {

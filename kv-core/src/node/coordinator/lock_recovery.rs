@@ -28,37 +28,40 @@ use crate::{
 
 /// The interval between scans for abandoned locks, in microseconds.
 const SCAN_MICROS: u64 = 1_000_000;
-/// A scan for abandoned locks sends no `Resolve` or `Finish` steps while the node has at least this many steps in
-/// flight. The next scan retries the skipped ones.
+/// Number of in-flight two-phase commit steps at which the scan for abandoned locks stops sending `Resolve` and
+/// `Finish` steps. The next scan retries the locks that were skipped.
 const PENDING_STEPS_MAX: usize = 16_384;
 
-/// Detects and releases locks that their coordinator abandoned, and removes finished locks from the commit lists.
+/// Detects and releases the locks that a transaction coordinator abandoned. Also removes released locks from the
+/// primary shards' commit lists, which track committed locks until their writes are applied.
 #[derive(Default)]
 pub(super) struct LockRecovery {
     /// Number of ticks since the last scan for abandoned locks.
     ticks: u64,
     /// The locks that were held during the previous scan, in the shards that this node leads.
     seen_locks: BTreeSet<LockId>,
-    /// The locks that were on a primary shard's commit list during the previous scan.
+    /// The locks that the previous scan found on a commit list, which is a primary shard's list of committed locks
+    /// whose writes may not be applied yet.
     seen_listed: BTreeSet<LockId>,
-    /// Finished locks that the next tick removes from their commit lists, each with the position of its transaction's
-    /// primary key.
+    /// Committed locks whose writes have been applied, and that the next tick removes from their primary shards' commit
+    /// lists. Each is paired with the hash ring position of its transaction's primary key.
     finished: Vec<(Position, LockId)>,
 }
 
-/// Locks that appeared in two consecutive scans, and that none of this node's in-flight steps is releasing.
+/// Transaction locks that look abandoned: two consecutive scans found them, and this node is not already releasing
+/// them.
 #[derive(Default)]
 struct AbandonedLocks {
     /// The locks that are still held in their shards, grouped by transaction.
     locks: BTreeMap<TransactionId, Vec<LockId>>,
-    /// The locks that are still on a commit list, grouped by the position of their transaction's primary key. All of
-    /// these transactions have committed.
+    /// The locks of committed transactions that are still on a primary shard's commit list, grouped by the hash ring
+    /// position of the transaction's primary key.
     listed: BTreeMap<Position, Vec<(LockId, Resolution)>>,
 }
 
 impl LockRecovery {
-    /// Schedules `locks`, whose writes have been applied, for removal from their commit list. The next tick batches the
-    /// locks of all transactions into shared `Forget` steps.
+    /// Schedules `locks` for removal from the primary shard's list of committed locks, now that their writes have been
+    /// applied. The next tick removes the locks of all transactions in batched `Forget` steps.
     pub(super) fn forget_soon(&mut self, primary: Position, locks: impl Iterator<Item = LockId>) {
         self.finished.extend(locks.map(|lock| (primary, lock)));
     }

@@ -159,8 +159,8 @@ impl Coordinator {
         }
     }
 
-    /// Advances the protocol after a step received its response or was abandoned. Each match arm corresponds to an
-    /// arrow in the module's protocol diagram.
+    /// Advances two-phase commit after one of its steps received a response or was abandoned. The cases follow the
+    /// protocol diagram in the module documentation.
     fn handle_ended_step(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
@@ -245,7 +245,7 @@ impl Coordinator {
     }
 }
 
-/// Converts a local replica's reply to a step into the form in which a peer would send it.
+/// Converts a local replica's reply to a two-phase commit step into the result type that remote replicas send.
 fn step_result(reply: Result<Answer, Error>) -> Result<StepAnswer, StepFailure> {
     match reply {
         Ok(Answer::Stepped(answer)) => Ok(*answer),

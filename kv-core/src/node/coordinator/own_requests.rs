@@ -24,9 +24,9 @@ pub(super) const PEER_STEP_TIMEOUT_MICROS: u64 = 5_000_000;
 /// The origin of an internal request, which determines where the local replica's reply is delivered.
 #[derive(Clone, Copy)]
 pub(super) enum Requester {
-    /// This node's step sender, with the number of the pending step.
+    /// The request is a two-phase commit step that this node sent, identified by the given number.
     Step(u64),
-    /// A peer that sent a step, with the step number that the peer assigned.
+    /// The request is a two-phase commit step from the given peer, which identifies it by the given number.
     Peer(NodeId, u64),
     /// The transactions that are waiting for the node to open its session in the given shard.
     Session(ShardId),
@@ -41,7 +41,8 @@ pub(super) struct OwnRequests {
 }
 
 impl OwnRequests {
-    /// Submits `operation` to the local replica of `shard`, with a timeout of `micros` microseconds.
+    /// Submits `operation` to the local replica of `shard` on behalf of `requester`, with a timeout of `micros`
+    /// microseconds.
     pub(super) fn submit(
         &mut self,
         requester: Requester,

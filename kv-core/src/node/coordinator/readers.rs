@@ -20,7 +20,8 @@ use crate::{
     state::ShardState,
 };
 
-/// Maximum time for which a shard leader can make readers yield a key to writers, in microseconds.
+/// Maximum time for which a shard leader can reserve a key for writers and keep read-only transactions from locking it,
+/// in microseconds.
 const CLOSED_MICROS_MAX: u64 = 1_000_000;
 
 /// Wait queues for the keys that read-only transactions are using or waiting for. All times are from the node's steady
@@ -47,9 +48,11 @@ impl KeyQueue {
 }
 
 impl ReaderQueues {
-    /// Returns the keys for which `transaction` must queue behind other readers: for a read-only transaction, the keys
-    /// that it must lock, and otherwise none. Queueing is disabled below level 3, because leaders would never make the
-    /// readers yield, so a queue of readers could hold a key indefinitely.
+    /// Returns the keys for which `transaction` must queue behind other read-only transactions. These are the keys that
+    /// it must lock, or none if it has writes.
+    ///
+    /// Nothing is queued below feature level 3. Leaders at those levels never make readers yield to writers, so a queue
+    /// of readers could hold a key indefinitely.
     pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
         let takes_turns =
             |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::READ_ONLY_PREPARES;
@@ -63,7 +66,8 @@ impl ReaderQueues {
         busy.and_then(|key| self.keys.get_mut(key)).map(|turns| turns.waiting.push_back(transaction)).is_none()
     }
 
-    /// Marks `keys` as in use by a commit attempt that is starting. They must all be free.
+    /// Marks `keys` as in use by a read-only transaction that is starting a commit attempt. All of the keys must be
+    /// free.
     pub(super) fn take(&mut self, keys: &BTreeSet<Key>) {
         for key in keys {
             let turns = self.keys.entry(key.clone()).or_default();
@@ -72,7 +76,8 @@ impl ReaderQueues {
         }
     }
 
-    /// Releases the keys of a finished commit attempt, so that waiting readers can proceed.
+    /// Releases the keys that a read-only transaction used for its commit attempt, so that the transactions queued
+    /// behind it can proceed.
     pub(super) fn release(&mut self, keys: BTreeSet<Key>) {
         for key in keys {
             let turns = self.keys.entry(key.clone()).or_default();
@@ -82,15 +87,16 @@ impl ReaderQueues {
         }
     }
 
-    /// Blocks readers from `key` for `micros` microseconds, because its leader reserved it for writers.
+    /// Keeps read-only transactions from locking `key` for `micros` microseconds, because the shard's leader reserved
+    /// the key for writers.
     pub(super) fn close(&mut self, key: &Key, micros: u64, steady: Time) {
         if let Some(turns) = self.keys.get_mut(key) {
             turns.closed_until = Some(steady.plus_micros(micros.min(CLOSED_MICROS_MAX)));
         }
     }
 
-    /// Unblocks the keys whose reservation for writers has expired, and dequeues the transactions for which `waits`
-    /// returns false.
+    /// Unblocks the keys whose reservation for writers has expired. Also removes from the queues any transaction that
+    /// is no longer waiting, according to `waits`.
     pub(super) fn tick(&mut self, steady: Time, waits: impl Fn(u64) -> bool) {
         for (key, turns) in &mut self.keys {
             turns.waiting.retain(|transaction| waits(*transaction));
@@ -100,7 +106,7 @@ impl ReaderQueues {
         }
     }
 
-    /// Dequeues the next transaction that was waiting for a key that is now free.
+    /// Dequeues the next read-only transaction whose awaited key has become free, and returns its number.
     pub(super) fn next(&mut self) -> Option<u64> {
         // A key stays in `freed` while it is free and has waiters. The returned waiter may no longer exist, or may have
         // to wait for another key, in which case the next waiter gets its turn.

@@ -30,10 +30,11 @@ pub(super) enum StepRecipient {
 }
 
 impl StepRecipient {
-    /// Set in the `shard` field to request relaying. No shard's id has this bit.
+    /// The bit in a message's `shard` field that asks the receiver to relay the message to the shard's leader. No real
+    /// shard id has this bit set.
     const RELAY_FLAG: u64 = 1 << 63;
 
-    /// Returns the value to send in a step message's `shard` field.
+    /// Encodes the recipient as the `shard` field of a two-phase commit message.
     pub(super) fn encode(self) -> ShardId {
         match self {
             Self::Replica(shard) => shard,
@@ -41,7 +42,7 @@ impl StepRecipient {
         }
     }
 
-    /// Decodes the `shard` field of a received step message.
+    /// Decodes the recipient from the `shard` field of a two-phase commit message.
     pub(super) fn decode(field: ShardId) -> Self {
         let shard = ShardId(field.0 & !Self::RELAY_FLAG);
         if shard == field { Self::Replica(shard) } else { Self::RelayToLeader(shard) }
@@ -55,21 +56,23 @@ pub(super) struct RelayedSteps(BTreeMap<u64, RelayedStep>);
 
 struct RelayedStep {
     sender: NodeId,
-    /// The step number that the original sender assigned.
+    /// The number by which the original sender identifies the relayed two-phase commit step.
     number: u64,
-    /// The steady clock time at which this node stops waiting for a response and drops the entry.
+    /// When this node stops waiting for the leader's response to the relayed step, on the node's steady (monotonic)
+    /// clock.
     until: Time,
 }
 
 impl RelayedSteps {
-    /// Checks whether to resend a step through the node `from`, which named a `leader` that this node can't reach.
+    /// Checks whether to relay a two-phase commit step through the node `from`. Relaying is needed when `from`
+    /// redirected the step to a `leader` that this node can't reach.
     pub(super) fn should_relay(from: NodeId, leader: Option<NodeId>, peers: &Peers, view: NodeView<'_>) -> bool {
         let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.is_connected(leader));
         is_cut_off && view.level() >= Level::DETOURS
     }
 
-    /// Forwards a step to the shard's leader if `recipient` requests relaying and the leader is on another node.
-    /// Otherwise returns the step and its shard, for the local replica to handle.
+    /// Forwards a two-phase commit step to the shard's leader, if `recipient` requests relaying and the leader is on
+    /// another node. If the step is not forwarded, returns it with its shard id for the local replica to handle.
     pub(super) fn relay_step(
         &mut self,
         sender: NodeId,
@@ -92,7 +95,8 @@ impl RelayedSteps {
         None
     }
 
-    /// Forwards the leader's response to the original sender, if `own` is the number of a step that this node relayed.
+    /// Forwards the leader's response to a relayed two-phase commit step back to the original sender. `own` is the
+    /// number that this node gave the step when relaying it. Unknown numbers are ignored.
     pub(super) fn relay_response(
         &mut self,
         own: u64,
@@ -115,7 +119,8 @@ impl RelayedSteps {
 mod tests {
     use super::*;
 
-    /// Nodes of different releases exchange these values, so they must never change.
+    /// Checks the wire encoding of step recipients, which must never change because nodes running different releases
+    /// exchange it.
     #[test]
     fn recipients_keep_their_wire_values() {
         for (recipient, wire) in [

@@ -50,7 +50,8 @@ impl OwnSessions {
         }
     }
 
-    /// Marks the sequence number in `stamp` as complete, which allows the shard to discard its outcome.
+    /// Marks the session sequence number in `stamp` as complete, which allows the shard to discard the outcome stored
+    /// for that number.
     pub(super) fn close(&mut self, shard: ShardId, stamp: SessionStamp) {
         // The shard may have dropped the attempt's session in the meantime, and its sequence number is meaningless in
         // the new session.

@@ -33,8 +33,8 @@ const STEP_TIMEOUT_MICROS: u64 = 10_000_000;
 #[derive(Default)]
 pub(super) struct StepSender {
     pending: BTreeMap<u64, PendingStep>,
-    /// The presumed leader of each shard that has no local replica, which is tried first. It is the node that responded
-    /// most recently, or the replica after one that was unresponsive.
+    /// The node to try first for each shard that has no local replica. This is the node that responded most recently
+    /// or, if a node was unresponsive, the next one in the shard's replica list.
     leaders: BTreeMap<ShardId, NodeId>,
     pub(super) own_requests: OwnRequests,
     pub(super) relayed_steps: RelayedSteps,
@@ -51,19 +51,18 @@ struct PendingStep {
     sent_to: Option<(NodeId, ShardId)>,
     /// The time at which the response times out, or at which the retry backoff ends.
     due: Time,
-    /// Whether the node that the step was last sent to has been asked to relay it to the leader. Each retry resets this
-    /// flag.
+    /// Whether the step's current receiver was asked to relay it to the shard's leader. Each retry resets this flag.
     is_relayed: bool,
 }
 
 /// The reason why a two-phase commit step was sent, which determines how its result is handled.
 #[derive(Clone, Copy)]
 pub(super) enum StepPurpose {
-    /// The open transaction with the given number is waiting for the step's result.
+    /// The step belongs to the transaction with the given number, which this node is coordinating.
     Transaction(u64),
-    /// The step releases the locks of transactions whose primary key is at the given ring position.
+    /// The step releases the locks of transactions whose primary key is at the given hash ring position.
     Unlock(Position),
-    /// The step removes finished locks from commit lists.
+    /// The step removes released locks from the primary shards' lists of committed locks.
     Forget,
 }
 
@@ -95,7 +94,8 @@ impl PendingStep {
 }
 
 impl StepSender {
-    /// Sends `step`, divided into one part per shard. Each part completes independently.
+    /// Sends a two-phase commit step, divided into one part for each shard that it affects. Each part completes
+    /// independently.
     pub(super) fn send(
         &mut self,
         step: Step,
@@ -109,12 +109,12 @@ impl StepSender {
         self.send_parts(None, PendingStep::new(step, purpose, deadline, None, deadline), shards, cx);
     }
 
-    /// Sends a `Finish` step that releases `locks`. The locks in `listed`, the primary shard's commit list, are
-    /// committed, and the rest are aborted.
+    /// Sends a `Finish` step that releases `locks`. Those that appear in `listed`, the primary shard's list of
+    /// committed locks, are committed. The rest are aborted.
     ///
-    /// Only the commit list determines whether a lock commits, regardless of the transaction's decision. A committed
-    /// transaction can have an unlisted lock, if a late `Prepare` relocked the key after the `Finish`. Conversely, a
-    /// transaction whose outcome was discarded can still have a listed lock.
+    /// That list alone determines whether a lock commits, regardless of the transaction's decision. A committed
+    /// transaction can have an unlisted lock, if a delayed `Prepare` locked the key again after it was released.
+    /// Conversely, a lock can still be listed after its transaction's outcome was discarded.
     pub(super) fn finish(
         &mut self,
         primary: Position,
@@ -127,8 +127,8 @@ impl StepSender {
         self.send(Step::Finish(locks), StepPurpose::Unlock(primary), shards, cx);
     }
 
-    /// Divides a step by shard and sends each part. A step that is not divided keeps its `number`, so that a late
-    /// response to an earlier send is still accepted.
+    /// Divides a two-phase commit step by shard, and sends each part. A step that affects only one shard keeps its
+    /// `number` when it is resent, so that a late response to an earlier send is still accepted.
     fn send_parts(
         &mut self,
         number: Option<u64>,
@@ -165,8 +165,8 @@ impl StepSender {
         assert!(replaced.is_none(), "no two steps under way have one number");
     }
 
-    /// Chooses the node to send a step to, and sets the timeout for its response. Returns `None` if `shard` is not in
-    /// the shard map.
+    /// Chooses the node to send a two-phase commit step to, and sets the response timeout. Returns `None` if `shard` is
+    /// not in the shard map.
     fn choose_receiver(
         &self,
         pending: &mut PendingStep,
@@ -189,7 +189,8 @@ impl StepSender {
         pending.sent_to
     }
 
-    /// Handles the response to a step. Returns the step if it completed or was abandoned, and otherwise `None`.
+    /// Handles the response to a two-phase commit step. Returns the step if this response completed it or caused it to
+    /// be abandoned.
     pub(super) fn handle_response(
         &mut self,
         from: NodeId,
@@ -235,8 +236,8 @@ impl StepSender {
         None
     }
 
-    /// Updates the leader hint after a step failed, and requests a newer shard map if needed. Returns whether and when
-    /// to retry the step.
+    /// Updates the cached leader hint after a two-phase commit step failed, and requests a newer shard map if needed.
+    /// Returns whether and when to retry the step.
     fn handle_failure(
         &mut self,
         pending: &mut PendingStep,
@@ -295,8 +296,8 @@ impl StepSender {
         None
     }
 
-    /// Returns the numbers of the steps whose response timeout or retry backoff has elapsed. A step that was sent to a
-    /// lost peer is due immediately.
+    /// Returns the numbers of the two-phase commit steps whose response timeout or retry backoff has elapsed. A step
+    /// that was sent to a peer now considered down is due immediately.
     pub(super) fn due(&self, steady: Time, health: &PeerHealth) -> Vec<u64> {
         let is_due = |pending: &PendingStep| {
             pending.due <= steady || pending.sent_to.is_some_and(|(node, _)| health.is_lost(node))
@@ -304,8 +305,8 @@ impl StepSender {
         self.pending.iter().filter(|(_, pending)| is_due(pending)).map(|(number, _)| *number).collect()
     }
 
-    /// Handles the expired timeout or backoff of a step that is [due](Self::due). Returns the step if it is abandoned
-    /// rather than retried.
+    /// Handles a two-phase commit step whose response timeout or retry backoff [has elapsed](Self::due). Returns the
+    /// step if it is abandoned rather than retried.
     pub(super) fn time_out(
         &mut self,
         number: u64,
@@ -338,7 +339,8 @@ impl StepSender {
             .any(|pending| matches!(pending.purpose, StepPurpose::Transaction(of) if of == transaction))
     }
 
-    /// Returns the locks covered by the `Resolve`, `Finish` and `Forget` steps that are in flight.
+    /// Returns the transaction locks that are already being cleaned up by an in-flight `Resolve`, `Finish` or `Forget`
+    /// step.
     pub(super) fn locks_being_freed(&self) -> BTreeSet<LockId> {
         let mut freed = BTreeSet::new();
         for pending in self.pending.values() {
@@ -353,9 +355,10 @@ impl StepSender {
     }
 }
 
-/// Returns the node that follows the unresponsive node `silent` in the shard's replica list, wrapping around. Both the
-/// retry and the next step are sent there. A `Prepare` only has time to try two unresponsive nodes, and would never get
-/// past them if it always started from the beginning of the list.
+/// Returns the node after the unresponsive node `silent` in the shard's replica list, wrapping around.
+///
+/// Both the retry and the next two-phase commit step for the shard go to that node. A `Prepare` times out after trying
+/// two unresponsive nodes, so it would never get past them if it always started from the beginning of the list.
 fn next_node_after(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
     let replicas = &map.row(shard)?.replicas;
     let at = replicas.iter().position(|place| place.node == silent)?;

@@ -46,10 +46,11 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 const KEY_OVERHEAD_BYTES: usize = 512;
 /// Maximum backoff before an aborted transaction is retried, in ticks.
 const BACKOFF_TICKS_MAX: u64 = 4;
-/// If a primary shard has at least this many transactions in backoff that were each aborted more than once, they all
-/// back off together.
+/// Minimum number of repeatedly aborted transactions that must be in backoff on one primary shard before they all back
+/// off as a group.
 const SHARD_BACKOFF_THRESHOLD: usize = 3;
-/// Transactions that back off together retry on one in this many ticks, chosen at random.
+/// When a shard's aborted transactions back off as a group, the odds that they may proceed on a given tick are one in
+/// this number.
 const SHARD_BACKOFF_TICKS: u64 = 3;
 /// The timeout for opening the node's own session in a shard, in microseconds.
 const OPEN_SESSION_TIMEOUT_MICROS: u64 = 5_000_000;
@@ -62,7 +63,8 @@ pub(super) struct Transactions {
     bytes: usize,
     sessions: OwnSessions,
     readers: ReaderQueues,
-    /// The primary shards in which a retried transaction completed without another backoff since the last tick.
+    /// The primary shards in which a previously aborted transaction has completed since the last tick. These shards are
+    /// exempt from the per-shard backoff.
     progressing: BTreeSet<ShardId>,
 }
 
@@ -82,7 +84,7 @@ enum Phase {
     Opening,
     /// The transaction starts its next attempt after the given number of ticks.
     BackingOff(u64),
-    /// The transaction is read-only, and is waiting for its [turn](super::readers) to lock its keys.
+    /// The transaction is read-only, and is [queued](super::readers) until its keys are free to be locked.
     Yielding,
     Attempting(Box<CommitAttempt>),
 }
@@ -124,7 +126,8 @@ impl Transactions {
         bytes_max.saturating_sub(self.bytes)
     }
 
-    /// Starts a new commit attempt and sends its first step, unless the transaction fails a check or has to wait.
+    /// Starts a new two-phase commit attempt for the transaction `number`, and sends the first step. No attempt starts
+    /// if the transaction has timed out, fails validation, or must first wait for its keys or for a session.
     pub(super) fn begin_attempt(
         &mut self,
         number: u64,
@@ -181,8 +184,8 @@ impl Transactions {
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
     }
 
-    /// Starts the read-only transactions whose keys have become free. Their `Prepare` steps are sent after the previous
-    /// reader's `Finish`.
+    /// Starts the queued read-only transactions whose keys have become free. Their `Prepare` steps are sent after the
+    /// `Finish` step that releases the previous transaction's locks.
     pub(super) fn begin_readers(
         &mut self,
         sender: &mut StepSender,
@@ -312,12 +315,13 @@ impl Transactions {
         self.set_phase(number, Phase::BackingOff(ticks));
     }
 
-    /// Returns the primary shards whose repeatedly aborted transactions should all skip this tick.
+    /// Returns the primary shards whose repeatedly aborted transactions should all back off for this tick.
     ///
-    /// Among retries that share a primary shard, the first one acquires its locks. Retries with different primary
-    /// shards can all abort each other. There are only a few possible backoff lengths, so with many clients every tick
-    /// would start retries from different shards. Transactions therefore also back off per shard, which needs no
-    /// agreement between coordinators. A shard whose retries are succeeding does not back off.
+    /// If concurrent retries share a primary shard, the first of them acquires its locks. Retries with different
+    /// primary shards can all abort each other. Per-transaction backoff can't prevent that: it has so few possible
+    /// lengths that, with many clients, every tick would start retries on several shards. Whole shards therefore back
+    /// off at random too, which needs no agreement between coordinators. A shard whose retries are succeeding does not
+    /// back off.
     fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
         let progressing = std::mem::take(&mut self.progressing);
         let mut pausing = BTreeMap::new();
@@ -328,8 +332,8 @@ impl Transactions {
         pausing.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
-    /// Sets a transaction's phase. If this ends a commit attempt, its memory, reader turns and sequence number are
-    /// released.
+    /// Sets a transaction's phase. If this ends a commit attempt, releases the attempt's memory, its session sequence
+    /// number, and the keys for which other read-only transactions are queued.
     fn set_phase(&mut self, number: u64, phase: Phase) {
         let Some(open) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(ended) = std::mem::replace(&mut open.phase, phase) else { return };

@@ -17,27 +17,30 @@ use crate::{
     turn::io::Output,
 };
 
-/// A shard is divisible if each side of a split point would hold at least `split_bytes` divided by this value. An
-/// indivisible shard is measured again once it has grown by the same fraction of its measured size.
+/// A shard is only worth splitting if each side would hold at least the split threshold (`split_bytes`) divided by this
+/// value. A shard that fails this test is measured again once it has grown by the same fraction of its own size.
 const SPLIT_BYTES_DIVISOR: u64 = 4;
 
-/// Tracks whether each oversized shard that this node leads can usefully be split, based on measurements of its data
-/// distribution.
+/// Tracks whether each oversized shard that this node leads is worth splitting, based on how its data is distributed
+/// over its hash range.
 #[derive(Debug, Default)]
 pub(crate) struct Divisibility(BTreeMap<ReplicaId, Measurement>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Measurement {
-    /// The confirmed checkpoint index and the split threshold at the start of the last measurement job.
+    /// The inputs of the last job that measured the shard's data distribution: the log index of the confirmed
+    /// checkpoint, and the split threshold in bytes.
     basis: Option<(LogIndex, u64)>,
     is_running: bool,
     slices: Option<SliceSizes>,
 }
 
 impl Divisibility {
-    /// Returns the size to report to the planner for a shard that this node leads, and starts measuring the shard if
-    /// necessary. The result omits the arc if the shard is oversized but not known to be divisible, which prevents a
-    /// split.
+    /// Returns the size to report to the split planner for a shard that this node leads. Starts measuring the shard's
+    /// data distribution if necessary.
+    ///
+    /// If the shard is oversized but a split isn't known to divide its data, the result omits the shard's hash range
+    /// (`arc`). This keeps the planner from splitting it.
     pub(super) fn size_to_report(
         &mut self,
         leader: &Replica,
@@ -73,16 +76,16 @@ impl Divisibility {
         ShardSize { arc: None, ..size }
     }
 
-    /// Records the slice sizes that the checkpoint thread measured for `replica`. If `slices` is `None`, the next size
-    /// report requests the measurement again.
+    /// Records how much data the checkpoint thread found in each slice of the replica's hash range. If `slices` is
+    /// `None`, the measurement is requested again with the next size report.
     pub(crate) fn record_sums(&mut self, replica: ReplicaId, slices: Option<SliceSizes>) {
         if let Some(measurement) = self.0.get_mut(&replica) {
             *measurement = Measurement { basis: slices.and(measurement.basis), is_running: false, slices };
         }
     }
 
-    /// Drops the measurements of shards that were removed or are no longer oversized, unless a measurement job is still
-    /// running.
+    /// Drops the data distribution measurements of shards that were removed or are no longer oversized, except those
+    /// that are still being measured.
     pub(super) fn forget_outdated(&mut self, replicas: &Replicas, split_bytes: u64) {
         self.0.retain(|id, measurement| {
             let still_counts = |replica: &Replica| replica.id() == *id && is_oversized(replica.size(), split_bytes);
@@ -90,7 +93,8 @@ impl Divisibility {
         });
     }
 
-    /// Returns the oversized shards led by this node whose data a split would not divide.
+    /// Returns the oversized shards that this node leads and that aren't worth splitting, because almost all of their
+    /// data would end up on one side.
     pub(crate) fn indivisible(&self, replicas: &Replicas, split_bytes: u64) -> Vec<ShardId> {
         let is_indivisible = |replica: &&Replica| {
             let measurement = self.0.get(&replica.id()).filter(|it| !it.is_outdated(replica.size(), split_bytes));
@@ -103,8 +107,8 @@ impl Divisibility {
 }
 
 impl Measurement {
-    /// Checks whether the shard needs to be measured again: there is no result yet, the shard has grown by a quarter,
-    /// or the split threshold has changed.
+    /// Checks whether the shard's data distribution must be measured again, because there is no result yet, the shard
+    /// has grown by a quarter, or the split threshold has changed.
     fn is_outdated(&self, size: ShardSize, split_bytes: u64) -> bool {
         let Some(slices) = self.slices else { return true };
         let measured_bytes = slices.total_bytes();

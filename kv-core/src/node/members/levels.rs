@@ -23,18 +23,20 @@ use crate::{
 pub(crate) struct Levels {
     /// Whether the WAL was empty at startup, which means that no older build has run on this node.
     is_first_start: bool,
-    /// The WAL's feature level at the time it was opened.
+    /// The feature level recorded in the WAL when the node started.
     log_level: Level,
-    /// The cluster level that this node proposed as the meta shard's leader, while the increase is pending.
+    /// The higher cluster feature level that this node proposed as the meta shard's leader, or `None` if no increase is
+    /// pending.
     raising: Option<Level>,
-    /// The minimum peer level that the shell was last instructed to enforce.
+    /// The minimum feature level required of peers, as last passed to the IO layer that manages the connections.
     required: Level,
-    /// Whether this node has a local upgrade hold, which applies regardless of the hold stored in the meta shard.
+    /// Whether this node is set to keep the cluster's feature level from rising. This local upgrade hold applies
+    /// regardless of the cluster-wide one in the meta shard.
     is_held: bool,
 }
 
 impl Levels {
-    /// Creates the level state from the WAL that was recovered at startup.
+    /// Initializes feature level tracking from the WAL that was recovered at startup.
     pub(crate) fn new(log: &Recovered) -> Self {
         Self {
             is_first_start: log.shards.is_empty(),
@@ -54,7 +56,7 @@ impl Levels {
         self.is_held || replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level)
     }
 
-    /// Recomputes the minimum feature level for peer connections, and notifies the shell if it changed.
+    /// Recomputes the minimum feature level that peers must support, and notifies the IO layer if it changed.
     #[inline]
     pub(crate) fn require(&mut self, map: &CheckedMap, batcher: &Batcher, outputs: &mut Vec<Output>) {
         // The shard map may lag behind the WAL. An entry with a higher level counts as soon as it is written or queued
