@@ -93,8 +93,8 @@ pub use crate::{
     turn::AppliedEntry,
 };
 
-/// Maximum number of rounds in which one event loop turn processes the replies to the node's internal requests.
-/// Remaining replies are handled in the next turn.
+/// Maximum number of times per event loop turn that the node processes replies to its own internal requests. Remaining
+/// replies are handled in the next turn.
 const REPLY_ROUNDS_MAX: usize = 4;
 
 /// The state machine of one cluster node, including all of its replicas. It performs no IO, and is driven by calls to
@@ -127,10 +127,10 @@ impl Node {
     ///
     /// `now` should never decrease.
     ///
-    /// Invariant: a clock jump that a turn can detect never causes an incorrect response. After a backward jump, all
-    /// ages are treated as unknown, including those of uncommitted async writes, and deadlines keep their remaining
-    /// time. A forward jump makes states stale and expires deadlines. A backward jump that is masked by the time
-    /// elapsed since the last turn can't be detected, and makes ages too small by the size of the jump. Ages are only
+    /// Invariant: a detectable clock jump never causes an incorrect response. After a backward jump, the ages of
+    /// replica states and of uncommitted async writes are treated as unknown, and deadlines keep their remaining time.
+    /// After a forward jump, replica states count as stale and deadlines expire. A backward jump smaller than the time
+    /// since the last turn can't be detected, and makes all ages too small by the size of the jump. Ages are only
     /// measured on this node's clock, and elections are timed in ticks.
     ///
     /// The caller must limit each turn to 4,096 inputs and 4 MiB. A turn only applies a bounded amount of committed
@@ -200,7 +200,7 @@ impl Node {
         self.coordinator.clock_went_back(micros);
     }
 
-    /// Advances the Raft state and state machines of the replicas that were touched in this turn.
+    /// Advances Raft and the state machine of each replica that received work in the current event loop turn.
     fn advance_replicas(&mut self, outputs: &mut Vec<Output>) {
         self.replicas.advance(&mut self.environment.context(outputs), |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
@@ -266,7 +266,7 @@ impl Node {
         self.replicas.wake_all(|_| {});
     }
 
-    /// Splits the node's borrows into the transaction coordinator and the state that it operates on.
+    /// Borrows the transaction coordinator together with the node state that it operates on.
     #[inline]
     fn lend_to_coordinator<'a>(
         &'a mut self,
@@ -276,7 +276,7 @@ impl Node {
         (&mut self.coordinator, shards, self.environment.context(outputs))
     }
 
-    /// Splits the node's borrows into the snapshot manager and the state that it operates on.
+    /// Borrows the snapshot manager together with the node state that it operates on.
     fn lend_to_snapshots<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Snapshots, SnapshotScope<'a>) {
         let Self { snapshots, replicas, peers, loopback, environment, .. } = self;
         (snapshots, SnapshotScope { replicas, peers, loopback, cx: environment.context(outputs) })
@@ -295,7 +295,7 @@ impl Node {
         })
     }
 
-    /// Returns the shard split manager, along with the borrowed node state that it operates on.
+    /// Borrows the shard split manager together with the node state that it operates on.
     fn lend_to_splits<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Splits, SplitScope<'a>) {
         let view = self.environment.view();
         let usable_free_bytes = self.environment.usable_free_bytes();

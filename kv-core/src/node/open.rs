@@ -57,8 +57,8 @@ pub struct OpenParams {
     /// The random seed for election timeouts and for the hash function used to look up records. It should be hard to
     /// guess.
     pub seed: u64,
-    /// A random id for this run of the node. ReadIndex rounds, probes and streams are tagged with it, so that responses
-    /// meant for an earlier run are not mistaken for current ones.
+    /// A random id that differs each time the node starts. ReadIndex requests and snapshot streams are tagged with it,
+    /// so that responses to requests from before a restart are not mistaken for current ones.
     pub run: u64,
     /// The current time, which must not be later than the time of the first turn.
     pub now: Time,
@@ -163,8 +163,8 @@ impl Node {
     }
 }
 
-/// Writes creation records for the replicas that the bootstrap layout places on this node, unless they are already in
-/// the WAL. Returns the newly created shards for which this node is the preferred leader.
+/// Writes WAL creation records for the replicas that this node is assigned at cluster bootstrap, skipping those that
+/// the WAL already has. Returns the newly created shards for which this node is the preferred leader.
 fn create_initial_replicas(
     node: NodeId,
     initial_map: &ShardMap,
@@ -223,8 +223,8 @@ fn open_replicas(
     Ok(replicas)
 }
 
-/// Starts loading the state of all replicas, beginning with the meta shard and the shards for which this node is the
-/// preferred leader. The replicas of the new shards in `campaigning` start an election immediately.
+/// Starts loading the state of all replicas. The meta shard and the shards for which this node is the preferred leader
+/// go first. The replicas of the newly created shards in `campaigning` start an election immediately.
 fn start_replicas(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_>) {
     let is_preferred = |shard: ShardId| cx.map.row(shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
     let mut order = replicas.shards().to_vec();

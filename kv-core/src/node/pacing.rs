@@ -34,15 +34,17 @@ use crate::{
     },
 };
 
-/// Maximum time for which a write is throttled, in microseconds. It is well below the one second after which a client
-/// resends a write.
+/// Maximum time for which a write is throttled, in microseconds. It is well below the one-second timeout after which a
+/// client resends a write.
 const WAIT_MICROS_MAX: u64 = 400_000;
-/// Throttled writes are admitted at the rate that would exhaust the remaining memory budget in this many microseconds.
+/// Sets the admission rate for throttled writes: at that rate, the remaining memory budget would last this many
+/// microseconds.
 const HORIZON_MICROS: u64 = 400_000;
-/// Maximum size of a small write, in bytes. Larger writes may be throttled as bulk writes.
+/// Maximum size of a write that counts as small, in bytes. Larger writes may be throttled in the lower-priority queue
+/// for bulk writes.
 const SMALL_WRITE_BYTES_MAX: usize = 8 * 1024;
-/// Number of ticks after a bulk write during which the node expects more of them. This is longer than the backoff of a
-/// rejected client.
+/// Number of ticks for which the node expects more bulk (large) writes after receiving one. This is longer than the
+/// backoff of a client whose write was rejected.
 const BULK_TICKS: u64 = 100;
 
 /// Throttles writes while memory is scarce, by queueing them until checkpoints have freed enough.
@@ -50,16 +52,18 @@ const BULK_TICKS: u64 = 100;
 pub(super) struct Pacer {
     ordinary: Lane,
     bulk: Lane,
-    /// Credit in bytes that small writes earn, and that a large write can spend to avoid being treated as bulk. It is
-    /// capped at the size of the largest possible write.
+    /// Credit in bytes that is earned by small writes. A large write can spend it to avoid the lower-priority queue for
+    /// bulk writes. The credit is capped at the size of the largest possible write.
     small_write_bytes: usize,
     bulk_ticks_left: u64,
-    /// Whether a tick or a checkpoint may have freed budget since the queues were last checked.
+    /// Whether a tick or a checkpoint may have freed memory budget since the queues of throttled writes were last
+    /// checked.
     may_have_budget: bool,
     delayed_writes: u64,
 }
 
-/// The queue of throttled writes of one class, and the bytes admitted in the current tick while memory was scarce.
+/// The throttling state for one class of writes (ordinary or bulk): the queued writes, and the bytes admitted in the
+/// current tick while memory was scarce.
 #[derive(Debug)]
 struct Lane {
     class: WriteClass,
@@ -67,17 +71,17 @@ struct Lane {
     waiting_bytes: usize,
     admitted_bytes: usize,
     shards: BTreeMap<ShardId, ShardPace>,
-    /// Total size of the bulk writes that were let through in the current tick, in bytes.
+    /// Total size in bytes of the bulk (large) writes that were passed to their replicas in the current tick.
     passed_bytes: usize,
-    /// Bytes of bulk writes per shard that were let through in the current event loop turn. They are not in a Raft log
-    /// until the turn ends.
+    /// For each shard, the size in bytes of the bulk (large) writes that were passed to its replica in the current
+    /// event loop turn. These writes only reach the Raft log at the end of the turn.
     unproposed: BTreeMap<ShardId, usize>,
 }
 
 #[derive(Debug, Default)]
 struct ShardPace {
     admitted_bytes: usize,
-    /// Whether a write for the shard is queued, which later writes must not overtake.
+    /// Whether a throttled write for the shard is queued. Later writes to the shard must not overtake it.
     has_waiting: bool,
 }
 
@@ -102,8 +106,8 @@ impl Default for Pacer {
 }
 
 impl Pacer {
-    /// Returns the class of the queue in which a new request must wait, or `None` if it can be submitted to its replica
-    /// immediately.
+    /// Decides whether to throttle a new request. Returns the queue in which the request must wait (ordinary or bulk),
+    /// or `None` if it can be submitted to its replica immediately.
     #[inline]
     pub(super) fn delay_class(
         &mut self,
@@ -171,13 +175,14 @@ impl Pacer {
         self.may_have_budget = true;
     }
 
-    /// Checks whether the node received a bulk write recently, and so must keep memory available for more.
+    /// Checks whether the node received a bulk (large) write recently, and so must keep memory available for more of
+    /// them.
     pub(super) fn expects_bulk(&self) -> bool {
         self.bulk_ticks_left > 0
     }
 
-    /// Dequeues and returns the throttled writes that can proceed, and rejects the bulk writes that can't wait any
-    /// longer. Called after a turn's inputs were dispatched.
+    /// Dequeues and returns the throttled writes that can proceed, and rejects the bulk (large) writes that can't wait
+    /// any longer. Called after the inputs of an event loop turn were dispatched.
     pub(super) fn release(
         &mut self,
         replicas: &Replicas,
@@ -214,7 +219,8 @@ impl Pacer {
         }
     }
 
-    /// Checks whether [`Self::release`] must be called in the current turn.
+    /// Checks whether there are throttled or just admitted writes for [`Self::release`] to process in the current event
+    /// loop turn.
     pub(super) fn has_work(&self) -> bool {
         !self.ordinary.waiting.is_empty() || !self.bulk.waiting.is_empty() || !self.bulk.unproposed.is_empty()
     }
@@ -251,8 +257,9 @@ impl Lane {
         self.shards.values_mut().for_each(|shard| shard.admitted_bytes = 0);
     }
 
-    /// Shrinks the queue to at most `bytes_max` bytes. The oldest write is released if it fits. Otherwise it keeps its
-    /// place, and the newest write is removed instead.
+    /// Shrinks the queue of throttled writes to at most `bytes_max` bytes. Writes are released from the front while
+    /// there is memory for them. Whenever the oldest write doesn't fit, it keeps its place and the newest write is
+    /// removed instead.
     fn shed(
         &mut self,
         bytes_max: usize,
@@ -291,7 +298,8 @@ impl Lane {
         }
     }
 
-    /// Returns a dequeued write so that it can be submitted, or rejects it as overloaded if it does not fit.
+    /// Finishes throttling a dequeued write. Returns the write for submission if there is enough memory for it, and
+    /// otherwise rejects it as overloaded.
     fn end_wait(
         &mut self,
         request: Request,
@@ -318,7 +326,8 @@ impl Lane {
         }
     }
 
-    /// Checks whether a write stays within the memory that its class may use. Ordinary writes always do.
+    /// Checks whether a write fits in the memory available to this queue's writes. Only bulk (large) writes are
+    /// limited, so this is always true for ordinary writes.
     #[inline]
     fn fits(&self, request: &Request, replicas: &Replicas, node: &NodeEnvironment) -> bool {
         if self.class == WriteClass::Ordinary {
@@ -331,8 +340,9 @@ impl Lane {
             && leader.has_budget_for_bulk(unproposed, bytes_of(request), &node.settings)
     }
 
-    /// Charges a write against the current tick's share of the memory budget. Returns false if the share is exhausted.
-    /// The last admitted write may exceed the share, so no write is ever too large to be admitted.
+    /// Charges a write against the current tick's share of the memory budget. Returns false if that share is already
+    /// used up. The last write admitted in a tick may overshoot the share, so that no write is ever too large to be
+    /// admitted.
     fn charge_budget(&mut self, request: &Request, replicas: &Replicas, node: &NodeEnvironment) -> bool {
         let Some(leader) = paced_leader(request, replicas, node) else { return true };
         if !self.fits(request, replicas, node) {
@@ -357,8 +367,9 @@ impl Lane {
     }
 }
 
-/// Returns the local leader whose memory budget `request` may wait for. Returns `None` if this node doesn't lead the
-/// shard or is degraded, because no checkpoint would help and the request should get its response immediately.
+/// Returns the local leader replica whose memory budget determines whether `request` is throttled. Returns `None` if
+/// this node doesn't lead the shard or is unable to accept writes. Waiting for a checkpoint wouldn't help in those
+/// cases, so the request should be answered immediately.
 #[inline]
 fn paced_leader<'a>(request: &Request, replicas: &'a Replicas, node: &NodeEnvironment) -> Option<&'a Replica> {
     replicas.leading(request.shard).filter(|_| !node.pressure.is_degraded())
@@ -376,8 +387,8 @@ fn is_paced(operation: &Operation) -> bool {
     }
 }
 
-/// Returns how long a write may be throttled, in microseconds. Half of its remaining time is reserved for the commit,
-/// and one tick is subtracted because the end of the wait is only detected on the next tick.
+/// Returns how long a write may be throttled, in microseconds. Half of the time until the request's deadline is
+/// reserved for the commit. One more tick is subtracted, because the end of the wait is only detected on the next tick.
 fn wait_micros(request: &Request, node: &NodeEnvironment) -> u64 {
     let left_micros = request.deadline.micros_since(node.clock.now());
     (left_micros / 2).min(WAIT_MICROS_MAX).saturating_sub(node.settings.tick_micros)

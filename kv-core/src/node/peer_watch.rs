@@ -46,7 +46,8 @@ impl Node {
         self.replicas.iter().any(|replica| replica.leader() == Some(peer))
     }
 
-    /// Marks leaders that became unresponsive as lost, and pings the node's partners when due. Called on every tick.
+    /// Treats shard leaders that stopped responding as failed, and periodically pings the nodes with which this node
+    /// shares a shard. Called on every tick.
     pub(super) fn watch_peers(&mut self, outputs: &mut Vec<Output>) {
         for peer in self.environment.health.tick(&self.environment.settings) {
             self.pings.forget(peer);

@@ -43,16 +43,18 @@ pub(crate) struct ReplicaLifecycle {
     /// The replicas waiting to be created, each with its shard and initial Raft configuration. A replica is created
     /// once any leftover files for it have been deleted.
     pending_creation: BTreeMap<ReplicaId, (ShardId, Configuration)>,
-    /// The replicas of new split shards whose files the checkpoint thread is copying.
+    /// The new replicas whose files the checkpoint thread is copying as part of a shard split.
     copying: BTreeSet<ReplicaId>,
     /// Number of deletion jobs in flight for each replica that is not in the WAL but may have files.
     deleting: BTreeMap<ReplicaId, u32>,
     /// The replicas that were permanently removed from this node.
     tombstones: BTreeSet<ReplicaId>,
-    /// Removed replicas whose files can be deleted once the given WAL block, which contains the tombstone, is synced.
+    /// Removed replicas whose files have yet to be deleted, each with the WAL block that contains its tombstone. The
+    /// files can be deleted once that block is synced.
     pending_deletion: Vec<(BatchNumber, ReplicaId)>,
-    /// Removed replicas that have no WAL record, and whose files this node has deleted since it started. Such a replica
-    /// may have had files, because a crash can lose the creation record while keeping files that were already received.
+    /// Removed replicas that the WAL has no record of, and whose files this node has deleted since it started. Files
+    /// may exist without a WAL record, because a crash can lose a replica's creation record but keep the files that it
+    /// already received.
     unlogged: BTreeSet<ReplicaId>,
 }
 
@@ -64,7 +66,7 @@ impl ReplicaLifecycle {
         Self { tombstones: log.tombstones.keys().copied().collect(), ..Self::default() }
     }
 
-    /// Checks whether `replica` is waiting to be created as an empty replica, or its files are being deleted.
+    /// Checks whether `replica` is still waiting to be created, or its files are being deleted.
     pub(crate) fn is_pending(&self, replica: ReplicaId) -> bool {
         self.pending_creation.contains_key(&replica) || self.deleting.contains_key(&replica)
     }
@@ -91,8 +93,8 @@ impl ReplicaLifecycle {
         debug_assert!(was_copying, "the checkpoint thread ends each copy once");
     }
 
-    /// Handles a Raft leader's request to create a replica on this node. Returns false if the local shard map does not
-    /// include the replica or the sender, in which case it may be older than the leader's map.
+    /// Handles a Raft leader's request to create a replica on this node. Returns false if the local shard map doesn't
+    /// list the replica or the sender, which may mean that the local map is out of date.
     pub(crate) fn creation_requested(
         &mut self,
         from: NodeId,
@@ -189,7 +191,7 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Deletes the files of the replicas whose tombstones are durable now that WAL block `synced` is on disk. If they
+    /// Deletes the files of the removed replicas whose tombstones became durable with WAL block `synced`. If the files
     /// were deleted earlier, a crash could leave a WAL that refers to a replica without files.
     pub(crate) fn synced(&mut self, synced: BatchNumber, outputs: &mut Vec<Output>) {
         self.pending_deletion.retain(|(block, replica)| {
@@ -229,9 +231,11 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Returns the replicas that the shard map lists as removed from this node, and that were either deleted or never
-    /// created. A replica without a WAL record is only returned after its files have been deleted once, which this
-    /// method schedules.
+    /// Returns the replicas that the shard map lists as removed from this node, and that no longer exist here or never
+    /// did.
+    ///
+    /// A replica that the WAL has no record of may still have files. This method schedules their deletion, and only
+    /// returns that replica from a later call, once the files are gone.
     fn find_gone(&mut self, replicas: &Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) -> Vec<ReplicaId> {
         let removed = view.members().removed.iter().filter(|(_, node)| **node == view.node);
         let is_gone = |replica: &ReplicaId| {

@@ -55,10 +55,10 @@ pub(crate) struct MapSync {
     /// A newer shard map from an untrusted peer, along with that peer's id. It is kept until a second peer sends the
     /// same map.
     unconfirmed: Option<(NodeId, ShardMap)>,
-    /// Nodes that are not in the local shard map, but send messages as replicas of this node's shards. They are polled
-    /// too, because all nodes in the map may have left the cluster.
+    /// Nodes that send messages about this node's shards, but are not in the local shard map. They are also polled for
+    /// a newer map, because every node in the local map may have left the cluster.
     unknown_nodes: Vec<NodeId>,
-    /// Whether there is evidence of a newer shard map, which triggers a fetch on the next tick.
+    /// Whether there is evidence that a newer shard map exists. If so, the next tick fetches it.
     is_outdated: bool,
     /// Whether the next request must fetch the full shard map, because a delta could not be applied.
     needs_whole: bool,
@@ -91,8 +91,8 @@ impl MapSync {
         self.is_outdated = true;
     }
 
-    /// Schedules a shard map fetch for the next tick, and adds `node` to the peers that are polled, even if it is not
-    /// in `map`.
+    /// Schedules a shard map fetch for the next tick, and adds `node` to the peers to fetch from, even if `map` doesn't
+    /// list that node.
     pub(crate) fn fetch_also_from(&mut self, node: NodeId, map: &CheckedMap) {
         self.fetch_soon();
         if map.node(node).is_none() && !self.unknown_nodes.contains(&node) {
@@ -162,8 +162,8 @@ impl MapSync {
         newer.is_some_and(|state| self.install_map(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
     }
 
-    /// Returns the bootstrap shard map, updated with the node descriptions in `meta`. Until membership can change,
-    /// those are all that the meta shard records.
+    /// Returns the bootstrap shard map, updated with the node descriptions from the meta shard's state. The meta shard
+    /// records no other map changes until the cluster's feature level allows membership changes.
     fn initial_map_as_of(&self, meta: &ShardState) -> ShardMap {
         let mut map = self.initial_map.clone();
         map.version = MapVersion(meta.revision().0);
@@ -247,8 +247,9 @@ impl MapSync {
             && map.nodes.iter().map(identity).eq(self.initial_map.nodes.iter().map(identity))
     }
 
-    /// Checks whether a newer shard map can be accepted from the peer `from`: the peer has a meta shard replica, or
-    /// another peer sent the same map. If not, the map is saved until a second peer confirms it.
+    /// Checks whether a newer shard map from the peer `from` can be trusted. That is the case if the peer has a meta
+    /// shard replica, or if another peer sent the same map. An untrusted map is saved so that a second peer can confirm
+    /// it.
     fn is_trusted(&mut self, from: NodeId, received: &ShardMap, map: &CheckedMap) -> bool {
         let has_meta = map.replicas_of(META_SHARD).any(|place| place.node == from);
         let is_confirmed = self.unconfirmed.as_ref().is_some_and(|(other, heard)| *other != from && heard == received);

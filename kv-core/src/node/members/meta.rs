@@ -54,7 +54,8 @@ pub(super) fn send_to_leader(
     outputs.extend(others.map(|to| Output::Send { to, message: message.clone() }));
 }
 
-/// Reports `fact` to the meta shard, by proposing it locally or sending it to the leader.
+/// Submits the cluster command `fact` to the meta shard. It is proposed locally if this node is the meta shard's
+/// leader, and otherwise sent to that leader.
 pub(crate) fn report(fact: ClusterCommand, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
     if is_led_here(replicas) {
         propose(fact, replicas);

@@ -32,7 +32,8 @@ pub(crate) struct Peers {
 #[derive(Clone, Copy, Debug)]
 struct PeerConnection {
     level: Level,
-    /// Number of ticks for which the peer has been connected at its current feature level.
+    /// Number of ticks for which the peer has been connected without a change in the feature level that its build
+    /// supports.
     ticks: u64,
 }
 
@@ -72,9 +73,11 @@ impl Peers {
         self.contacts.get(&peer).map(|contact| contact.level)
     }
 
-    /// Returns the highest feature level that all members' builds support, ignoring unreachable members whose removal
-    /// was requested. Returns `None` if any other member is disconnected, or if an older build was seen and some peer
-    /// has not yet run its current build for `raise_ticks`.
+    /// Returns the highest feature level that every member's build supports. Unreachable members whose removal was
+    /// requested are ignored.
+    ///
+    /// Returns `None` if any of the remaining members is disconnected. Once a peer with an older build has been seen,
+    /// also returns `None` until every peer has run its current build for `raise_ticks` ticks.
     pub(super) fn agreed_level(&self, view: NodeView<'_>) -> Option<Level> {
         debug_assert!(
             self.excluded_from_upgrade.iter().all(|node| !self.contacts.contains_key(node)),
@@ -116,8 +119,9 @@ impl Peers {
     /// Returns the error for a cluster change that was requested before the cluster's feature level allows membership
     /// changes.
     ///
-    /// A request to remove an unreachable node still has one effect: if every shard has a quorum without that node, it
-    /// no longer blocks the level increase. Otherwise a permanently lost node would block its own removal.
+    /// A rejected request to remove an unreachable node still has an effect: that node stops blocking the feature level
+    /// increase, provided that every shard has a quorum without it. Without this exception, a permanently lost node
+    /// would block its own removal.
     pub(crate) fn refuse_change(&mut self, command: &ClusterCommand, view: NodeView<'_>) -> Error {
         debug_assert!(view.level() < Level::MEMBERS, "from this level on, the meta shard judges changes");
         let is_upgraded = |node: NodeId| node == self.own || self.level_of(node) >= Some(Level::MEMBERS);

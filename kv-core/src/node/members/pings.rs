@@ -31,11 +31,11 @@ use crate::{
     },
 };
 
-/// The interval between pings to each partner node, in ticks.
+/// The interval in ticks between pings to each node that shares a shard with this one.
 const PING_TICKS: u64 = 3;
-/// Number of ping responses over which a partner's median latencies are computed. This covers 4.5 seconds by default.
+/// Number of ping responses over which a peer's median latencies are computed. This covers 4.5 seconds by default.
 const SAMPLES: usize = 30;
-/// A partner node only counts as slow if its latency exceeds that of the other partners by more than this factor.
+/// A peer only counts as slow if its latency exceeds that of the other pinged peers by more than this factor.
 const SLOW_FACTOR: u64 = 3;
 /// Maximum age of a WAL sync whose duration still reflects the disk's current speed, in microseconds.
 const SYNC_FRESH_MICROS: u64 = 1_000_000;
@@ -55,21 +55,21 @@ pub(crate) struct Pings {
 
 #[derive(Debug, Default)]
 struct Partner {
-    /// The partner's most recent latency samples, oldest first.
+    /// The peer's most recent latency samples, oldest first.
     samples: VecDeque<Sample>,
     /// Whether the latest ping is still unanswered. Only the first response after each ping is sampled, because a node
     /// that resumes from a pause answers many pings in a burst.
     awaits_answer: bool,
-    /// The last ping received from the partner, and the tick at which it arrived.
+    /// The last ping received from the peer, and the tick at which it arrived.
     last_ping: Option<(Ping, u64)>,
-    /// Whether the partner is in a distant site, in which case its reports that this node responds slowly are ignored.
+    /// Whether the peer is in a distant site. If so, its reports that this node responds slowly are ignored.
     is_distant: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     round_trip_micros: u64,
-    /// The duration of the partner's last WAL sync in microseconds, or 0 if it had nothing to sync.
+    /// The duration of the peer's last WAL sync in microseconds, or 0 if the peer had nothing to sync.
     sync_micros: u64,
 }
 
@@ -78,8 +78,8 @@ impl Partner {
         self.median(|sample| Some(sample.round_trip_micros))
     }
 
-    /// Returns the most recent third of the round-trip times, sorted in ascending order. They reveal a change sooner
-    /// than the median of all samples does.
+    /// Returns the most recent third of the peer's round-trip time samples, in ascending order. These reveal a change
+    /// in latency sooner than the median of all samples does.
     fn recent_round_trips(&self) -> Vec<u64> {
         let recent = self.samples.iter().rev().take(SAMPLES / 3);
         let mut micros: Vec<u64> = recent.map(|sample| sample.round_trip_micros).collect();
@@ -95,8 +95,8 @@ impl Partner {
         self.last_ping.is_some_and(|(ping, _)| ping.slow_reason == Some(reason))
     }
 
-    /// Returns the partner's median WAL sync duration in microseconds. Returns `None` for a mostly idle disk, since
-    /// being idle does not mean being fast.
+    /// Returns the peer's median WAL sync duration in microseconds, or `None` if its disk was mostly idle. An idle disk
+    /// isn't necessarily a fast one.
     fn sync_micros(&self) -> Option<u64> {
         self.median(|sample| Some(sample.sync_micros).filter(|micros| *micros > 0))
     }
@@ -116,17 +116,18 @@ impl Pings {
         self.slowness.reason()
     }
 
-    /// Returns the median round-trip time in microseconds to each partner that has a full window of samples.
+    /// Returns the median round-trip time in microseconds to each pinged peer that has a full window of samples.
     pub(crate) fn round_trips(&self) -> Vec<(NodeId, u64)> {
         self.medians(Partner::round_trip_micros)
     }
 
-    /// Returns the latest ping from each partner that sent one recently.
+    /// Returns the latest ping from each peer that shares a shard with this node and sent a ping recently.
     pub(crate) fn recent(&self) -> Vec<(NodeId, Ping)> {
         self.partners.iter().filter_map(|(node, partner)| Some((*node, partner.last_ping?.0))).collect()
     }
 
-    /// Checks whether the last response from `peer` reported a WAL sync that took at least an election timeout.
+    /// Checks whether the WAL of `peer` is stalled, meaning that its last ping response reported a sync that took at
+    /// least an election timeout.
     pub(crate) fn has_stalled_log(&self, peer: NodeId, settings: &Settings) -> bool {
         let last = self.partners.get(&peer).and_then(|partner| partner.samples.back());
         last.is_some_and(|sample| sample.sync_micros >= settings.election_ticks.saturating_mul(settings.tick_micros))
@@ -142,13 +143,13 @@ impl Pings {
         self.last_sync = (steady, micros);
     }
 
-    /// Discards the measurements of a partner that disconnected or became unresponsive, because it may come back as a
-    /// different process.
+    /// Discards the latency measurements of a peer that disconnected or became unresponsive, because the peer may come
+    /// back as a different process.
     pub(crate) fn forget(&mut self, peer: NodeId) {
         self.partners.entry(peer).and_modify(|partner| *partner = Partner::default());
     }
 
-    /// Records a partner's ping, which says whether it considers this node slow, and responds with this node's WAL sync
+    /// Records a peer's ping, which says whether the peer considers this node slow. Responds with this node's WAL sync
     /// duration.
     pub(crate) fn handle_ping(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_>) {
         if let Some(partner) = self.partners.get_mut(&from) {
@@ -162,7 +163,7 @@ impl Pings {
         cx.send(from, PeerMessage::Pong(Pong { sent: ping.sent, sync_micros: last_micros.max(running_micros) }));
     }
 
-    /// Records a latency sample from a partner's response to a ping.
+    /// Records a latency sample from a peer's response to a ping.
     pub(crate) fn handle_pong(&mut self, from: NodeId, pong: Pong, steady: Time) {
         let Some(partner) = self.partners.get_mut(&from).filter(|partner| partner.awaits_answer) else { return };
         partner.awaits_answer = false;
@@ -174,8 +175,8 @@ impl Pings {
         partner.samples.push_back(Sample { round_trip_micros, sync_micros: pong.sync_micros });
     }
 
-    /// Every few ticks, re-evaluates whether this node is slow and pings its partners. Returns whether that happened on
-    /// this tick.
+    /// Every few ticks, re-evaluates whether this node is slow, and pings the nodes with which it shares a shard.
+    /// Returns `true` on the ticks on which it does so.
     pub(crate) fn tick(&mut self, peers: &Peers, settings: &SettingSync, cx: &mut Context<'_>) -> bool {
         let view = NodeView::of(cx);
         self.ticks += 1;
@@ -221,7 +222,7 @@ impl Pings {
         }
     }
 
-    /// Counts the partners that currently report this node as slow.
+    /// Tallies the peers that currently report this node as slow, by reason.
     fn count_slow_votes(&self, settings: &SettingSync, view: NodeView<'_>) -> SlowVotes {
         let told = self.partners.values().filter_map(|partner| partner.last_ping).map(|(ping, _)| ping);
         let near = self.partners.values().filter(|partner| !partner.is_distant);
@@ -240,10 +241,10 @@ impl Pings {
         }
     }
 
-    /// Marks the partners for which this node only appears slow because they are far away.
+    /// Marks the peers that are so far away that distance alone explains why this node looks slow to them.
     ///
-    /// A slow link or CPU delays all of a node's round trips. If the round trip to some node is much shorter than that
-    /// to the partner, the latency lies between two sites, and the partner is no better off than this node.
+    /// A slow link or CPU on this node would delay all of its round trips. If one peer's round trip is much longer than
+    /// the nearest peer's, the latency lies between two sites instead, and affects that peer as much as this node.
     fn find_distant_partners(&mut self, margin_micros: u64) {
         let has_all_samples = self.partners.values().all(|partner| partner.samples.len() == SAMPLES);
         let recent = self.partners.values().map(Partner::recent_round_trips);
@@ -259,8 +260,8 @@ impl Pings {
         }
     }
 
-    /// Periodically syncs an empty WAL block while this node's disk or a partner's is considered slow. An idle cluster
-    /// would otherwise have no syncs to compare, and the slow disk would appear to have recovered.
+    /// Periodically syncs an empty WAL block while the disk of this node or of a pinged peer is considered slow. An
+    /// idle cluster would otherwise have no syncs to compare, and the slow disk would appear to have recovered.
     fn probe_disk(&self, margin_micros: u64, cx: &mut Context<'_>) {
         let (ended, _) = self.last_sync;
         if cx.steady.micros_since(ended) < SYNC_FRESH_MICROS / 2 || !cx.outbox.batcher.is_idle() {

@@ -30,7 +30,7 @@ use crate::{
 const PLAN_TICKS: u64 = 20;
 
 /// Sends this node's disk usage reports. On the meta shard's leader, it also collects all nodes' reports and runs the
-/// planner.
+/// planner, which decides on replica moves and shard splits.
 #[derive(Debug, Default)]
 pub(crate) struct PlannerDriver {
     ticks: u64,
@@ -42,8 +42,8 @@ pub(crate) struct PlannerDriver {
     sizes: BTreeMap<ShardId, ShardSize>,
     /// The shards that exceed the split threshold, each with the tick at which it became oversized.
     oversized: BTreeMap<ShardId, u64>,
-    /// The shard map version used by the last planner run, if that run changed no preferred leaders. Changing a cluster
-    /// setting also produces a new map version.
+    /// The shard map version for which the planner last found no preferred leaders to change, or `None` if its last run
+    /// changed some. The version also covers the cluster settings, since changing a setting produces a new map version.
     leaders_placed_in: Option<MapVersion>,
     /// The shards for which an operator requested a placement plan that may not be in the shard map yet.
     requested: BTreeSet<ShardId>,
@@ -63,7 +63,8 @@ pub struct PlannerStatus {
     pub oversized: Vec<ShardId>,
     /// The minimum shard count. The planner splits shards until it is reached.
     pub shards_min: usize,
-    /// Whether leaders are concentrated on a few nodes instead of spread across all of them.
+    /// Whether the cluster is configured to concentrate shard leaders on a few nodes, instead of spreading them across
+    /// all nodes.
     pub gathers_leaders: bool,
     /// Whether the planner may still change some shards' preferred leaders.
     pub is_reordering: bool,
@@ -132,8 +133,8 @@ impl PlannerDriver {
         }
     }
 
-    /// Records an operator's placement plan before it is proposed, so that the planner doesn't override it. Other
-    /// commands are ignored.
+    /// Records that an operator requested a new placement of a shard's replicas, so that the automatic planner doesn't
+    /// override it. Must be called before `command` is proposed. Other kinds of command are ignored.
     pub(crate) fn record_request(&mut self, command: &ClusterCommand, map: &CheckedMap) {
         if let ClusterCommand::Plan { shard, .. } = command
             && map.row(*shard).is_some()
@@ -216,8 +217,8 @@ impl PlannerDriver {
         if nodes > self.initial_members { wanted } else { 0 }
     }
 
-    /// Returns the planner's status, or `None` unless this node leads the meta shard and the cluster's level allows
-    /// membership changes.
+    /// Returns the status of automatic repairs, splits and leader placement. Returns `None` if this node doesn't lead
+    /// the meta shard, or if the cluster's feature level doesn't allow membership changes yet.
     pub(crate) fn status(
         &self,
         hold: Option<RepairHold>,
@@ -246,7 +247,8 @@ impl PlannerDriver {
     }
 }
 
-/// Checks whether the meta shard has no pending client commands and the shard map reflects its latest state.
+/// Checks whether the shard map reflects every requested cluster change: the meta shard has no pending client commands,
+/// and the map is up to date with the meta shard's state.
 fn map_shows_all_requests(replicas: &Replicas, view: NodeView<'_>) -> bool {
     let has_followed = replicas.state(META_SHARD).is_some_and(|meta| meta.revision().0 <= view.map.map().version.0);
     has_followed && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_pending_commands())

@@ -48,7 +48,7 @@ pub(crate) struct FailureDetector {
 pub enum RepairHold {
     /// Another dead node is still being replaced.
     Replacing,
-    /// All nodes in one zone are unreachable.
+    /// All nodes in one availability zone are unreachable, which suggests a network failure.
     ZoneSilent,
     /// More than one host, and more than a fifth of all hosts, are unreachable.
     ManySilent,
@@ -106,7 +106,8 @@ impl FailureDetector {
         self.hold
     }
 
-    /// Returns the nodes in `unreachable` that a majority of the reachable hosts, including this one, can't reach.
+    /// Returns the nodes in `unreachable` that a majority of hosts can't reach. Only this node's host and the hosts
+    /// that it can reach are counted.
     fn unreachable_by_majority(&mut self, own: NodeId, unreachable: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
         self.reports.retain(|_, (at, _)| self.ticks - *at <= REPORT_TICKS);
         let hosts = &map.members.hosts;
@@ -126,8 +127,8 @@ impl FailureDetector {
         witnesses.into_iter().filter(|(_, hosts)| 2 * hosts.len() > answering).map(|(node, _)| node).collect()
     }
 
-    /// Proposes to record which nodes were unreachable for most of the last minute. Nothing is proposed if no node had
-    /// any downtime in the last hour.
+    /// Proposes that the meta shard record which nodes were unreachable for most of the last minute. Nothing is
+    /// proposed if no node had any downtime in the last hour.
     fn record_minute(&mut self, replicas: &mut Replicas) {
         let checks = std::mem::take(&mut self.checks);
         let silent_checks = std::mem::take(&mut self.silent_checks);
@@ -181,8 +182,10 @@ impl FailureDetector {
 }
 
 /// Returns the reason why unreachable nodes must not be declared dead right now, if any. Nodes that no longer hold
-/// replicas are ignored. `next`, the next node to be declared dead, does not have to wait for the replacement of other
-/// members of its host.
+/// replicas are ignored.
+///
+/// `next` is the next node to be declared dead. It normally waits until earlier dead nodes are replaced, but not for
+/// those that share its host.
 fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Option<RepairHold> {
     let hosts = &map.members.hosts;
     let holding: BTreeSet<_> = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.node).collect();

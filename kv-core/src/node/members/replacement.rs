@@ -28,8 +28,8 @@ const CLAIM_MICROS_MIN: u64 = 3_000_000;
 /// The time after which a claim on a member's address expires, in microseconds.
 const CLAIM_MICROS_MAX: u64 = 60_000_000;
 
-/// Pending claims on the addresses of unreachable members. Maps each member to the incarnation of the claiming data
-/// directory and the claim's age in microseconds.
+/// Pending requests by joining nodes to take over the addresses of unreachable members. Maps each member to the id of
+/// the claiming node's data directory, and the claim's age in microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct AddressClaims(BTreeMap<NodeId, (Incarnation, u64)>);
 
@@ -41,8 +41,8 @@ impl AddressClaims {
         });
     }
 
-    /// Rejects a join request while the joining node has a pending claim on a dead member's address. The meta shard
-    /// would grant that address immediately, and the dead member would then never be removed.
+    /// Rejects a join request if the joining node is waiting to take over the address of a dead member. If the request
+    /// went through, the meta shard would grant that address immediately, and the dead member would never be removed.
     pub(crate) fn check_join(&self, command: &ClusterCommand, view: NodeView<'_>) -> Result<(), Error> {
         let ClusterCommand::Join(newcomer) = command else { return Ok(()) };
         let mut claimed = self.0.iter().filter(|(_, (by, _))| *by == newcomer.incarnation).map(|(member, _)| *member);
@@ -50,8 +50,9 @@ impl AddressClaims {
         dead.map_or(Ok(()), |member| Err(Error::invalid(NoChangeReason::AddressInUse(member).to_string())))
     }
 
-    /// Records a joining node's claim on a member's address, and proposes the member's removal once that is safe.
-    /// Claims are also recorded while repairs are paused, so that [`Self::check_join`] keeps rejecting the node.
+    /// Records that a joining node wants to take over an existing member's address, and proposes removing that member
+    /// once it is safe. The claim is recorded even while automatic repairs are paused, so that [`Self::check_join`]
+    /// keeps rejecting the joining node.
     pub(crate) fn handle_claim(
         &mut self,
         by: &JoiningNode,

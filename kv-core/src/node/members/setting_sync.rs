@@ -41,8 +41,8 @@ impl SettingSync {
         &self.cluster
     }
 
-    /// Returns the cluster-wide value of `setting`, falling back to the node's local value and then to 0. The node's
-    /// local log level is not available here, because only the shell (the IO layer around the core) has it.
+    /// Returns the cluster-wide value of `setting`, falling back to the node's local value and then to 0. The logging
+    /// level has no local value here, because only the IO layer around the core knows it.
     #[must_use]
     pub fn value(&self, setting: Setting) -> u64 {
         self.cluster.get(setting).or(self.own.get(setting)).unwrap_or(0)
@@ -57,20 +57,21 @@ impl SettingSync {
         (self.value(Setting::RepairPaused) == 0).then(|| self.value(Setting::RepairMinutes) as u32)
     }
 
-    /// Checks whether automatic repair is paused, so that only an operator can replace a node.
+    /// Checks whether automatic repair is paused, in which case only an operator can replace a failed node.
     pub(crate) fn is_repair_paused(&self) -> bool {
         self.dead_minutes().is_none()
     }
 
-    /// Applies the cluster settings from the local meta shard replica, if there is one and they are newer.
+    /// Applies the cluster settings stored in the local meta shard replica, if that replica exists and has newer
+    /// settings than this node uses.
     pub(in crate::node) fn follow_meta(&mut self, replicas: &Replicas, settings: &mut Settings) {
         if let Some(state) = replicas.state(META_SHARD) {
             self.apply(&state.policy().settings, settings);
         }
     }
 
-    /// Sends the cluster settings to `to` in response to its disk usage report. A cluster below level 3 has no
-    /// settings, so older builds never receive this message.
+    /// Sends the cluster settings to the node `to`, in response to its disk usage report. Clusters below feature level
+    /// 3 have no such settings, so older builds never receive this message.
     pub(crate) fn send_settings(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.cluster.version() > 0 {
             outputs.push(Output::Send { to, message: PeerMessage::Settings(Box::new(self.cluster)) });

@@ -15,12 +15,14 @@
 
 use crate::{model::types::Time, turn::message::SlowReason};
 
-/// How long a node remains slow after a majority of its partners last reported it as slow, in microseconds. Relapses
-/// extend this period.
+/// How long a node stays marked as slow after a majority of the nodes that share its shards last reported it, in
+/// microseconds. The period grows if the node repeatedly becomes slow again.
 const RECOVERY_MICROS: u64 = 15_000_000;
-/// Maximum number of times that relapses double a slow node's recovery period, which caps the period at 16 minutes.
+/// Maximum number of times that the recovery period is doubled for a node that keeps becoming slow again. This caps the
+/// period at 16 minutes.
 const DOUBLINGS_MAX: u32 = 6;
-/// If a node becomes slow again within this many microseconds of recovering, it counts as a relapse.
+/// A node that becomes slow again within this many microseconds of recovering has relapsed, which doubles its recovery
+/// period.
 const RELAPSE_MICROS: u64 = 600_000_000;
 /// The event loop's CPU usage above which a node counts as busy, in thousandths of a core.
 const BUSY_THOUSANDTHS: u32 = 333;
@@ -28,21 +30,21 @@ const BUSY_THOUSANDTHS: u32 = 333;
 /// A tally of the latest votes on whether this node is slow, cast by the nodes with which it shares a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowVotes {
-    /// Total number of partner nodes, including those that haven't voted.
+    /// Number of nodes that share a shard with this node, including those that haven't reported whether it is slow.
     pub(super) partners: usize,
-    /// Number of partner nodes that report this node's disk as slow.
+    /// Number of peers that report this node's disk as slow.
     pub(super) disk: usize,
-    /// Number of partner nodes that report this node's responses as late.
+    /// Number of peers that report this node's ping responses as late.
     pub(super) delay: usize,
-    /// Whether any partner node is ineligible to lead.
+    /// Whether any node that shares a shard with this node is currently ineligible to lead.
     pub(super) has_ineligible_partner: bool,
 }
 
-/// Tracks whether this node is considered slow, and when it will recover.
+/// Tracks whether this node is marked as slow, and when that mark expires.
 #[derive(Debug, Default)]
 pub(super) struct SlowNodeState {
     reason: Option<SlowReason>,
-    /// The steady clock time at which the current or most recent slow period ends.
+    /// When this node stops or stopped being marked as slow, on its steady (monotonic) clock.
     until: Option<Time>,
     doublings: u32,
     /// The event loop's CPU usage over the last second, in thousandths of a core.
@@ -76,13 +78,12 @@ impl SlowNodeState {
         self.until = Some(steady.plus_micros(RECOVERY_MICROS << self.doublings));
     }
 
-    /// Clears the slow state immediately, along with the history of relapses.
+    /// Immediately stops treating this node as slow, and resets the backoff from earlier slow periods.
     pub(super) fn reset(&mut self) {
         *self = Self { busy_thousandths: self.busy_thousandths, ..Self::default() };
     }
 
-    /// Returns the reason why a majority of the partners considers this node slow, or `None` if there is no such
-    /// majority.
+    /// Returns why a majority of the voting peers considers this node slow, or `None` if there is no such majority.
     fn majority_reason(&self, votes: SlowVotes) -> Option<SlowReason> {
         // An overloaded node also responds late, and its leaderships would only overload the next node. Under possible
         // overload, delay votes can therefore extend a slow period but not start one.

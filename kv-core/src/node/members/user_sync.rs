@@ -35,7 +35,8 @@ const GOSSIP_TICKS: u64 = 10;
 pub(crate) struct UserSync {
     /// The user table that the node enforces, or `None` while authentication is disabled.
     users: Option<Arc<Users>>,
-    /// The WAL block that must be synced before the current user table is stored, if that is still pending.
+    /// The WAL block that must be synced before the current user table is written to disk, or `None` if no such write
+    /// is pending.
     fence: Option<BatchNumber>,
     ticks: u64,
 }
@@ -55,7 +56,8 @@ impl UserSync {
         self.users.as_ref().map_or(0, |users| users.version())
     }
 
-    /// Stores the user table if it was waiting for WAL block `number`, or an earlier one, to be synced.
+    /// Handles the sync of WAL block `number` by writing the user table to disk, if that write was waiting for this
+    /// block or an earlier one.
     pub(crate) fn synced(&mut self, number: BatchNumber, outputs: &mut Vec<Output>) {
         if self.fence.take_if(|fence| *fence <= number).is_some() {
             debug_assert!(self.users.is_some(), "a table is enforced before it is stored");
@@ -70,8 +72,8 @@ impl UserSync {
         }
     }
 
-    /// Periodically gossips the user table's version to the next peer. If this node leads the meta shard and has a
-    /// newer table than the meta shard does, it also proposes to restore its own table there.
+    /// Periodically gossips the user table's version to the next peer. If this node leads the meta shard and its own
+    /// table is newer than the meta shard's, also proposes replacing the meta shard's table.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         let Some(users) = self.users.clone() else { return };
         self.ticks += 1;
@@ -125,8 +127,8 @@ impl UserSync {
         outputs.push(Output::Send { to: from, message });
     }
 
-    /// Adopts `users` if it is newer than the node's table. A node whose users file was corrupt doesn't know which
-    /// version it had confirmed, so it only accepts a table that is known to be current.
+    /// Adopts `users` if it is newer than the node's user table. If the node's stored table was corrupt, the node
+    /// doesn't know which version it had before, and only accepts a table for which `is_current` is set.
     pub(crate) fn take(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_newer(&users) && (is_current || !is_locked) {
@@ -142,8 +144,8 @@ impl UserSync {
         }
     }
 
-    /// Rejects a user change with a retryable error while this node leads the meta shard and has a newer user table
-    /// than the meta shard does.
+    /// Rejects a change to the users with a retryable error if this node leads the meta shard, and the meta shard's
+    /// user table is older than the node's own.
     pub(crate) fn check_change(&self, command: &ClusterCommand, replicas: &Replicas) -> Result<(), Error> {
         if matches!(command, ClusterCommand::UserStore(_)) && self.leads_older_meta(replicas) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the meta shard does not have the newest users yet")

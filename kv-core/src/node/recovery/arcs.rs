@@ -30,14 +30,15 @@ use crate::{
 pub(super) struct Extent {
     /// The range of the hash ring that the replica's shard owns.
     pub(super) arc: Arc,
-    /// The arcs of the shards that were split off, for which the replica still retains the records.
+    /// The hash ranges of the child shards that were split off from this shard, and whose records the replica still
+    /// holds.
     kept: BTreeMap<ShardId, Arc>,
-    /// All shard splits that the replica has a record of.
+    /// All splits of this shard that appear in the replica's state or Raft log.
     pub(super) splits: Vec<Split>,
 }
 
-/// Returns an entry's data reduced to the commands that recovery planning needs, which are those that affect arcs or
-/// bump revisions.
+/// Re-encodes a Raft entry's data with only the commands that are needed to plan a cluster recovery: those that change
+/// a shard's hash range or bump its revision.
 pub(super) fn commands_for_plan(entry: &LogEntry) -> Bytes {
     let mut commands = commands(entry);
     commands.retain(|command| {
@@ -49,14 +50,15 @@ pub(super) fn commands_for_plan(entry: &LogEntry) -> Bytes {
     if commands.is_empty() { Bytes::new() } else { encode_batch(&commands) }
 }
 
-/// Returns the commands in a Raft entry. An entry that can't be decoded yields none, because it takes its replica out
-/// of service instead of changing any arc.
+/// Returns the commands in a Raft entry, or none if the entry can't be decoded. Applying an undecodable entry takes the
+/// replica out of service, so it can't change the shard's hash range.
 pub(super) fn commands(entry: &LogEntry) -> Vec<Command> {
     if entry.kind == EntryKind::Commands { decode_batch(&entry.data).unwrap_or_default() } else { Vec::new() }
 }
 
 impl Extent {
-    /// Computes the extent that results from applying `entries` to a state with the given arc and split children.
+    /// Computes the hash ranges for which a replica has records after it applies `entries`. The replica starts out
+    /// owning the range `arc`, and still holding the records of `split_children`.
     pub(super) fn new<'a>(
         mut arc: Arc,
         split_children: &[SplitChild],
@@ -86,8 +88,8 @@ impl Extent {
         Self { arc, kept, splits }
     }
 
-    /// Returns the last ring position up to which the replica has all records, including those retained for adjacent
-    /// split children.
+    /// Returns the hash ring position at which the replica's contiguous records end. This includes the records that it
+    /// still holds for adjacent shards that were split off from it.
     pub(super) fn last_complete_position(&self) -> Position {
         let mut last = self.arc.last;
         while let Some(next) =
@@ -99,8 +101,8 @@ impl Extent {
     }
 }
 
-/// Computes the arc of every shard after the recovery. A lost shard that is not in `map` is assigned an id above
-/// `highest`.
+/// Computes the hash range of every shard after a cluster recovery. A lost shard that is not in `map` is assigned a new
+/// id above `highest`.
 pub(super) fn divide_ring<'a>(
     map: &ShardMap,
     kept: impl Iterator<Item = (ShardId, &'a Extent)>,

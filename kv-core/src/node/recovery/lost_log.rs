@@ -100,7 +100,8 @@ fn replicas_on(node: NodeId, map: &ShardMap) -> impl Iterator<Item = (ShardId, R
     })
 }
 
-/// Replaces whatever remains of a node's WAL with a new one, containing the state that [`read_checkpoints`] returned.
+/// Replaces a node's lost or corrupt WAL with a new one, which starts from the state that [`read_checkpoints`]
+/// returned.
 pub(super) fn rebuild_log<L: LogDisk>(
     survivor: &SurvivingNode,
     mut disk: L,

@@ -44,13 +44,15 @@ use crate::{
 };
 
 /// The amount by which a cluster recovery bumps Raft terms. It is far more than the number of elections that the lost
-/// nodes could have held, and far less than the term gap that a new replica accepts.
+/// nodes could have held, and far less than the largest term jump that a new replica accepts.
 const TERM_BUMP: u64 = 1 << 24;
-/// If no usable clock is available, a lost shard restarts at this revision multiplied by the number of recoveries. The
-/// bump is large because the shard's last revision is unknown.
+/// The revision bump per cluster recovery for a shard whose data is lost, used when there is no reliable wall clock.
+/// The shard restarts at this value times the number of recoveries. The bump is large because the shard's last revision
+/// is unknown.
 const REVISIONS_PER_RECOVERY: u64 = 1 << 48;
 
-/// The placeholder shard id used in the tombstones of replicas whose shard is no longer known.
+/// The placeholder shard id for the tombstone of a removed replica, if the shard that it belonged to is no longer
+/// known.
 const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
 
 /// The contents of a surviving node's data directory, as input to a cluster recovery.
@@ -78,8 +80,8 @@ pub struct SurvivingNode {
 }
 
 impl SurvivingNode {
-    /// Returns a lower bound on a replica's revision at the end of its Raft log. It includes revision bumps since the
-    /// last checkpoint, but not ordinary writes.
+    /// Returns a lower bound on a replica's revision at the end of its Raft log. The bound starts from the last
+    /// checkpoint's revision, and accounts for later revision bumps but not for ordinary writes.
     #[must_use]
     pub fn least_revision(&self, recovered: &RecoveredShard) -> u64 {
         let header = self.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
@@ -100,12 +102,13 @@ pub struct Recovery {
     pub shards: Vec<ShardRecovery>,
     /// The lost nodes, which the recovery removes from the cluster.
     pub lost: Vec<NodeId>,
-    /// The nodes whose data directory is an outdated copy, which may be missing entries that the node had.
+    /// The nodes whose data directory is an outdated copy, such as an old disk snapshot. A copy may be missing entries
+    /// that the node wrote later.
     pub copies: Vec<NodeId>,
     /// The shard map with which the recovered cluster starts.
     pub map: ShardMap,
-    /// The replicas that a node might create automatically, or have files for, even if its WAL has no record of them.
-    /// Each is mapped to its shard.
+    /// Every replica that a shard map assigned to a node, along with its shard. The node might create such a replica
+    /// automatically or have files for it, even if its WAL has no record of the replica.
     pub placed: BTreeMap<ReplicaPlace, ShardId>,
     /// Number of shards that the cluster was bootstrapped with.
     pub founded_shards: u32,
@@ -118,7 +121,7 @@ pub struct ShardRecovery {
     pub shard: ShardId,
     /// The replica that becomes the shard's only voter, and its node.
     pub place: ReplicaPlace,
-    /// How much of the shard's data survived.
+    /// How much of the shard's data survives the recovery.
     pub left: Left,
 }
 
@@ -127,15 +130,15 @@ pub struct ShardRecovery {
 pub enum Left {
     /// Every entry that was ever committed in the shard survives.
     Everything {
-        /// Number of entries that may have been uncommitted, and that the recovery commits.
+        /// Number of Raft log entries that weren't known to be committed, but that the recovery commits.
         undecided: u64,
     },
-    /// The shard's data survives up to the kept replica's last entry. Later entries may have been committed without
-    /// that replica, and would be lost.
+    /// The shard's data survives up to the last log entry of the replica that the recovery keeps. Any later entries
+    /// that the other replicas committed are lost.
     UpTo {
-        /// The index of the kept replica's last Raft log entry.
+        /// The index of the last Raft log entry of the replica that the recovery keeps.
         last: LogIndex,
-        /// Number of entries that may have been uncommitted, and that the recovery commits.
+        /// Number of Raft log entries that weren't known to be committed, but that the recovery commits.
         undecided: u64,
         /// Number of the shard's voters that survived with a complete Raft log.
         voters_left: usize,
@@ -153,9 +156,9 @@ struct Candidate<'a> {
     configuration: Configuration,
     /// The term and index of the replica's last Raft log entry.
     last: (Term, LogIndex),
-    /// Whether the node's WAL, which all of its shards share, lost synced entries.
+    /// Whether the replica may be missing entries, because its node's shared WAL lost data that had been synced.
     may_miss_entries: bool,
-    /// The ring positions for which the replica has records, or `None` for the meta shard.
+    /// The hash ranges for which the replica has records, or `None` for the meta shard.
     extent: Option<Extent>,
 }
 
@@ -240,8 +243,8 @@ impl Recovery {
         Self { shards, lost, copies, map, placed, founded_shards: record.shards }
     }
 
-    /// Bumps the shard map's version according to the clock-based `bump`, instead of by a constant. The revision bumps
-    /// of all shards are derived from that version.
+    /// Makes the recovery advance the shard map's version by the clock-based `bump`, instead of by a constant. Every
+    /// shard's revision bump is derived from the resulting version.
     #[must_use]
     pub fn at(mut self, bump: Leap) -> Self {
         self.map.version.0 = bump.past(self.map.version.0 - RECOVERY_BUMP);
@@ -251,16 +254,16 @@ impl Recovery {
         self
     }
 
-    /// Returns the initial states of the shards that are recreated empty on `node`. Their files must be durable before
-    /// any WAL record is written.
+    /// Returns the initial states of the shards that the recovery recreates empty on `node`. These states must be
+    /// durable on disk before any WAL record is written.
     #[must_use]
     pub fn first_states(&self, node: NodeId) -> Vec<(ReplicaId, StateHeader)> {
         let anew = self.shards.iter().filter(|shard| shard.place.node == node && shard.left == Left::Nothing);
         anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
-    /// Returns the initial state of a shard that is recreated empty. Its term is higher than those of all earlier
-    /// incarnations of the shard. Its revision is bumped separately, by the first command in its log.
+    /// Returns the initial state of a shard that the recovery recreates empty. The Raft term is higher than any that
+    /// the shard had before. The revision is bumped separately, by the first command in the shard's log.
     #[must_use]
     pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
         let first = first_boundary(place, self.recoveries());
@@ -279,12 +282,13 @@ impl Recovery {
         }
     }
 
-    /// Returns the number of recoveries that the cluster has been through, including this one.
+    /// Returns the number of times that the cluster has been recovered from quorum loss, including this recovery.
     fn recoveries(&self) -> u64 {
         self.map.recoveries()
     }
 
-    /// Computes the revision bump for `shard`. `term` is the last Raft term known to its kept replica.
+    /// Computes how far a cluster recovery bumps the revision of `shard`. `term` is the last Raft term known to the
+    /// replica that the recovery keeps.
     fn revision_bump_for(&self, shard: ShardId, term: Term, least_revision: u64) -> Leap {
         let Leap { floor, step } = Leap::behind(self.map.version.0);
         if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
@@ -311,9 +315,9 @@ impl Recovery {
         self.map.shards.iter().find(|row| row.shard == shard)?.arc
     }
 
-    /// Returns the records to append to a surviving node's WAL, in two batches that are each grouped by shard. The
-    /// first batch makes the kept replicas sole voters. The second removes all other replicas, and creates the shards
-    /// that start empty.
+    /// Returns the records that the recovery appends to a surviving node's WAL, in two batches that are each grouped by
+    /// shard. The first batch makes each replica that is kept the only voter of its shard. The second removes all other
+    /// replicas, and recreates the lost shards empty.
     #[must_use]
     pub fn records(&self, survivor: &SurvivingNode) -> [Vec<Vec<Record>>; 2] {
         let kept = |shard: ShardId| self.shards.iter().find(|kept| kept.shard == shard);
@@ -402,7 +406,8 @@ impl Recovery {
     }
 }
 
-/// Returns the surviving replicas of `shard` that have a usable state and all the Raft entries that follow it.
+/// Returns the surviving replicas of `shard` that a recovery could keep. Each has a usable checkpoint or initial state,
+/// and a Raft log that continues from there.
 fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
     let initial = |node: NodeId, replica: ReplicaId| {
         let row = initial_map.shards.iter().find(|row| row.shard == shard);
@@ -448,8 +453,8 @@ fn configuration_of(recovered: &RecoveredShard) -> Configuration {
     changes.fold(recovered.boundary.configuration.clone(), |present, change| present.after(&change).unwrap_or(present))
 }
 
-/// Checks whether the directory `left` is an outdated copy, meaning that the surviving start histories show that the
-/// node ran again after the copy was made.
+/// Checks whether the data directory `left` is an outdated copy. That is the case if the node start histories in the
+/// surviving directories show that its node ran again after the copy was made.
 fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
     let refuses = |other: &SurvivingNode| other.starts.clone().meet(left.node, left.starts.own(), false).is_err();
     left.starts.refused_by().is_some() || survivors.iter().filter(|other| other.node != left.node).any(refuses)
@@ -472,7 +477,8 @@ fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Cand
     Left::UpTo { last: best.last.1, undecided, voters_left, voters: voters.count() }
 }
 
-/// Returns the Raft configuration changes that turn `present` into a configuration whose only member is `kept`.
+/// Returns the Raft configuration changes that lead from the configuration `present` to one whose only member is the
+/// replica `kept`.
 fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationChange> {
     let mut changes = Vec::new();
     let mut take = |present: &mut Configuration, step: ConfigurationStep| {

@@ -212,7 +212,8 @@ struct Writer<D> {
 }
 
 impl<D: LogDisk> Writer<D> {
-    /// Appends the records of `shards` to the WAL and syncs them. One shard's records are never split across blocks.
+    /// Appends each shard's records in `shards` to the WAL, and syncs them. The records of one shard always go into the
+    /// same WAL block.
     fn write(&mut self, shards: Vec<Vec<Record>>) -> Result<(), LogError> {
         let mut block = Vec::new();
         let mut bytes = 0;

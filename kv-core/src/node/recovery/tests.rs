@@ -12,7 +12,8 @@ fn entry(term: u64, index: u64) -> LogEntry {
     LogEntry { index, term, kind: EntryKind::Commands, context: bytes::Bytes::new(), data: bytes::Bytes::new() }
 }
 
-/// Builds the directory of an initial member whose replica of `SHARD` has entries up to index `last`, all in `term`.
+/// Builds the surviving data directory of a bootstrap member. Its replica of `SHARD` has log entries up to index
+/// `last`, all in `term`.
 fn surviving_node(record: &BootstrapRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
     let row = record.layout().shards.into_iter().find(|row| row.shard == SHARD).unwrap();
     let replica = row.replica_on(NodeId(node)).unwrap();

@@ -24,14 +24,16 @@ const READS_MAX: usize = 32;
 /// Maximum time for which a backup can retain files, even with renewals: one day, in microseconds.
 const KEEP_MICROS_MAX: u64 = 24 * 3_600 * 1_000_000;
 
-/// Identifies one shard's part of a backup, by shard id and the id of the backup's cut.
+/// Identifies one shard's part of a backup, by the shard id and the id of the backup's consistent cut across all
+/// shards.
 type BackupKey = (ShardId, CutId);
 
 /// The checkpoints that a node retains for backups in progress.
 #[derive(Debug, Default)]
 pub(crate) struct BackupFiles {
     retained: BTreeMap<BackupKey, RetainedCheckpoint>,
-    /// Maps the checkpoint thread's stream numbers to the backups whose files they retain.
+    /// Maps each stream number to its backup. The checkpoint thread uses these numbers to identify the sets of files
+    /// that it retains.
     streams: BTreeMap<u64, BackupKey>,
     /// Number of disk reads in flight across all backups.
     reads: usize,
@@ -40,8 +42,8 @@ pub(crate) struct BackupFiles {
 #[derive(Debug, Default)]
 struct RetainedCheckpoint {
     index: LogIndex,
-    /// The stream number under which the checkpoint thread retains the files. It is assigned once the checkpoint is
-    /// confirmed.
+    /// The number by which the checkpoint thread identifies the files that it retains for this backup. It is assigned
+    /// once a quorum of replicas has confirmed the checkpoint.
     stream: Option<u64>,
     /// The latest unanswered request for the checkpoint's file list, and the time at which it arrived.
     pending_request: Option<(RequestId, Time)>,
@@ -53,7 +55,8 @@ struct RetainedCheckpoint {
 }
 
 impl BackupFiles {
-    /// Executes one step of a backup on a local replica.
+    /// Executes one step of the backup protocol, such as pausing writes or reading part of a file, on the local replica
+    /// of a shard.
     #[cold]
     pub(crate) fn step(
         &mut self,
@@ -81,8 +84,8 @@ impl BackupFiles {
         taken.unwrap_or_else(|error| cx.reply(request, Err(error)));
     }
 
-    /// Handles a backup's request for the file list of the checkpoint at the mark `index`, starting or continuing the
-    /// wait for that checkpoint.
+    /// Handles a backup's request for the file list of the checkpoint at log index `index`. If that checkpoint isn't
+    /// ready yet, the request waits for it.
     fn offer(
         &mut self,
         request: RequestId,
@@ -141,8 +144,8 @@ impl BackupFiles {
         Ok(())
     }
 
-    /// Extends the retention of a backup's files, and the leader's pause of checkpoint marks for that backup. Fails if
-    /// the replica has neither.
+    /// Renews a backup on one shard, so that its files stay retained and the leader keeps postponing other checkpoints.
+    /// Fails if the replica is doing neither for this backup.
     fn renew(&mut self, (shard, id): BackupKey, replicas: &mut Replicas, cx: &mut Context<'_>) -> Result<(), Error> {
         // Check before calling `work_on`, which wakes the replica. Renewals keep arriving for as long as files are
         // being copied.
@@ -165,7 +168,8 @@ impl BackupFiles {
         }
     }
 
-    /// Pins the newly confirmed checkpoint of `shard`, if a backup is waiting for it.
+    /// Retains the files of the checkpoint of `shard` that a quorum just confirmed, if a backup is waiting for that
+    /// checkpoint.
     pub(crate) fn confirmed(&mut self, shard: ShardId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         for name in self.of_shard(shard).collect::<Vec<_>>() {
             self.advance_one(name, replicas, cx);

@@ -6,13 +6,14 @@
 
 use crate::model::types::{NodeId, ShardId};
 
-/// Number of ticks without a request from the receiver after which a large move yields to another one. Installing a
-/// snapshot takes less time than this.
+/// Number of ticks without a request from the receiver after which the move of a large replica gives up the node's move
+/// bandwidth. This is longer than the receiver needs to install a snapshot.
 const IDLE_TICKS_MAX: u64 = 60;
-/// Number of snapshot streams after which a large move yields to another one, in case it never completes.
+/// Number of snapshot transfers after which the move of a large replica gives up the node's move bandwidth, so that a
+/// move that never catches up can't block others.
 const STREAMS_MAX: u32 = 16;
 
-/// Tracks which large replica move, if any, currently has exclusive use of the node's move bandwidth.
+/// Tracks which large replica, if any, currently has exclusive use of the node's bandwidth for replica moves.
 #[derive(Debug, Default)]
 pub(super) struct LargeMoveSlot(Option<Holder>);
 
@@ -24,15 +25,16 @@ struct Holder {
 }
 
 impl LargeMoveSlot {
-    /// Checks whether a snapshot stream of the large `shard` to the node `to` may start, and acquires the slot if it is
-    /// free.
+    /// Checks whether a snapshot of the large `shard` may be sent to the node `to`. Only one large replica moves at a
+    /// time, so this move acquires the slot if no other move holds it.
     pub(super) fn admits(&mut self, shard: ShardId, to: NodeId) -> bool {
         let holder = self.0.get_or_insert(Holder { of: (shard, to), idle_ticks: 0, streams: 0 });
         holder.streams += u32::from(holder.of == (shard, to));
         holder.of == (shard, to)
     }
 
-    /// Resets a move's idle timer because its receiver requested a piece or reported that it is still verifying.
+    /// Resets a replica move's idle timer, because the receiver requested part of a file or reported that it is still
+    /// verifying the snapshot.
     pub(super) fn record_request(&mut self, shard: ShardId, to: NodeId) {
         if let Some(holder) = self.0.as_mut().filter(|holder| holder.of == (shard, to)) {
             holder.idle_ticks = 0;

@@ -43,8 +43,8 @@ pub(super) struct Replicas {
     slots: Slots,
     /// Total size of all replicas' memtables in bytes, updated whenever a replica is modified.
     memtable_bytes: usize,
-    /// The shards whose replicas were touched in the current event loop turn. The list is unsorted and may contain
-    /// duplicates until the replicas are advanced.
+    /// The shards whose replicas received work in the current event loop turn. Until that work is processed, the list
+    /// is unsorted and may contain duplicates.
     touched: Vec<ShardId>,
     /// The shards whose replicas still have committed entries to apply after the last event loop turn.
     unfinished: Vec<ShardId>,
@@ -114,13 +114,13 @@ impl Replicas {
         self.slots.quiescent()
     }
 
-    /// Schedules the replica of `shard` to be advanced at the end of the current event loop turn.
+    /// Marks the replica of `shard` as having work, so that it is processed at the end of the current event loop turn.
     pub(super) fn touch(&mut self, shard: ShardId) {
         self.touched.push(shard);
     }
 
-    /// Runs `work` on the replica of `shard`, and schedules the replica to be advanced in this turn. Returns `None` if
-    /// there is no local replica, or if it panicked.
+    /// Runs `work` on the replica of `shard`, and marks the replica for processing at the end of the current event loop
+    /// turn. Returns `None` if there is no local replica, or if `work` panicked.
     #[inline]
     pub(super) fn work_on<R>(
         &mut self,
@@ -164,8 +164,8 @@ impl Replicas {
         is_queued
     }
 
-    /// Creates a replica with the initial Raft state in `log`: writes its creation record to the WAL, opens it, and
-    /// runs `start` on it.
+    /// Creates a replica with the initial Raft state in `log`. Writes the creation record to the WAL, opens the
+    /// replica, and then runs `start` on it.
     pub(super) fn create(
         &mut self,
         shard: ShardId,
@@ -217,8 +217,8 @@ impl Replicas {
         self.memtable_bytes
     }
 
-    /// Corrupts a replica's state for fault injection, and returns whether it did. The memtable grows if the corrupted
-    /// record was sealed by a snapshot pin.
+    /// Corrupts a record in a replica's state for fault injection, and returns whether it did. The memtable grows if
+    /// the record was frozen for a snapshot.
     pub(super) fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
         let bytes_before = replica.table_bytes();

@@ -8,7 +8,7 @@ pub(super) struct PieceWindow {
     /// The file and offset that the receiver last requested.
     wanted: (u32, u64),
     ahead: u32,
-    /// The offset of the next piece to send from the requested file, or `None` at the end of the file.
+    /// The offset of the next chunk to send from the requested snapshot file, or `None` at the end of the file.
     next: Option<u64>,
     /// The size of the most recently sent piece, in bytes. All pieces of a file have the same size, except for the last
     /// one.
@@ -18,8 +18,8 @@ pub(super) struct PieceWindow {
 }
 
 impl PieceWindow {
-    /// Handles the receiver's request for a piece, which allows `ahead` more pieces to be sent after it. A request that
-    /// shows no progress means that pieces were lost, so they are resent.
+    /// Handles the receiver's request for a chunk of a snapshot file, which also allows the next `ahead` chunks to be
+    /// sent. A request that doesn't advance the offset means that chunks were lost, so they are resent.
     pub(super) fn request(&mut self, file: u32, offset: u64, ahead: u32) {
         // A request for a piece that is already in flight only advances the window. Any other request makes the sender
         // resume from that piece.
@@ -54,8 +54,8 @@ impl PieceWindow {
 mod tests {
     use super::*;
 
-    /// Submits a request to `window`, and returns the offsets of the 10-byte pieces of a 65-byte file that it then
-    /// allows to be sent.
+    /// Submits a request to `window`, and returns the offsets of the chunks that can be sent as a result. The simulated
+    /// file has 65 bytes, in chunks of 10 bytes.
     fn answer(window: &mut PieceWindow, file: u32, offset: u64, ahead: u32) -> Vec<u64> {
         window.request(file, offset, ahead);
         let send =

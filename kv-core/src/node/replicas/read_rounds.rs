@@ -54,9 +54,11 @@ pub(crate) fn handle_request(
     }
 }
 
-/// Makes the replicas of `shards` promise not to help elect another leader, which backs the leader's read lease.
-/// Returns the promise's duration in microseconds. No promise is made while the node could still be downgraded to
-/// release 0.1.0, which would vote immediately after starting.
+/// Makes the replicas of `shards` promise not to help elect another leader. These promises back the current leader's
+/// read lease. Returns their duration in microseconds.
+///
+/// No promise is made while the node could still be downgraded to release 0.1.0, because that release would break it by
+/// voting immediately after a restart.
 fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64 {
     let micros = cx.settings.promise_micros();
     if micros == 0 || NodeView::of(cx).level() < Level::MEMBERS {
