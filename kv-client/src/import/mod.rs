@@ -61,10 +61,11 @@ pub struct Import {
 /// Options that control how an import writes its entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
-    /// Whether to leave keys and blobs that already exist in the cluster unchanged. Existing topics are never
-    /// overwritten.
+    /// Whether to skip keys and blobs that already exist in the cluster, instead of overwriting them. Existing topics
+    /// are never overwritten, regardless of this setting.
     pub only_missing: bool,
-    /// Whether each topic partition in the source is known to be either complete or absent, as it is in a backup.
+    /// Whether the source is known to contain either all of a topic partition's keys or none of them. This is true of
+    /// backups.
     pub has_whole_partitions: bool,
     /// Timeout for each put, or `None` to use the client's deadline.
     pub deadline: Option<Duration>,
@@ -86,8 +87,8 @@ impl Import {
         Self { client, options, topics: Mutex::default(), buckets: Mutex::default(), written: AtomicU64::new(0) }
     }
 
-    /// Writes an entry with sync durability. An entry that [belongs to a topic or blob](is_part) only takes effect
-    /// after [`Self::finish`]. Many calls can run concurrently.
+    /// Imports one entry using a synchronous write. An entry that [belongs to a topic or blob](is_part) only takes
+    /// effect after [`Self::finish`]. This method can be called concurrently.
     pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<()> {
         // Topic and blob keys are rare and their futures are large, so those futures are boxed.
         let has_written = if let Some((name, role)) = TopicKey::of(&key, &value) {

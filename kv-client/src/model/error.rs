@@ -20,9 +20,9 @@ pub enum ErrorKind {
     Unavailable,
     /// A queue is full, either in this client or on the node. Wait for [`Error::retry_after`] and retry.
     Overloaded,
-    /// The node is low on disk space. Until space is freed it rejects puts, and accepts deletes only while half of its
-    /// reserve remains. The disk may still have gigabytes free, because by default puts leave enough headroom to
-    /// compact (merge) the node's largest shard.
+    /// The node is low on disk space, and rejects puts until space is freed. It still accepts deletes, as long as at
+    /// least half of its reserved disk space remains. The disk may have gigabytes free, because by default the node
+    /// reserves enough space to compact (merge) its largest shard.
     DiskFull,
     /// The deadline expired before the call completed. Retry, or set a longer deadline.
     Timeout,
@@ -40,7 +40,7 @@ pub enum ErrorKind {
     Unsupported,
     /// The addresses belong to a different cluster, or to more than one cluster. Check the addresses.
     WrongCluster,
-    /// No node could serve the request, and at least one of the nodes that were tried has a replica that is out of
+    /// No node could serve the request, and at least one of the nodes tried has taken its replica of the shard out of
     /// service. The shard recovers once a quorum of its replicas is back in service. Check `kv status`.
     Corrupt,
     /// An internal error. This is a bug, so please report it.
@@ -52,11 +52,10 @@ pub enum ErrorKind {
     NotFound,
     /// The topic is full and accepts no more messages. Wait for its consumers to catch up, or raise its limits.
     Full,
-    /// The requested position or snapshot is no longer available.
+    /// The requested topic position or snapshot is no longer available.
     ///
-    /// For a topic, the position predates a deletion or restore of the topic: subscribe again from the start or from
-    /// now. For a [snapshot](crate::Snapshot) that is no longer open, open a new one and restart the read from the
-    /// beginning.
+    /// A topic position is lost when the topic is deleted or restored. Subscribe again, either from the start or from
+    /// now. If a [snapshot](crate::Snapshot) is no longer open, open a new one and restart the read from the beginning.
     HistoryLost,
 }
 
@@ -153,8 +152,11 @@ impl Error {
 
     /// Returns the key's current entry after an [`ErrorKind::Conflict`], if the write requested the previous entry.
     ///
-    /// Returns `None` if the key is absent (in which case [`Error::current`] is also `None`), if the write was retried
-    /// and the shard no longer has the entry cached, or if the cluster runs a version that doesn't send it.
+    /// Returns `None` in these cases:
+    ///
+    /// * The key is absent. [`Error::current`] is then `None` too.
+    /// * The write was retried, and the shard no longer has the entry cached.
+    /// * The cluster runs a version that doesn't include the entry in conflict errors.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -226,8 +228,8 @@ impl Error {
         self
     }
 
-    /// Returns whether the error is due to a snapshot that is no longer open, or whose node is unresponsive. No other
-    /// node can serve the read in that case.
+    /// Returns whether a snapshot read failed because the snapshot is no longer open, or because a node that holds it
+    /// is unresponsive. In either case, no other node can serve the read.
     #[doc(hidden)] // Used by `kv` to choose the hint that it prints.
     #[must_use]
     pub fn is_of_snapshot(&self) -> bool {

@@ -135,7 +135,7 @@ pub(crate) enum Answer {
     Transacted(Transacted),
     /// The response to `WaitDurable`: whether the async write is durable or lost.
     Fate(Fate),
-    /// The response to `AwaitMessages`: whether the caller should poll for messages now.
+    /// The response to an `AwaitMessages` long poll: whether the caller should now check the topic for new messages.
     Awaited(bool),
     /// The response to a subscriber's `AwaitMessages`: the next messages in order, with no gaps.
     Messages(Vec<Entry>),

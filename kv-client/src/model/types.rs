@@ -122,7 +122,7 @@ pub enum Fate {
     Durable,
     /// The write was lost, and no read ever returned it.
     Lost,
-    /// The write is too old for the cluster to determine whether it was committed.
+    /// The async write is so old that the cluster can no longer determine whether it was committed.
     Unknown,
 }
 

@@ -66,9 +66,10 @@ pub(crate) struct Claim {
     pub(crate) token: Revision,
     pub(crate) ttl: Duration,
     value: Bytes,
-    /// When the last successful write that set the TTL was sent, or `None` once the lock is lost or released.
+    /// The send time of the last successful write that set the lock's TTL. `None` once the lock is lost or released.
     renewed: watch::Sender<Option<Moment>>,
-    /// The newest stream on which the fencing token is known not to belong to another holder, or `None` once it might.
+    /// The ordinal of the newest stream on which the lock's fencing token is known to be valid. `None` once a cluster
+    /// restore is detected, since the same token may then be issued to another holder.
     checked: Mutex<Option<StreamOrdinal>>,
 }
 
@@ -133,10 +134,11 @@ impl Claim {
         }
     }
 
-    /// Returns the newest stream on which the fencing token may be sent without revalidating it.
+    /// Returns the ordinal of the newest stream on which the lock's fencing token may be sent. A newer stream could
+    /// lead to a restored cluster, so the token must be revalidated before using one.
     ///
     /// # Errors
-    /// Returns `Conflict` if a restore invalidated the lock.
+    /// Returns `Conflict` if a cluster restore invalidated the lock.
     pub(crate) fn streams_max(&self) -> Result<StreamOrdinal> {
         lock(&self.checked).ok_or_else(|| {
             let message =
@@ -146,10 +148,11 @@ impl Claim {
     }
 
     /// Revalidates the fencing token against a linearizable read of the lock's key, and marks the lock as lost if the
-    /// read reveals a restore. `newest` is the newest stream at the time the read started.
+    /// read shows that the cluster was restored. `newest` is the ordinal of the most recently opened stream when the
+    /// read started.
     ///
-    /// A lock that merely expired or was deleted passes the check. The store rejects its token anyway, and can still
-    /// report the outcome of a retried write.
+    /// A lock that merely expired or was deleted passes the check. The cluster rejects that lock's token anyway, and
+    /// can still report the outcome of a retried write.
     pub(crate) fn check(&self, read: &Read, newest: StreamOrdinal) {
         // There are two signs of a restore: the key has a different value at the token's revision, or the shard hasn't
         // reached that revision.

@@ -26,11 +26,11 @@ use super::{
 };
 use crate::model::{error::Result, poison::lock};
 
-/// Maximum number of long-poll links to one node. Together they carry 64,000 long polls, which stays below the
-/// per-shard limit. Long polls beyond that fail with `Overloaded`.
+/// Maximum number of links (request streams) to one node that are used for long polls. Together they carry up to 64,000
+/// long polls, which is below the server's per-shard limit. Additional long polls fail with `Overloaded`.
 const WAIT_LINKS_MAX: u8 = 64;
-/// Number of long polls allowed per 1,024 slots on a link. The remaining slots are headroom for threads that choose the
-/// same link concurrently.
+/// How many of every 1,024 in-flight request slots on a link may be used for long polls. The rest is headroom in case
+/// several threads pick the same link concurrently.
 const WAITS_PER_1024: usize = 1_000;
 /// Interval at which idle long-poll links are closed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,23 +53,23 @@ pub(crate) struct Cluster {
 #[derive(Debug)]
 struct RuntimeState {
     runtime: Handle,
-    /// The links by node and lane. Each is stored with the version of the address table against which its address was
-    /// last checked.
+    /// The links to nodes, keyed by node and lane (kind of traffic). Each link is stored with the address table version
+    /// at which its address was last confirmed.
     links: BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>,
-    /// The task that keeps the shard map and the links up to date, or `None` once the client is closed. The task never
-    /// exits on its own, so if it finished, its runtime has shut down.
+    /// The task that keeps the shard map and the links to nodes up to date, or `None` once the client is closed. The
+    /// task never exits on its own, so a finished task means that its Tokio runtime has shut down.
     maintenance_task: Option<AbortHandle>,
     /// When the runtime was last checked for a stall.
     checked_at: Option<Instant>,
 }
 
-/// The kind of traffic that a link carries. Long polls for topic messages use separate links, because they could occupy
-/// all of a stream's slots for seconds.
+/// The kind of traffic that a link to a node carries. Long polls for topic messages use separate links, because they
+/// could exhaust a stream's in-flight limit for seconds and block ordinary calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     Calls,
-    /// A numbered link for long polls. All such links to a node share one connection, because a user may be limited to
-    /// two connections per node.
+    /// The long-poll link with this index. All long-poll links to a node share one connection, because a user may be
+    /// limited to two connections per node.
     Waits(u8),
 }
 
@@ -117,8 +117,9 @@ impl Cluster {
         drop(self.runtime_state());
     }
 
-    /// Checks in the background whether the client's runtime is still making progress, and migrates to the caller's
-    /// runtime if it isn't. A single-threaded runtime only runs while some thread blocks on it.
+    /// Checks in the background whether the Tokio runtime that runs the client's tasks has stalled. If so, moves those
+    /// tasks to the caller's runtime. A stall can occur because a single-threaded runtime only runs while some thread
+    /// blocks on it.
     pub(crate) fn check_runtime(self: &Arc<Self>) {
         let Ok(here) = Handle::try_current() else { return };
         let mut runtime_state = lock(&self.runtime_state);
@@ -170,8 +171,9 @@ impl Cluster {
         tokio::spawn(join3(refresh, forget, close_idle_links(self.runtime_state.clone()))).abort_handle()
     }
 
-    /// Records that `node` was unreachable at `address`, so that another known address is tried next. Returns `reason`,
-    /// with a configuration hint appended if the address was only advertised by the node and has never worked.
+    /// Records that `node` was unreachable at `address`, so that another known address is tried next. Returns the error
+    /// text `reason`. If the address was advertised by the node and has never worked, a hint to set `--client-address`
+    /// is appended.
     pub(crate) fn record_unreachable(&self, node: NodeId, address: &str, reason: Arc<str>) -> Arc<str> {
         self.routing.node_failed_at(node, address);
         if self.endpoints.iter().any(|given| given == address) || self.routing.has_answered_at(node, address) {
@@ -216,9 +218,10 @@ impl Cluster {
         Some(link)
     }
 
-    /// Returns the first lane to `node` on which a long poll wouldn't have to queue, or `None` if all lanes are full.
+    /// Picks a lane (one of the long-poll streams to `node`) for a new long poll. Returns the first lane with spare
+    /// capacity, or `None` if all are full.
     ///
-    /// Long polls are reissued every few seconds, so they concentrate on the first lanes and the last lanes become
+    /// Long polls are reissued every few seconds, so always picking the first available lane lets unneeded lanes become
     /// idle.
     pub(crate) fn lane_for_wait(&self, node: NodeId) -> Option<Lane> {
         let Some(first) = self.link(node, Lane::Waits(0)) else { return Some(Lane::Waits(0)) };
@@ -238,8 +241,7 @@ impl Cluster {
     }
 }
 
-/// Periodically closes long-poll links that no caller is using, except for the first such link to each node. Runs until
-/// aborted.
+/// Periodically closes idle long-poll links, but keeps each node's first long-poll link open. Runs until aborted.
 async fn close_idle_links(runtime_state: Arc<Mutex<RuntimeState>>) {
     loop {
         sleep(IDLE_CHECK_INTERVAL).await;

@@ -29,7 +29,8 @@ use crate::model::{
     types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},
 };
 
-/// Converts an operation into its wire message. `stamp` is attached to writes and transactions.
+/// Converts an operation into its wire message. Writes and transactions carry `stamp`, the session id and sequence
+/// number used to deduplicate retries.
 pub(crate) fn operation(operation: &Operation, stamp: Option<v1::SessionStamp>) -> v1::op::Operation {
     match operation {
         Operation::Get { key, consistency, read } => {
@@ -145,8 +146,8 @@ pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
     }
 }
 
-/// Returns the length of the longest list in the request. Nodes limit the number of items per message, so each item has
-/// to add some bytes to the size estimate.
+/// Returns the number of items in the request's longest list, such as its messages or mutations. The request's size
+/// estimate includes a fixed cost per item, because nodes limit the number of items per message.
 fn items_in(request: &v1::ExecuteRequest) -> usize {
     use v1::topic_command::Action;
     let messages = match request.topic.as_ref().and_then(|command| command.action.as_ref()) {

@@ -27,10 +27,10 @@ use crate::{
 pub(crate) enum AdminOperation {
     /// Changes a node's member state.
     SetMemberState { node: NodeId, standing: Standing },
-    /// Sets the planned replicas of a shard, based on its shard map row at `epoch`. The first node is the preferred
-    /// leader.
+    /// Sets the nodes that should hold a shard's replicas, the first of which is the preferred leader. `epoch` is the
+    /// version of the shard's entry in the shard map that this plan is based on.
     Plan { shard: ShardId, epoch: Epoch, nodes: Vec<NodeId> },
-    /// Splits a shard, provided that its shard map row is at `epoch`.
+    /// Splits a shard, provided that its entry in the shard map is still at version `epoch`.
     Split { shard: ShardId, epoch: Epoch },
     /// Enables automatic node replacement and shard splitting in a cluster that was upgraded from release 0.1.0.
     Accept,

@@ -16,9 +16,11 @@ use crate::{
     net::{cluster::Cluster, convert},
 };
 
-/// Initial server-side timeout for a changes request. A replica with no changes in the range responds after half of
-/// this timeout, rounded down to whole ticks, so this value makes it respond on its next tick (at the default of 50
-/// ms). The timeout doubles each time a node exceeds it.
+/// Initial server-side timeout for a request that fetches a shard's changes. The timeout doubles each time a node
+/// exceeds it.
+///
+/// If there are no changes, a replica responds after half of the timeout, rounded down to whole Raft ticks. With the
+/// default tick of 50 ms, this value makes it respond on its next tick.
 const INITIAL_SERVER_TIMEOUT: Duration = Duration::from_millis(190);
 
 impl Cluster {

@@ -19,11 +19,12 @@ use crate::{
 };
 
 impl Cluster {
-    /// Sends the operation like [`Execution::send`], but first revalidates the locks in `claims` if the stream was
-    /// opened after their last check.
+    /// Sends the operation like [`Execution::send`], protected by the locks in `claims`. If the stream to the node was
+    /// opened after the locks were last validated, revalidates them first, since the cluster may have been restored in
+    /// between.
     ///
     /// # Errors
-    /// Fails if a restore invalidated one of the locks, or if the validation read fails.
+    /// Fails if a cluster restore invalidated one of the locks, or if the validation read fails.
     pub(super) fn send_fenced<'a>(
         self: &'a Arc<Self>,
         execution: &'a mut Execution,

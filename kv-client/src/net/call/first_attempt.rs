@@ -36,11 +36,11 @@ use crate::{
 
 impl Cluster {
     /// Runs an operation until it gets a response, fails with a non-retryable error, or reaches the deadline. `claims`
-    /// are the locks whose fencing tokens the operation depends on. The operation starts immediately rather than on the
-    /// first poll.
+    /// are the locks whose fencing tokens the operation depends on. The operation starts immediately, without waiting
+    /// for the returned future to be polled.
     ///
     /// # Errors
-    /// Returns the last attempt's error, with an outcome that covers all attempts.
+    /// Returns the last attempt's error. Its outcome is `Unknown` if any attempt may have been applied.
     pub(crate) fn run(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> CallFuture {
         let now = Instant::now();
         self.start(operation, claims, now, deadline.saturating_duration_since(now))
@@ -189,7 +189,8 @@ impl Caller for FirstAttempt {
 /// A future that resolves to the result of a call. Dropping it cancels the call.
 pub(crate) struct CallFuture {
     attempt: Arc<FirstAttempt>,
-    /// The link's handle for the first attempt, or `None` if a spawned task makes the first attempt too.
+    /// A handle to the call's first attempt, which was queued directly on the link to a node. `None` if a spawned task
+    /// makes all attempts, including the first.
     ticket: Option<Ticket>,
     is_done: bool,
 }

@@ -32,11 +32,11 @@ use crate::model::{
     types::Entry,
 };
 
-/// Minimum time that a node must be given to respond before a timeout counts against it.
+/// Minimum time that a node must be given to respond before a timeout is treated as a failure of that node.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
-/// Extra response time allowed when opening a snapshot, which may have to wait for a consistent cut. A retry would
-/// leave the first attempt's snapshot open for a minute.
+/// Extra response time allowed when opening a snapshot, since the node may have to wait for a consistent cut across
+/// shards. Timing out early and retrying would leave the first attempt's snapshot open for a minute.
 const CUT_WAIT: Duration = Duration::from_secs(2);
 
 const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client wait at one node, so messages are \
@@ -50,10 +50,10 @@ struct PlannedAttempt {
     response_timeout: Duration,
 }
 
-/// The next step of an operation.
+/// What an operation's retry loop does next: send an attempt, or switch to a new session.
 enum Next {
     Send(PlannedAttempt),
-    /// The write needs a stamp from a new session before it can be sent.
+    /// The write must first get a sequence number from a new session before it can be sent.
     Renew,
 }
 
@@ -65,10 +65,11 @@ enum Failure {
     NotSent,
     ConnectionLost,
     NoAnswer,
-    /// The operation was not sent because the stream is newer than its `streams_max` allows.
+    /// The operation was not sent, because the stream to the node was opened after the operation's fencing tokens were
+    /// last validated.
     NewStream,
-    /// The long poll was not sent because all links for long polls are full. It is not retried, since that would only
-    /// hide the fact that messages are being delayed.
+    /// The long poll was not sent, because all of the client's long-poll streams to the node are full. It is not
+    /// retried, so that the application finds out that its messages are being delayed.
     TooManyWaits,
 }
 
@@ -79,19 +80,22 @@ struct Execution {
     deadline: Instant,
     attempt: Attempt,
     last: Option<Failure>,
-    /// A router decision that was made in a context that couldn't act on it, saved for the next call to `next`.
+    /// A retry decision that the router already made but that has not been acted on yet. The next call to `next` uses
+    /// it.
     decided: Option<Box<Decision>>,
-    /// Whether an attempt is in flight that a healthy node would respond to immediately.
+    /// Whether a request is in flight that a healthy node would answer immediately, unlike a long poll.
     expects_answer: bool,
-    /// The reason why a node was unreachable. Cleared by any later failure other than a missing leader.
+    /// The reason why an earlier attempt couldn't reach its node, for use in the final error message. A later failure
+    /// clears it, unless that failure only reports that the shard has no leader.
     unreachable: Option<Arc<str>>,
-    /// The error message of the last response, if it reported that the shard has no leader or that another node is the
-    /// leader.
+    /// The error message from the last response, if that response said that the shard has no leader or is led by
+    /// another node.
     leaderless: Option<Arc<str>>,
     /// The key's current entry, if the last response was a conflict that included it.
     current_entry: Option<Box<Entry>>,
     was_stream_denied: bool,
-    /// The newest stream on which the operation may be sent without revalidating its fencing tokens.
+    /// The ordinal of the newest stream on which the operation may be sent. A newer stream could lead to a restored
+    /// cluster, so the operation's fencing tokens must be revalidated before using one.
     streams_max: StreamOrdinal,
 }
 
@@ -181,8 +185,8 @@ impl Execution {
         decision
     }
 
-    /// Returns the next step for a write whose session the client discarded after a restore. Fails if an earlier
-    /// attempt may have been applied.
+    /// Handles a write whose session the client discarded because the cluster was restored. Returns `Next::Renew` to
+    /// continue in a new session, or fails if an earlier attempt may have been applied.
     fn leave_session(&mut self) -> Result<Next> {
         match self.attempt.session_dropped() {
             Decision::GiveUp(error) => Err(error.into()),
@@ -200,8 +204,8 @@ impl Execution {
         self.send_with_server_deadline(planned, operation, self.deadline)
     }
 
-    /// Makes one attempt like [`send`](Self::send), but passes `server_deadline` to the node. This doesn't affect how
-    /// long the client waits for the response.
+    /// Makes one attempt like [`send`](Self::send), but gives the node `server_deadline` instead of the operation's own
+    /// deadline. The client's wait for the response is unchanged.
     async fn send_with_server_deadline(
         &mut self,
         planned: &PlannedAttempt,
@@ -355,9 +359,9 @@ impl Execution {
     }
 }
 
-/// Reports an unanswered attempt to the router when the caller cancels the operation (with an outer timeout, for
-/// example), just as if the deadline had expired. Otherwise a client whose callers all cancel early would never fail
-/// over from a frozen node.
+/// If the caller cancels the operation (with an outer timeout, for example) while an attempt is unanswered, reports
+/// that attempt to the router as timed out. Without this, a client whose callers all cancel early would never fail over
+/// from a frozen node.
 impl Drop for Execution {
     fn drop(&mut self) {
         if self.expects_answer {

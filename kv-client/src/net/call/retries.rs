@@ -34,8 +34,8 @@ use crate::{
     },
 };
 
-/// Grace period for a session-opening task. If the task overruns its own deadline by this much, its runtime is assumed
-/// to have stopped running.
+/// How long to wait beyond its deadline for the task that opens a session. If the task still hasn't finished, its Tokio
+/// runtime is assumed to have stalled.
 const OPENING_LATE: Duration = Duration::from_millis(100);
 
 /// An in-flight key operation. Dropping it frees its value and releases its session stamp.
@@ -107,7 +107,8 @@ impl Call {
         }
     }
 
-    /// Takes the call's first session stamp, if it needs one. Returns false if no stamp is available without waiting.
+    /// If the call is a write that needs a session stamp (a sequence number for deduplication), tries to take one
+    /// without waiting. Returns `false` if a stamp is needed but none is available.
     pub(super) fn try_stamp(&mut self) -> bool {
         if let Some(shard) = self.session_shard() {
             let cluster = &self.execution.cluster;
@@ -116,8 +117,8 @@ impl Call {
         self.stamped.is_some() || !self.needs_stamp()
     }
 
-    /// Returns whether the call's session stamp, if any, is valid in `shard`. It isn't if a split or restore happened
-    /// between taking the stamp and choosing the shard.
+    /// Returns whether the call's session stamp (its sequence number for deduplication), if any, is valid in `shard`. A
+    /// shard split or cluster restore since the stamp was taken can invalidate it.
     pub(super) fn is_stamp_valid_in(&self, shard: ShardId) -> bool {
         let routing = &self.execution.cluster.routing;
         self.stamped.as_ref().is_none_or(|(of, stamp)| *of == shard && !stamp.is_before(routing.restores()))
@@ -166,8 +167,8 @@ impl Call {
 }
 
 impl Cluster {
-    /// Takes a stamp (sequence number) from the session with `shard`. Opens a session if there is none, and waits if
-    /// too many writes are in flight.
+    /// Takes the next stamp (write sequence number) from the client's session on `shard`. Opens a session if there is
+    /// none, and waits if too many writes are in flight.
     async fn take_stamp(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Stamp> {
         let window = match self.sessions.of(shard).current(self.routing.restores()) {
             Some(window) => window,
@@ -182,11 +183,11 @@ impl Cluster {
         })
     }
 
-    /// Returns the session with `shard`, opening one if necessary. All concurrent writers share it.
+    /// Returns the client's session on `shard`, opening one if necessary. All concurrent writers share the session.
     ///
-    /// Opening the session continues even after the caller's deadline expires. If it were aborted, the shard could be
-    /// left with an orphaned session that displaces another client's session, and the next write would have to start
-    /// over.
+    /// The attempt to open a session keeps running after the caller's deadline expires. Aborting it could leave the
+    /// shard with an orphaned session that displaces another client's session, and the next write would have to open a
+    /// session again.
     async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Arc<Window>> {
         let session = self.sessions.of(shard);
         loop {

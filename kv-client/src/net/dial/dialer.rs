@@ -34,12 +34,12 @@ use crate::{
 /// HTTP/2 flow control window: the number of bytes a node may send before it has to wait for the client to read them.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// Maximum HTTP/2 frame size on a connection whose incoming data is observed directly. Large frames are cheaper,
-/// because a node makes one system call per frame. Other connections keep the default of 16 KiB, since their progress
-/// is only visible in whole frames.
+/// Maximum HTTP/2 frame size on connections where the client tracks transfer progress by monitoring socket reads. Large
+/// frames are cheaper, because a node makes one system call per frame. Other connections can only detect progress when
+/// a whole frame arrives, so they keep the default of 16 KiB.
 const FRAME_BYTES_MAX: u32 = 256 * 1024;
 
-/// Time within which looking up a previously resolved host name is expected to complete.
+/// How long a DNS lookup is expected to take if the host name was resolved before.
 const RESOLVED_WAIT: Duration = Duration::from_millis(10);
 
 /// HTTP/2 keepalive settings for a connection.
@@ -123,8 +123,8 @@ impl Dialer {
         Ok(channel)
     }
 
-    /// Opens a channel that can only ever reach a node of this cluster, however long it is kept. Backups need this
-    /// guarantee because, during an outage, a new cluster may be started at the addresses of the lost one.
+    /// Opens a channel that never reconnects, and so can only ever reach a node of this cluster. Backups need this
+    /// guarantee because, during an outage, a replacement cluster may be started at the same addresses.
     #[cfg(any(feature = "backup", feature = "cli"))]
     pub(crate) async fn cluster_bound_channel(&self, address: &str) -> Result<Channel, NotConnected> {
         let channel = self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::No).await?;
@@ -136,8 +136,8 @@ impl Dialer {
         }
     }
 
-    /// Checks which cluster the node belongs to, and fails if it is not the expected one. If the node doesn't report
-    /// its cluster, returns the status that explains why.
+    /// Asks the node for its cluster id, and fails if the id is not the expected one. If the node doesn't report an id,
+    /// returns `Ok(Some(status))` with the gRPC status that explains why.
     async fn check_cluster(&self, channel: &Channel) -> Result<Option<Status>, NotConnected> {
         let Some(expected) = self.cluster else { return Ok(None) };
         let mut client = ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -23,8 +23,9 @@ use tonic::{
 use super::outgoing::Outgoing;
 use crate::net::convert::estimated_bytes;
 
-/// Maximum size of an operation that is encoded through the scratch buffer. Larger operations are encoded in place,
-/// since the extra copy would cost more than it saves.
+/// Maximum size in bytes of an operation that is first encoded into a scratch buffer and then copied into the gRPC
+/// message. Larger operations are encoded directly into the message, since the extra copy would cost more than it
+/// saves.
 const SMALL_OP_BYTES_MAX: usize = 4_096;
 
 /// The protobuf tag of the `batch` field, which is the same in request and response messages.

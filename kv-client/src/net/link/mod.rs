@@ -46,11 +46,12 @@ pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
 
 /// How long a node may send nothing at all before it is suspected of being frozen.
 const SILENCE_TIMEOUT: Duration = Duration::from_micros(SILENCE_TIMEOUT_MICROS);
-/// Time that a node is given to respond after a slow transfer last made progress.
+/// While a large message is being transferred slowly, each sign of progress extends the node's response timeout to at
+/// least this far in the future.
 const RESPONSE_GRACE: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
-/// The error message for operations on a closed link. Callers keep their link alive, so it can only be closed under
-/// them when its runtime stops.
+/// The error message for operations on a closed link. Callers hold a reference to their link, so they only see this
+/// error if the link's Tokio runtime stops.
 const CLOSED: &str = "the Tokio runtime of the client's connections has stopped";
 
 /// Determines how long a caller waits for an operation's result.
@@ -58,26 +59,26 @@ const CLOSED: &str = "the Tokio runtime of the client's connections has stopped"
 pub(crate) struct ResponseTimeout {
     began: Instant,
     until: Instant,
-    /// The latest time to which slow transfers can extend the `until` deadline.
+    /// The upper bound for the deadline `until`, which is extended while a large message is being transferred slowly.
     until_max: Instant,
     ends_at_silence: bool,
 }
 
 impl ResponseTimeout {
-    /// Creates a timeout that starts at `now` and expires at `until`. If `ends_at_silence` is set, it expires early
-    /// when the node sends nothing at all for half a second during the wait.
+    /// Creates a timeout that starts at `now` and expires at `until`. If `ends_at_silence` is set, the timeout expires
+    /// early once the node has sent no data for half a second.
     pub(crate) fn new(now: Instant, until: Instant, ends_at_silence: bool) -> Self {
         Self { began: now, until, until_max: until, ends_at_silence }
     }
 
-    /// Allows the timeout to be extended, up to `until_max`, while a slow transfer is in progress. A retry would only
-    /// queue behind that transfer.
+    /// Allows the timeout to be extended, up to `until_max`, while a large message is being transferred slowly on the
+    /// same stream. Timing out would not help, since a retry would queue behind that transfer.
     pub(crate) fn extend_during_transfers(self, until_max: Instant) -> Self {
         Self { until_max, ..self }
     }
 
-    /// Returns when the timeout expires if nothing more arrives from the node, and whether it would expire because the
-    /// node is unresponsive.
+    /// Returns the time at which the timeout expires, assuming that nothing more arrives from the node. The flag is
+    /// true if this is an early expiry because the node is unresponsive.
     fn end(self, last_contact: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
         let mut until = self.until;
         if let Some(progress_at) = progress_at {
@@ -92,7 +93,8 @@ impl ResponseTimeout {
 /// The owner of a link. It supplies the link with the cluster's identity, and receives callbacks for shard maps and
 /// stream events.
 pub(crate) trait Host: Send + Sync + 'static {
-    /// Returns the id of the cluster that the node must belong to, and the version of the host's current shard map.
+    /// Returns the id of the cluster that the remote node must belong to, and the version of the shard map that the
+    /// link's owner currently has.
     fn known(&self) -> (ClusterId, u64);
     /// Called when a node sends its shard map.
     fn take_map(&self, map: v1::ShardMap);
@@ -100,8 +102,8 @@ pub(crate) trait Host: Send + Sync + 'static {
     fn on_message(&self, _node: NodeId) {}
     /// Called before the first operation is sent on a stream.
     fn stream_opened(&self, _stream: StreamOrdinal) {}
-    /// Called when a stream closes. `alive_at` is the stream that was newest when the closed stream received its last
-    /// message.
+    /// Called when a stream closes. `alive_at` indicates when the stream was last known to be alive: it is the highest
+    /// stream ordinal that had been allocated when the stream received its last message.
     fn stream_ended(&self, _stream: StreamOrdinal, _alive_at: StreamOrdinal) {}
 }
 
@@ -127,7 +129,8 @@ pub(crate) enum LinkError {
         /// Whether the operation may have reached the node.
         was_sent: bool,
     },
-    /// The stream is newer than the operation's `streams_max` allows. The operation was not sent.
+    /// The operation was not sent, because the stream was opened after the operation's fencing tokens were last
+    /// validated. The cluster may have been restored in between.
     NewStream,
 }
 
@@ -143,7 +146,8 @@ pub(crate) struct PendingOp {
     pub(crate) operation: v1::op::Operation,
     /// The deadline that is passed to the node.
     pub(crate) deadline: Instant,
-    /// The newest stream on which the operation may be sent without revalidating its fencing tokens.
+    /// The ordinal of the newest stream on which the operation may be sent. A newer stream could lead to a restored
+    /// cluster, so the operation's fencing tokens must be revalidated before using one.
     pub(crate) streams_max: StreamOrdinal,
 }
 
@@ -300,7 +304,8 @@ impl fmt::Debug for Link {
 /// A handle to an operation that was enqueued on a link. Dropping the ticket withdraws the operation.
 pub(crate) struct Ticket {
     link: Arc<Link>,
-    /// The operation's slot on the link, or `None` once the link is known to have completed the operation.
+    /// The operation's key in the link's table of pending operations, or `None` once the operation is known to have
+    /// completed.
     key: Option<DefaultKey>,
     /// The caller's own timer, if the caller is on a different runtime than the link. The link's timer is not enough in
     /// that case, because its runtime may not be running.
@@ -332,8 +337,8 @@ impl Drop for Ticket {
     }
 }
 
-/// Returns whether the operation is a write that waits for an fsync on a quorum. For such writes, a short batching
-/// delay adds comparatively little latency.
+/// Returns whether the operation is a synchronous write, which waits for an fsync on a quorum of replicas. A short
+/// batching delay adds comparatively little to the latency of such a write.
 fn is_sync_write(operation: &v1::op::Operation) -> bool {
     let durability = match operation {
         v1::op::Operation::Put(put) => put.durability,

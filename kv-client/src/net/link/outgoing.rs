@@ -87,7 +87,7 @@ mod tests {
 
     type Caller = oneshot::Receiver<LinkResult>;
 
-    /// Sends enough operations that pacing holds back subsequent ones.
+    /// Puts enough operations in flight that the link starts delaying later ones in order to batch them.
     async fn fill_pipeline(shared: &Shared, outgoing: &mut Outgoing) -> (Vec<Caller>, Vec<v1::Op>) {
         let callers = (0..=OUTSTANDING_HELD_MIN as u64).map(|shard| ask(shared, shard)).collect();
         (callers, ops(outgoing.next().await))

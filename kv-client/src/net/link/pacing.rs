@@ -25,8 +25,9 @@ use tokio::{runtime::RuntimeFlavor, time::Instant};
 /// usually 2 ms and always less than 3 ms. This bounds the added latency regardless of the round-trip time to the node.
 pub(super) const HELD_MAX: Duration = Duration::from_millis(1);
 
-/// Minimum number of in-flight operations on a link before messages are held back. Below this, batching gains little
-/// and only adds latency: holding messages cost eight concurrent puts over three links a tenth of their throughput.
+/// Minimum number of in-flight operations on a link before outgoing messages are delayed for batching. At lower
+/// concurrency, the delay gains little and only adds latency. With eight concurrent puts over three links, it reduced
+/// throughput by 10%.
 pub(super) const OUTSTANDING_HELD_MIN: usize = 8;
 
 /// Tracks a link's recent sends and receives to decide whether its next message is held back for batching.
@@ -34,7 +35,8 @@ pub(super) const OUTSTANDING_HELD_MIN: usize = 8;
 pub(super) struct Pacing {
     /// Whether pacing is enabled. If not, messages are never held back.
     is_on: bool,
-    /// Whether a message was sent and nothing has been received from the node since.
+    /// Whether the link has received nothing from the node since it last sent a message. The next message can only be
+    /// delayed for batching while this is true.
     is_ahead: bool,
     /// The time until which the next message is held back, or `None` if no message is being held.
     held_until: Option<Instant>,
@@ -46,9 +48,9 @@ impl Pacing {
         Self { is_on: flavor == RuntimeFlavor::CurrentThread, is_ahead: false, held_until: None }
     }
 
-    /// Returns the time until which the next message must be held back, or `None` if it may be sent now. `outstanding`
-    /// is the number of in-flight operations. Must only be called when there is something to send or a message is
-    /// already being held.
+    /// Returns the time until which the next message is delayed for batching, or `None` if it may be sent now.
+    /// `outstanding` is the number of in-flight operations. Call this only when there is something to send or a message
+    /// is already being delayed.
     pub(super) fn hold(&mut self, now: Instant, outstanding: usize) -> Option<Instant> {
         let until = self.held_until.take().unwrap_or(now + HELD_MAX);
         if self.is_ahead && outstanding >= OUTSTANDING_HELD_MIN && now < until {
@@ -63,7 +65,8 @@ impl Pacing {
         self.held_until.is_some()
     }
 
-    /// Records that a message was sent. If it was full, the next message is not held back.
+    /// Records that a message was sent. If that message reached the batch size limit (`was_full`), the next one is not
+    /// delayed for batching.
     pub(super) fn sent(&mut self, was_full: bool) {
         *self = Self { is_ahead: self.is_on && !was_full, held_until: None, ..*self };
     }

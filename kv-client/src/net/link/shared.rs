@@ -28,9 +28,9 @@ use super::{
 };
 use crate::{model::poison::lock, net::convert::estimated_bytes};
 
-/// Throttles the timeout scan, which visits every operation on the link. After a scan, the timer task sleeps for 1 ms
-/// per this many operations, so that scanning a full queue uses little CPU. With a full queue, timeouts fire up to 32
-/// ms late.
+/// Limits the CPU usage of the timer task, which scans all of a link's operations for timeouts. After each scan, the
+/// task sleeps for `operations / OPERATIONS_PER_REST_MS` milliseconds. With a full queue, timeouts therefore fire up to
+/// 32 ms late.
 const OPERATIONS_PER_REST_MS: usize = 2_048;
 
 /// How long a message must have been arriving before it counts as a slow transfer.
@@ -82,7 +82,8 @@ pub(super) struct Shared {
 struct State {
     /// The number of the link's newest stream. Older streams must not take operations from the queue.
     stream: u64,
-    /// The current stream's position among all streams opened by this process. Set when `Welcome` is received.
+    /// The current stream's sequence number among all streams opened by this process. Set when the node completes the
+    /// handshake with `Welcome`.
     ordinal: StreamOrdinal,
     /// Maximum number of in-flight operations on the current stream, or `None` until `Welcome` is received.
     outstanding_max: Option<usize>,
@@ -98,7 +99,8 @@ struct State {
     pacing: Pacing,
     /// When data was last received from the node.
     last_contact: Option<Instant>,
-    /// When a slow transfer in either direction last made progress.
+    /// The last time that a slow transfer of a large message, to or from the node, made progress. Used to extend
+    /// response timeouts.
     progress_at: Option<Instant>,
     /// When the first part of the currently incoming message arrived.
     first_part_at: Option<Instant>,
@@ -201,8 +203,8 @@ impl Shared {
         }
     }
 
-    /// Fails the operation if its timeout has expired. Otherwise returns when to check again, or `None` if its caller
-    /// is no longer waiting.
+    /// Fails the operation `key` if its timeout has expired. Returns the time at which to check again, or `None` if the
+    /// operation timed out or its caller is no longer waiting.
     pub(super) fn time_out_if_due(&self, key: DefaultKey, now: Instant) -> Option<Instant> {
         let mut state = self.lock();
         let (end, is_silent) = state.end_of(state.slots.get(key)?)?;
@@ -226,8 +228,8 @@ impl Shared {
         self.lock().slots.len()
     }
 
-    /// Records that part of an incoming message arrived. This counts as progress once the message qualifies as a slow
-    /// transfer.
+    /// Records that part of an incoming message arrived. Once the message has been arriving for `SLOW_TRANSFER`, each
+    /// further part counts as progress, which extends response timeouts.
     pub(super) fn record_partial_message(&self) {
         let now = Instant::now();
         let first_part_at = *self.lock().first_part_at.get_or_insert(now);
@@ -236,7 +238,8 @@ impl Shared {
         }
     }
 
-    /// Records that a slow transfer of a large message made progress, in either direction.
+    /// Records that a slow transfer of a large message, to or from the node, made progress. This extends response
+    /// timeouts.
     pub(super) fn record_progress(&self) {
         let mut state = self.lock();
         state.progress_at = Some(Instant::now());
@@ -258,7 +261,8 @@ impl Shared {
         wake(state);
     }
 
-    /// Records that the node accepted the newest stream with a `Welcome`, so operations may now be sent on it.
+    /// Records that the node completed the handshake on the link's newest stream, so operations may now be sent on that
+    /// stream.
     pub(super) fn opened(&self, ordinal: StreamOrdinal, outstanding_max: usize) {
         let mut state = self.lock();
         state.ordinal = ordinal;
@@ -383,8 +387,8 @@ impl State {
         self.slots.len() - self.outstanding
     }
 
-    /// Dequeues the operations for one message. Also returns the callers whose operations were removed because the
-    /// stream is newer than they allow.
+    /// Dequeues the operations for the next outgoing message. Operations whose fencing tokens must be revalidated
+    /// before they can use the current stream are removed instead, and their callers are returned separately.
     fn take_batch(&mut self, now: Instant) -> (Vec<v1::Op>, Vec<Reply>) {
         let capacity = self.outstanding_max.unwrap_or(0).saturating_sub(self.outstanding);
         let mut ops = Vec::with_capacity(self.queued().min(capacity));
@@ -466,7 +470,7 @@ impl State {
     }
 
     /// Returns the [expiry](ResponseTimeout::end) of an operation's timeout, or `None` if its caller is no longer
-    /// waiting. Any message from the node counts as a sign of life, even one for another caller.
+    /// waiting. Any message from the node shows that the node is responsive, even a response to a different operation.
     fn end_of(&self, slot: &Slot) -> Option<(Instant, bool)> {
         slot.reply.as_ref().map(|_| slot.timeout.end(self.last_contact, self.progress_at))
     }

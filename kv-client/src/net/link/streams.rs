@@ -11,15 +11,15 @@ use std::{
 
 use crate::model::poison::lock;
 
-/// A stream's position in the order of all streams that this process has opened. The order is process-wide because one
-/// client's lock may fence another client's writes.
+/// A sequence number that orders all streams to nodes by when they were opened. It is process-wide rather than per
+/// client, because a lock acquired through one client may be used to fence another client's writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StreamOrdinal(u64);
 
 static OPENED: AtomicU64 = AtomicU64::new(0);
 
 impl StreamOrdinal {
-    /// The greatest ordinal. As an upper bound, it allows any stream.
+    /// The largest stream ordinal. Used as an upper bound, it allows an operation to be sent on any stream.
     pub(crate) const ANY: Self = Self(u64::MAX);
 
     /// Returns the ordinal of the most recently opened stream.
@@ -40,7 +40,7 @@ pub(crate) struct Streams(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     open: BTreeSet<StreamOrdinal>,
-    /// Whether a stream closed and no open stream is known to have overlapped with it.
+    /// Whether the client lost its last open stream and has not opened a new one since.
     has_gap: bool,
 }
 
@@ -53,11 +53,12 @@ impl Streams {
         std::mem::take(&mut state.has_gap)
     }
 
-    /// Records that a stream closed. `alive_at` is the stream that was newest when the closed stream received its last
-    /// message.
+    /// Records that a stream closed. `alive_at` is the highest stream ordinal that had been allocated when that stream
+    /// received its last message.
     ///
-    /// Like [`opened`](Self::opened), returns whether the client has reconnected after a possible gap. The gap can show
-    /// up here because a stream's failure may only be detected after the next stream was opened.
+    /// Like [`opened`](Self::opened), returns whether the client has reconnected after a possible period with no live
+    /// stream. This can become apparent only now, because a stream's failure may be detected after the next stream was
+    /// opened.
     pub(crate) fn ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) -> bool {
         let mut state = self.lock();
         state.open.remove(&stream);
@@ -67,7 +68,8 @@ impl Streams {
         state.open.first().is_some_and(|oldest| *oldest > alive_at)
     }
 
-    /// Marks all streams as closed, for when their tasks may never run again to report it themselves.
+    /// Marks all streams as closed. Used when the streams' tasks may never run again, and so can't report their own
+    /// closure.
     pub(crate) fn abandon(&self) {
         *self.lock() = State { open: BTreeSet::new(), has_gap: true };
     }

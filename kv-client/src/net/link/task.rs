@@ -63,8 +63,9 @@ impl Drop for Task {
 }
 
 impl Task {
-    /// Connects and reads results in a loop until the link is dropped. No reconnect backoff is needed: the router sends
-    /// no operations to a node that just failed, and the task only connects when operations are queued.
+    /// Connects to the node and reads results, reconnecting as needed until the link is dropped. There is no reconnect
+    /// backoff, because this task only connects when operations are queued, and the router sends none to a node that
+    /// just failed.
     pub(super) async fn run(self) {
         for stream in 1.. {
             self.shared.wait_for_demand().await;
