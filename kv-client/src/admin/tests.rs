@@ -9,7 +9,7 @@ use super::{
         progress::{Goal, ProgressTracker},
     },
     status::{
-        diagnosis::Group,
+        diagnosis::RaftGroupStatus,
         layout::{Layout, Node, Plan, Replica, Shard, Standing},
         reason::Reason,
     },
@@ -109,7 +109,7 @@ fn a_shard_says_what_it_waits_for() {
     };
     let reason = |shard: &Shard, followers: Vec<v1::FollowerStatus>, nodes: Vec<Node>| {
         let leading = v1::ShardStatus { replica: 10, commit: 10_000, followers, ..Default::default() };
-        let group = Group { leader: shard.leader, leader_status: shard.leader.is_some().then_some(&leading) };
+        let group = RaftGroupStatus { leader: shard.leader, leader_status: shard.leader.is_some().then_some(&leading) };
         group.reason(shard, &layout(nodes, vec![shard.clone()])).map(|reason| reason.to_string())
     };
     let nodes = || (1..=3).map(|id| node(id, "", 1)).collect::<Vec<_>>();
@@ -197,7 +197,8 @@ fn a_repair_says_which_node_its_planner_can_not_reach() {
     let (from, to) = (vec![NodeId(1), NodeId(2)], NodeId(4));
     let link = super::BrokenLink { from, to, address: "d:1".into(), reason: "refused".into() };
     let seen = Layout { broken_links: vec![link], ..layout(nodes, vec![shard(0, &[1, 2, 3])]) };
-    let reason = Group { leader: Some(NodeId(1)), leader_status: None }.reason(&seen.shards[0], &seen).unwrap();
+    let reason =
+        RaftGroupStatus { leader: Some(NodeId(1)), leader_status: None }.reason(&seen.shards[0], &seen).unwrap();
     assert_eq!(reason.to_string(), "waits: nodes 1 and 2 can't reach node 4 at d:1: refused");
 }
 

@@ -53,7 +53,7 @@ async fn a_drain_is_followed_until_the_node_holds_nothing() {
     assert_eq!(told.iter().filter(|text| expected.contains(&text.as_str())).count(), expected.len(), "{told:#?}");
     let layout = admin.layout().await.unwrap();
     assert_eq!((layout.nodes[1].standing, layout.nodes[1].replicas), (Standing::Draining, 0));
-    assert_eq!(operations(&cluster), [AdminOperation::Stand { node: 2, standing: Wanted::Draining }]);
+    assert_eq!(operations(&cluster), [AdminOperation::SetMemberState { node: 2, standing: Wanted::Draining }]);
 
     admin.cancel_drain(NodeId(2)).wait(LONG).await.unwrap();
     assert_eq!(admin.nodes().await.unwrap()[1].standing, Standing::Active);
@@ -178,7 +178,7 @@ async fn a_leadership_is_transferred_for_good_where_the_version_allows() {
     assert!(operation.clone().wait(LONG).await.unwrap().is_done());
     assert_eq!(
         operations(&cluster),
-        [AdminOperation::Lead { shard: 2, to: 3 }],
+        [AdminOperation::TransferLeader { shard: 2, to: 3 }],
         "the preferred leader can't be changed yet"
     );
 

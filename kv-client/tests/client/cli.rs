@@ -9,7 +9,7 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use fake::{Cluster, Plan, Stage};
+use fake::{Cluster, Stage, WriteFault};
 use kv_proto::v1;
 use kv_server::testing::until;
 use serde_json::Value;
@@ -84,7 +84,7 @@ fn exit_codes_show_the_result() {
     assert!(text(&nobody.stderr).contains("KV_ENDPOINTS"), "{nobody:?}");
     assert_eq!(text(&nobody.stderr).matches("refused").count(), 1, "{nobody:?}");
 
-    cluster.store.lock().plans.push_back(Plan::Silence);
+    cluster.store.lock().plans.push_back(WriteFault::Silence);
     let unknown = kv(&cluster, &["--timeout", "300ms", "put", "a", "3"]);
     assert_eq!(code(&unknown), 8, "{unknown:?}");
     assert!(text(&unknown.stderr).contains("once or not at all"), "{unknown:?}");
@@ -160,16 +160,16 @@ fn a_benchmark_reports_its_results_and_its_command() {
     assert!(text(&bench.stdout).contains("repeat with: kv --endpoints"), "{bench:?}");
 }
 
-fn refusal() -> Plan {
+fn refusal() -> WriteFault {
     let mut detail = v1::ErrorDetail::default();
     detail.set_kind(v1::ErrorKind::Invalid);
     detail.set_outcome(v1::Outcome::NotApplied);
-    Plan::Refuse(detail)
+    WriteFault::Refuse(detail)
 }
 
 /// Runs a put benchmark against a new fake node with the given faults injected. Returns the command's output and the
 /// session stamps (idempotency keys) of the writes that reached the node.
-fn bench_with(faults: Vec<Plan>, options: &str) -> (Output, Vec<(u64, u64, u64)>) {
+fn bench_with(faults: Vec<WriteFault>, options: &str) -> (Output, Vec<(u64, u64, u64)>) {
     let cluster = Cluster::start(1);
     cluster.store.lock().plans.extend(faults);
     let words = format!("bench --mix put -o json {options}");
@@ -180,7 +180,7 @@ fn bench_with(faults: Vec<Plan>, options: &str) -> (Output, Vec<(u64, u64, u64)>
 #[tokio::test]
 async fn a_counted_benchmark_fails_with_its_operations() {
     for (fault, timeout, exit, name) in
-        [(refusal(), "60s", 1, "Invalid, not applied"), (Plan::Silence, "1s", 8, "Timeout, outcome unknown")]
+        [(refusal(), "60s", 1, "Invalid, not applied"), (WriteFault::Silence, "1s", 8, "Timeout, outcome unknown")]
     {
         // A stall on a busy machine can fail additional requests or cause the faulty put to be retried. If so, rerun
         // the benchmark.
@@ -214,7 +214,7 @@ async fn a_timed_benchmark_reports_failures_outside_its_window_and_fails_without
     let mut timeout_secs = 0;
     let timed_out_late = until(async || {
         timeout_secs += 1;
-        let (bench, stamps) = bench_with(vec![Plan::Silence; 100], &format!("{timed} --timeout {timeout_secs}s"));
+        let (bench, stamps) = bench_with(vec![WriteFault::Silence; 100], &format!("{timed} --timeout {timeout_secs}s"));
         if stamps.is_empty() || bench.stdout.is_empty() { Err(bench) } else { Ok(bench) }
     })
     .await;

@@ -11,7 +11,7 @@ use twox_hash::XxHash3_128;
 
 use super::{
     format::{HASH_BYTES, merged_reader::MergedReader},
-    step::{CorruptFile, Slice},
+    step::{CorruptFile, StepBudget},
 };
 use crate::{
     model::{
@@ -262,7 +262,7 @@ impl Records {
     }
 
     fn read_slice(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
-        if self.merged.slice(files, &mut Slice::default(), &mut self.slice)? {
+        if self.merged.slice(files, &mut StepBudget::default(), &mut self.slice)? {
             self.merged.verify()?;
             self.is_verified = true;
         }

@@ -14,7 +14,7 @@ use crate::{
             file_writer::{FileWriter, file_name, parse_file_name},
             merged_reader::MergedReader,
         },
-        step::{CorruptFile, Slice, StepReport},
+        step::{CorruptFile, StepBudget, StepReport},
     },
     model::types::{LogIndex, ReplicaId},
     state::record::{Footer, StateHeader, digest::RecordSum},
@@ -199,7 +199,7 @@ fn verify_files(
 ) -> Result<(), CorruptFile> {
     let mut reader = MergedReader::open(files, place, names)?;
     loop {
-        let mut slice = Slice::default();
+        let mut slice = StepBudget::default();
         let is_end = reader.slice(files, &mut slice, &mut Vec::new())?;
         read(slice.bytes);
         if is_end {

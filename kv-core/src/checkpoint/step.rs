@@ -24,19 +24,19 @@ pub struct StepReport {
 
 /// The work budget of one step. Counts the records and bytes processed so far against their limits.
 #[derive(Debug)]
-pub(crate) struct Slice {
+pub(crate) struct StepBudget {
     records_max: usize,
     pub(crate) records: usize,
     pub(crate) bytes: usize,
 }
 
-impl Default for Slice {
+impl Default for StepBudget {
     fn default() -> Self {
         Self::of(SLICE_RECORDS_MAX)
     }
 }
 
-impl Slice {
+impl StepBudget {
     /// Creates an unused work budget for at most `records_max` records.
     pub(crate) fn of(records_max: usize) -> Self {
         Self { records_max, records: 0, bytes: 0 }

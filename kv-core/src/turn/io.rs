@@ -239,7 +239,7 @@ pub enum SnapshotRequest {
     Renew(SnapshotId),
     /// Renews the given user's snapshot like `Renew`, and marks it as evictable: it may be closed early if it is idle
     /// and there is no capacity for the user's new snapshots.
-    GiveWay(SnapshotId, UserId),
+    RenewEvictable(SnapshotId, UserId),
     /// Closes a snapshot that belongs to the given user.
     Close(SnapshotId, UserId),
     /// Reads a key from a snapshot. The response is [`Answer::Got`].
@@ -268,7 +268,9 @@ impl Operation {
             },
             Self::Snapshot(request) => match &**request {
                 SnapshotRequest::Open(range, _) => Need::ReadRange(range),
-                SnapshotRequest::Renew(_) | SnapshotRequest::GiveWay(..) | SnapshotRequest::Close(..) => Need::Any,
+                SnapshotRequest::Renew(_) | SnapshotRequest::RenewEvictable(..) | SnapshotRequest::Close(..) => {
+                    Need::Any
+                }
                 SnapshotRequest::Get(_, key) => Need::Read(key.as_bytes()),
                 SnapshotRequest::Page(_, page) => Need::ReadRange(&page.scan.range),
             },
@@ -306,7 +308,7 @@ impl Operation {
             },
             Self::Snapshot(request) => match &**request {
                 SnapshotRequest::Open(range, _) => range.bytes(),
-                SnapshotRequest::Renew(_) | SnapshotRequest::GiveWay(..) | SnapshotRequest::Close(..) => 0,
+                SnapshotRequest::Renew(_) | SnapshotRequest::RenewEvictable(..) | SnapshotRequest::Close(..) => 0,
                 SnapshotRequest::Get(_, key) => key.as_bytes().len(),
                 SnapshotRequest::Page(_, page) => page.scan.range.bytes(),
             },
@@ -326,7 +328,7 @@ impl Operation {
             Self::Transact(transaction) => transaction.session.iter_mut().for_each(|stamp| stamp.user = caller),
             Self::Snapshot(request) => {
                 if let SnapshotRequest::Open(_, user)
-                | SnapshotRequest::GiveWay(_, user)
+                | SnapshotRequest::RenewEvictable(_, user)
                 | SnapshotRequest::Close(_, user) = &mut **request
                 {
                     *user = caller;

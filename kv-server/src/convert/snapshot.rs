@@ -22,7 +22,7 @@ pub(super) fn snapshot_request_from_wire(request: v1::SnapshotRequest) -> Result
         }
         Some(Action::Open(range)) => Ok(SnapshotRequest::Open(range_from_wire(Some(range))?, UserId::NOBODY)),
         Some(Action::Renew(true)) => Ok(SnapshotRequest::Renew(id.parse()?)),
-        Some(Action::GiveWay(true)) => Ok(SnapshotRequest::GiveWay(id.parse()?, UserId::NOBODY)),
+        Some(Action::GiveWay(true)) => Ok(SnapshotRequest::RenewEvictable(id.parse()?, UserId::NOBODY)),
         Some(Action::Close(true)) => Ok(SnapshotRequest::Close(id.parse()?, UserId::NOBODY)),
         Some(Action::Get(key)) => Ok(SnapshotRequest::Get(id.parse()?, Key::new(key)?)),
         Some(Action::Page(page)) if page.consistency != 0 || page.age_ms_max != 0 => Err(Error::invalid(
@@ -40,7 +40,7 @@ pub(crate) fn snapshot_request_to_wire(request: &SnapshotRequest) -> v1::op::Ope
     match request {
         SnapshotRequest::Open(range, _) => snapshot_open_to_wire(range),
         SnapshotRequest::Renew(id) => snapshot_renew_to_wire(*id),
-        SnapshotRequest::GiveWay(id, _) => snapshot_give_way_to_wire(*id),
+        SnapshotRequest::RenewEvictable(id, _) => snapshot_give_way_to_wire(*id),
         SnapshotRequest::Close(id, _) => snapshot_close_to_wire(*id),
         SnapshotRequest::Get(id, key) => snapshot_get_to_wire(*id, key),
         SnapshotRequest::Page(id, page) => snapshot_page_to_wire(*id, page),

@@ -58,12 +58,12 @@ fn given_up(stream: u32, count: u32) -> Vec<u8> {
 }
 
 /// A minimal, well-behaved HTTP/2 client that acknowledges pings as any real client would.
-struct Honest {
+struct RawH2Client {
     read: OwnedReadHalf,
     write: OwnedWriteHalf,
 }
 
-impl Honest {
+impl RawH2Client {
     async fn connect(address: SocketAddr) -> Self {
         let (read, write) = TcpStream::connect(address).await.unwrap().into_split();
         let mut this = Self { read, write };
@@ -109,7 +109,7 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
     let (_cluster, address) = cluster().await;
     let mut idle = Vec::new();
     for _ in 0..CONNECTIONS_MAX {
-        let mut honest = Honest::connect(address).await;
+        let mut honest = RawH2Client::connect(address).await;
         honest.say(&get(1)).await;
         honest.answered(1).await.unwrap();
         idle.push(honest);
@@ -130,7 +130,7 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
 #[tokio::test]
 async fn resets_during_a_stall_do_not_cost_the_connection() {
     let (cluster, address) = cluster().await;
-    let mut honest = Honest::connect(address).await;
+    let mut honest = RawH2Client::connect(address).await;
     honest.say(&get(1)).await;
     honest.answered(1).await.unwrap();
     let faults = cluster.faults(1).unwrap();
@@ -145,7 +145,7 @@ async fn resets_during_a_stall_do_not_cost_the_connection() {
 #[tokio::test]
 async fn a_flood_of_resets_is_slowed_down_and_keeps_its_connection() {
     let (cluster, address) = cluster().await;
-    let mut hasty = Honest::connect(address).await;
+    let mut hasty = RawH2Client::connect(address).await;
     hasty.say(&[given_up(1, 6_000), get(12_001)].concat()).await;
     assert_eq!(hasty.answered(12_001).await, Ok(()));
     until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |pauses| pauses > 0).await;

@@ -132,9 +132,9 @@ fn state() -> ShardState {
 
 /// A WAL disk that discards all writes, so that the benchmark measures only the WAL's own overhead.
 #[derive(Debug)]
-struct Nowhere;
+struct NullDisk;
 
-impl LogDisk for Nowhere {
+impl LogDisk for NullDisk {
     fn segments(&mut self) -> Result<Vec<(SegmentNumber, u64)>, DiskError> {
         Ok(Vec::new())
     }
@@ -171,7 +171,7 @@ impl LogDisk for Nowhere {
 }
 
 fn log(criterion: &mut Criterion) {
-    let mut log = Log::create(Nowhere, LogSettings::default()).expect("nothing fails");
+    let mut log = Log::create(NullDisk, LogSettings::default()).expect("nothing fails");
     let data = entry_data(&mut fastrand::Rng::with_seed(1), 1_000_000, &mut 0);
     let shards = (1..=12).map(ShardId);
     let mut number = 0;

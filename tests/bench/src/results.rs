@@ -65,7 +65,7 @@ pub const DISK: &str = "disk MiB";
 /// The topology of a kv benchmark cluster: how many server processes it has, how they become part of it, and how many
 /// members each one runs.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct Topology {
     /// Number of server processes that bootstrap the cluster.
     pub founders: usize,
     /// Number of server processes that join the cluster concurrently after bootstrap.
@@ -75,11 +75,11 @@ pub struct Shape {
 }
 
 /// The cluster topologies that `peers --layouts` compares, with their labels.
-pub const LAYOUTS: [(&str, Shape); 4] = [
-    ("3 founders", Shape { founders: 3, joiners: 0, members: 1 }),
-    ("12 founders", Shape { founders: 12, joiners: 0, members: 1 }),
-    ("3 hosts of 4", Shape { founders: 3, joiners: 0, members: 4 }),
-    ("3 founders, 9 joined", Shape { founders: 3, joiners: 9, members: 1 }),
+pub const LAYOUTS: [(&str, Topology); 4] = [
+    ("3 founders", Topology { founders: 3, joiners: 0, members: 1 }),
+    ("12 founders", Topology { founders: 12, joiners: 0, members: 1 }),
+    ("3 hosts of 4", Topology { founders: 3, joiners: 0, members: 4 }),
+    ("3 founders, 9 joined", Topology { founders: 3, joiners: 9, members: 1 }),
 ];
 
 /// The machine and server versions used in a benchmark session. The version is `None` for a server that was not

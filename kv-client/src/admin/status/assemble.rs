@@ -14,7 +14,7 @@ use kv_proto::{convert::restore_from_wire, v1};
 
 use super::{
     broken_links::{BrokenLink, is_unreachable},
-    diagnosis::Group,
+    diagnosis::RaftGroupStatus,
     layout::{Layout, Node, Plan, Replica, Shard, Standing},
     outlook::Outlook,
     report::{NodeQueryResult, NodeResponse, report},
@@ -27,7 +27,7 @@ impl Layout {
     pub(crate) fn new(map: &ShardMap, responses: &BTreeMap<NodeId, NodeQueryResult>) -> Self {
         let answers: BTreeMap<_, _> =
             responses.iter().filter_map(|(node, responses)| Some((*node, responses.answer.as_ref().ok()?))).collect();
-        let groups = Group::all(map.shards.iter().map(|row| row.shard), &answers);
+        let groups = RaftGroupStatus::all(map.shards.iter().map(|row| row.shard), &answers);
 
         let nodes = map.nodes.iter().map(|node| {
             let answer = answers.get(&node.node);
@@ -147,12 +147,12 @@ fn member_state(map: &ShardMap, node: NodeId) -> Standing {
 }
 
 /// Returns whether any responding leader is in contact with `node`, or `None` if none of them lists it as a follower.
-fn has_leader_contact<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
+fn has_leader_contact<'a>(node: NodeId, groups: impl Iterator<Item = &'a RaftGroupStatus<'a>>) -> Option<bool> {
     let followers = groups.filter_map(|group| group.leader_status).flat_map(|leading| &leading.followers);
     followers.filter(|follower: &&v1::FollowerStatus| follower.node == node.0).map(|follower| follower.active).max()
 }
 
-fn shard(row: &ShardRow, map: &ShardMap, group: Option<&Group<'_>>) -> Shard {
+fn shard(row: &ShardRow, map: &ShardMap, group: Option<&RaftGroupStatus<'_>>) -> Shard {
     let replicas = |places: &[ReplicaPlace]| {
         places.iter().map(|place| Replica { id: place.replica.0, node: place.node }).collect::<Vec<_>>()
     };

@@ -22,14 +22,14 @@ const ENTRIES_BEHIND_MAX: u64 = 1_000;
 
 /// The state of a shard's Raft group, as reported by its replicas.
 #[derive(Debug)]
-pub(crate) struct Group<'a> {
+pub(crate) struct RaftGroupStatus<'a> {
     /// The leader's node, according to the replica with the highest term.
     pub(crate) leader: Option<NodeId>,
     /// The status reported by the leader itself, if it responded.
     pub(crate) leader_status: Option<&'a v1::ShardStatus>,
 }
 
-impl<'a> Group<'a> {
+impl<'a> RaftGroupStatus<'a> {
     /// Returns the state of each shard's Raft group, based on the nodes' status responses.
     pub(crate) fn all(
         shards: impl Iterator<Item = ShardId>,

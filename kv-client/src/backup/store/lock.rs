@@ -56,7 +56,7 @@ pub(crate) struct StoreLock<'a> {
 struct State {
     term: Term,
     /// When the last successful renewal started.
-    renewed: Option<Moment>,
+    renewed: Option<DualClockTimestamp>,
     /// Whether this lock's marker may exist in the store, and so must be deleted on release.
     is_written: bool,
     /// Whether the current term has no marker, because the store was too full to write one.
@@ -66,9 +66,9 @@ struct State {
 /// A timestamp on both the monotonic clock and the wall clock. The wall clock includes time during which the machine
 /// was suspended, and the monotonic clock never goes backwards.
 #[derive(Clone, Copy)]
-struct Moment(Instant, SystemTime);
+struct DualClockTimestamp(Instant, SystemTime);
 
-impl Moment {
+impl DualClockTimestamp {
     fn now() -> Self {
         Self(Instant::now(), SystemTime::now())
     }
@@ -110,7 +110,7 @@ impl<'a> StoreLock<'a> {
     /// Renews the lock for another minute, or reacquires it if it may have lapsed. Returns the lock's current term.
     pub(crate) async fn renew(&self) -> Result<Term> {
         let _alone = self.renewing.lock().await;
-        let began = Moment::now();
+        let began = DualClockTimestamp::now();
         let (term, is_unmarked) = {
             let state = lock(&self.state);
             (state.term, state.is_unmarked)
@@ -135,14 +135,14 @@ impl<'a> StoreLock<'a> {
     /// Returns whether the lock has been held continuously in `term` and is still valid.
     pub(super) fn is_in(&self, term: Term) -> bool {
         let state = lock(&self.state);
-        state.term == term && state.renewed.is_some_and(Moment::is_recent)
+        state.term == term && state.renewed.is_some_and(DualClockTimestamp::is_recent)
     }
 
     async fn acquire(&self) -> Result<Term> {
         let url = &self.store.url;
         let mut refusal = String::new();
         for _ in 0..ATTEMPTS {
-            let began = Moment::now();
+            let began = DualClockTimestamp::now();
             let is_marked = self.write_marker().await?;
             let mut others = self.store.objects_in(RUNNING).await?;
             let now = now_of(others.remove(&self.name).as_ref());
@@ -187,11 +187,11 @@ impl<'a> StoreLock<'a> {
         Ok(())
     }
 
-    fn begin_term(&self, began: Moment, is_marked: bool) -> Term {
+    fn begin_term(&self, began: DualClockTimestamp, is_marked: bool) -> Term {
         let mut state = lock(&self.state);
         // Consecutive unmarked acquisitions continue the same term, or a prune could never finish in a store that stays
         // full. The prune checks for new manifests before it deletes files.
-        let goes_on = state.is_unmarked && !is_marked && state.renewed.is_some_and(Moment::is_recent);
+        let goes_on = state.is_unmarked && !is_marked && state.renewed.is_some_and(DualClockTimestamp::is_recent);
         state.term.0 += u64::from(!goes_on);
         state.renewed = Some(began);
         state.is_unmarked = !is_marked;
@@ -289,7 +289,7 @@ mod tests {
         let store = store_of(Arc::new(InMemory::new()));
         let sleeper = StoreLock::new(&store);
         let term = sleeper.renew().await.unwrap();
-        lock(&sleeper.state).renewed = Some(Moment(Instant::now(), SystemTime::now() - STALE_AFTER));
+        lock(&sleeper.state).renewed = Some(DualClockTimestamp(Instant::now(), SystemTime::now() - STALE_AFTER));
         assert!(!sleeper.is_in(term));
 
         store.delete(&sleeper.path).await.unwrap();

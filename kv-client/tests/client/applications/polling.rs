@@ -9,7 +9,7 @@ use kv_server::testing::until;
 use tokio::time::{sleep, timeout};
 
 use super::{outrun_the_window, park, patient};
-use crate::fake::{Cluster, Plan};
+use crate::fake::{Cluster, WriteFault};
 
 /// Returns a client that already has an open stream to node 1 and a session for the hash tag `{a}`.
 async fn warm(cluster: &Cluster) -> Client {
@@ -21,7 +21,7 @@ async fn warm(cluster: &Cluster) -> Client {
 #[tokio::test]
 async fn an_unpolled_write_runs_once_and_blocks_no_other() {
     let refusal = v1::ErrorDetail { kind: v1::ErrorKind::NoQuorum.into(), ..Default::default() };
-    for plan in [None, Some(Plan::ApplyThenBreak), Some(Plan::Refuse(refusal)), Some(Plan::Silence)] {
+    for plan in [None, Some(WriteFault::ApplyThenBreak), Some(WriteFault::Refuse(refusal)), Some(WriteFault::Silence)] {
         let cluster = Cluster::start(1);
         let client = warm(&cluster).await;
         cluster.store.lock().plans.extend(plan);
@@ -37,7 +37,7 @@ async fn an_unpolled_write_runs_once_and_blocks_no_other() {
 async fn an_unpolled_write_ends_at_its_deadline() {
     let cluster = Cluster::start(1);
     let client = warm(&cluster).await;
-    cluster.store.lock().plans.push_back(Plan::Silence);
+    cluster.store.lock().plans.push_back(WriteFault::Silence);
 
     let parked = park(client.put("{a}parked", "v").deadline(Duration::from_millis(400)));
     until(async || cluster.store.lock().plans.is_empty()).await;

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{PATIENCE, park, patient};
-use crate::fake::{Cluster, Plan};
+use crate::fake::{Cluster, WriteFault};
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -47,7 +47,7 @@ fn a_write_keeps_its_stamp_when_the_runtime_of_its_link_ends() {
     let client = first.block_on(patient(&cluster.url()).connect()).unwrap();
     first.block_on(client.put("a", "1").into_future()).unwrap();
 
-    cluster.store.lock().plans.push_back(Plan::Silence);
+    cluster.store.lock().plans.push_back(WriteFault::Silence);
     let put = {
         let _within = second.enter();
         park(client.put("a", "2"))

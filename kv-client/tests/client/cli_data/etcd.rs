@@ -5,7 +5,7 @@ use std::fs;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::cli_data::{Cluster, Ran, json, words};
+use crate::cli_data::{Cluster, CommandOutput, json, words};
 
 /// A JSON dump produced by etcdctl 3.4. The last key in the dump has a lease.
 const DUMP: &str = include_str!("etcd.json");
@@ -16,11 +16,11 @@ const UNLEASED: &str = r#"{"key":"/app/name","value":"shop"}
 {"key":"empty","value":""}
 "#;
 
-fn from_pipe(cluster: &Cluster, dump: &str, options: &str) -> Ran {
+fn from_pipe(cluster: &Cluster, dump: &str, options: &str) -> CommandOutput {
     cluster.run(&words(format!("import - {options}").trim_end()), dump.as_bytes())
 }
 
-fn from_file(cluster: &Cluster, dump: &str, options: &str) -> Ran {
+fn from_file(cluster: &Cluster, dump: &str, options: &str) -> CommandOutput {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, dump).unwrap();
     cluster.kv(format!("import {} {options}", file.path().display()).trim_end())

@@ -46,7 +46,7 @@ struct Cluster {
 
 /// The exit code and captured output of a finished `kv` process.
 #[derive(Debug)]
-struct Ran {
+struct CommandOutput {
     code: i32,
     bytes: Vec<u8>,
     out: String,
@@ -81,13 +81,13 @@ impl Cluster {
         command
     }
 
-    fn run(&self, arguments: &[&[u8]], input: &[u8]) -> Ran {
+    fn run(&self, arguments: &[&[u8]], input: &[u8]) -> CommandOutput {
         let mut child = self.command(arguments).spawn().unwrap();
         // The process may have exited without reading its stdin.
         let _unread = child.stdin.take().unwrap().write_all(input);
         let output = child.wait_with_output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ran {
+        CommandOutput {
             code: output.status.code().unwrap(),
             out: text(&output.stdout),
             err: text(&output.stderr),
@@ -96,7 +96,7 @@ impl Cluster {
     }
 
     /// Runs `kv` with the arguments in `line`, which is split on spaces without any quoting.
-    fn kv(&self, line: &str) -> Ran {
+    fn kv(&self, line: &str) -> CommandOutput {
         self.run(&words(line), b"")
     }
 
@@ -117,7 +117,7 @@ impl Cluster {
     }
 }
 
-impl Ran {
+impl CommandOutput {
     #[track_caller]
     fn ok(self) -> String {
         assert_eq!(self.code, 0, "{self:?}");

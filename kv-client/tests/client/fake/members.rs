@@ -9,10 +9,10 @@ use super::store::{Store, refusal};
 /// An admin operation received by a fake node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminOperation {
-    Stand { node: u64, standing: v1::Standing },
+    SetMemberState { node: u64, standing: v1::Standing },
     Plan { shard: u64, epoch: u64, nodes: Vec<u64> },
     Split { shard: u64, epoch: u64 },
-    Lead { shard: u64, to: u64 },
+    TransferLeader { shard: u64, to: u64 },
 }
 
 /// The progress of a shard's planned replica change in the fake cluster.
@@ -65,7 +65,7 @@ impl Store {
     pub fn take_operation(&mut self, node: u64, operation: AdminOperation) -> Result<(), Box<v1::ErrorDetail>> {
         self.members.operations.push((node, operation.clone()));
 
-        if let AdminOperation::Lead { shard, .. } = operation {
+        if let AdminOperation::TransferLeader { shard, .. } = operation {
             let leader = *self.leaders.get(&shard).unwrap_or(&1);
             if leader != node {
                 let refused = refusal(v1::ErrorKind::NotOwner, "another node leads");
@@ -77,13 +77,13 @@ impl Store {
         }
 
         match operation {
-            AdminOperation::Stand { node, standing } => {
+            AdminOperation::SetMemberState { node, standing } => {
                 self.map.standings.retain(|known| known.node != node);
                 if standing != v1::Standing::Active {
                     self.map.standings.push(v1::NodeStanding { node, standing: standing.into() });
                 }
             }
-            AdminOperation::Lead { shard, to } => {
+            AdminOperation::TransferLeader { shard, to } => {
                 self.leaders.insert(shard, to);
             }
             AdminOperation::Plan { shard, epoch, nodes } => {

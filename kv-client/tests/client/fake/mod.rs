@@ -13,7 +13,7 @@ use kv_proto::v1;
 
 pub use members::{AdminOperation, Stage};
 pub use node::Node;
-pub use store::{Plan, Store};
+pub use store::{Store, WriteFault};
 
 /// A fake cluster of a few nodes, each of which initially holds a replica of every shard.
 pub struct Cluster {

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Code, Request, Response, Status, Streaming, transport::Server};
 
-use super::{Shared, members::AdminOperation, store::Verdict};
+use super::{Shared, members::AdminOperation, store::Reaction};
 
 pub struct Node {
     pub id: u64,
@@ -189,11 +189,11 @@ impl Service {
                     for op in batch.ops {
                         let id = op.id;
                         match store.take(self.id, op) {
-                            Verdict::Answer(result) => {
+                            Reaction::Answer(result) => {
                                 results.push(v1::Result { id, denied: false, result: Some(result) })
                             }
-                            Verdict::Silence => {}
-                            Verdict::Break => breaks = true,
+                            Reaction::Silence => {}
+                            Reaction::Break => breaks = true,
                         }
                     }
                     if breaks {
@@ -264,7 +264,7 @@ impl Cluster for Service {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
-        self.admin_operation(AdminOperation::Lead { shard: request.shard, to: request.to })?;
+        self.admin_operation(AdminOperation::TransferLeader { shard: request.shard, to: request.to })?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -273,7 +273,7 @@ impl Cluster for Service {
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
         let request = request.into_inner();
-        self.admin_operation(AdminOperation::Stand { node: request.node, standing: request.standing() })?;
+        self.admin_operation(AdminOperation::SetMemberState { node: request.node, standing: request.standing() })?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -317,7 +317,7 @@ impl Cluster for Service {
 impl Service {
     fn admin_operation(&self, operation: AdminOperation) -> Result<(), Status> {
         let mut store = self.store.lock();
-        if store.members.released.contains(&self.id) && !matches!(operation, AdminOperation::Lead { .. }) {
+        if store.members.released.contains(&self.id) && !matches!(operation, AdminOperation::TransferLeader { .. }) {
             return Err(Status::unimplemented(""));
         }
         store.take_operation(self.id, operation).map_err(|detail| {

@@ -14,7 +14,7 @@ use super::members::Members;
 
 /// A fault to inject into the next write.
 #[derive(Clone, Debug)]
-pub enum Plan {
+pub enum WriteFault {
     /// Rejects the write with the given error.
     Refuse(v1::ErrorDetail),
     /// Applies the write, then closes the stream without responding.
@@ -29,12 +29,12 @@ pub enum Plan {
 
 /// A client operation received by a fake node, recorded for later assertions.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ReceivedOp {
     pub node: u64,
     pub op: v1::Op,
 }
 
-impl Seen {
+impl ReceivedOp {
     /// Returns the write's session stamp (its idempotency key) as `(session, sequence, floor)`, or `None` if the
     /// operation is not a put or delete with a session.
     pub fn stamp(&self) -> Option<(u64, u64, u64)> {
@@ -48,7 +48,7 @@ impl Seen {
 }
 
 /// How a fake node reacts to an operation: it responds, stays silent or closes the stream.
-pub enum Verdict {
+pub enum Reaction {
     Answer(Answer),
     Silence,
     Break,
@@ -75,11 +75,11 @@ pub struct Store {
     pub leaders: BTreeMap<u64, u64>,
     /// Ids of the nodes that have stopped processing messages from their batch streams.
     pub frozen: BTreeSet<u64>,
-    pub plans: VecDeque<Plan>,
+    pub plans: VecDeque<WriteFault>,
     /// If set, gets of this key never receive a response.
     pub silent_key: Option<Bytes>,
     /// Every client operation received, in arrival order.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<ReceivedOp>,
     /// Number of operations in each batch message received.
     pub messages: Vec<usize>,
     /// Scripted responses for upcoming watch streams, one list per stream. When the queue is empty, nodes report
@@ -131,7 +131,7 @@ impl Store {
 
     /// Returns the session stamps of all writes received, as `(session, sequence, floor)`.
     pub fn stamps(&self) -> Vec<(u64, u64, u64)> {
-        self.seen.iter().filter_map(Seen::stamp).collect()
+        self.seen.iter().filter_map(ReceivedOp::stamp).collect()
     }
 
     /// Returns the durability requested by each put received, in arrival order.
@@ -165,16 +165,16 @@ impl Store {
     }
 
     /// Records and handles a client operation received by `node`, applying any injected fault.
-    pub fn take(&mut self, node: u64, op: v1::Op) -> Verdict {
-        self.seen.push(Seen { node, op: op.clone() });
+    pub fn take(&mut self, node: u64, op: v1::Op) -> Reaction {
+        self.seen.push(ReceivedOp { node, op: op.clone() });
         if matches!(&op.operation, Some(Operation::Get(get)) if Some(&get.key) == self.silent_key.as_ref()) {
-            return Verdict::Silence;
+            return Reaction::Silence;
         }
         if matches!(op.operation, Some(Operation::AwaitMessages(_))) {
-            return Verdict::Silence;
+            return Reaction::Silence;
         }
         if let (Some(Operation::Snapshot(request)), Some(answer)) = (&op.operation, &mut self.snapshots) {
-            return Verdict::Answer(answer(ShardId(op.shard), request.action.as_ref().expect("an action")));
+            return Reaction::Answer(answer(ShardId(op.shard), request.action.as_ref().expect("an action")));
         }
 
         let leader = *self.leaders.get(&op.shard).unwrap_or(&1);
@@ -182,21 +182,21 @@ impl Store {
             let mut detail = refusal(v1::ErrorKind::NotOwner, "another node leads");
             detail.leader = leader;
             detail.row = self.map.shards.iter().find(|row| row.shard == op.shard).cloned();
-            return Verdict::Answer(Answer::Error(detail));
+            return Reaction::Answer(Answer::Error(detail));
         }
         let is_write = matches!(op.operation, Some(Operation::Put(_) | Operation::Delete(_)));
         match if is_write { self.plans.pop_front() } else { None } {
-            None => Verdict::Answer(self.apply(op)),
-            Some(Plan::Refuse(detail)) => Verdict::Answer(Answer::Error(detail)),
-            Some(Plan::ApplyThenBreak) => {
+            None => Reaction::Answer(self.apply(op)),
+            Some(WriteFault::Refuse(detail)) => Reaction::Answer(Answer::Error(detail)),
+            Some(WriteFault::ApplyThenBreak) => {
                 self.apply(op);
-                Verdict::Break
+                Reaction::Break
             }
-            Some(Plan::Break) => Verdict::Break,
-            Some(Plan::Silence) => Verdict::Silence,
-            Some(Plan::ExpireSessions) => {
+            Some(WriteFault::Break) => Reaction::Break,
+            Some(WriteFault::Silence) => Reaction::Silence,
+            Some(WriteFault::ExpireSessions) => {
                 self.sessions.clear();
-                Verdict::Answer(self.apply(op))
+                Reaction::Answer(self.apply(op))
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::{
     checkpoint::{
         format::{
             FileFooter, FileKind,
-            file_reader::{FileEnd, read_end},
+            file_reader::{FileTrailer, read_end},
             file_writer::{UNFINISHED_SUFFIX, parse_file_name},
             stored_index::StateSize,
         },
@@ -157,7 +157,7 @@ pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Res
     Ok(content)
 }
 
-fn chain_to(ends: &[FileEnd], newest: usize) -> Option<Chain> {
+fn chain_to(ends: &[FileTrailer], newest: usize) -> Option<Chain> {
     let mut files = Vec::new();
     let mut next = Some(newest);
     while let Some(end) = next.and_then(|next| ends.get(next)) {

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     checkpoint::{
         job::FileDescription,
-        step::{CorruptFile, Slice, StepReport},
+        step::{CorruptFile, StepBudget, StepReport},
     },
     model::types::ReplicaId,
     storage::{
@@ -121,7 +121,7 @@ impl ClosingFile {
         }
 
         let reader = self.reader.as_mut().expect("it was opened above");
-        let mut slice = Slice::default();
+        let mut slice = StepBudget::default();
         let is_end = reader.skip(files, &mut slice)?;
         slice.report(step);
         Ok(is_end)

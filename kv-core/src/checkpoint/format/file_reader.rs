@@ -14,7 +14,7 @@ use crate::{
             stored_index::{StateSize, StoredIndex},
         },
         job::FileDescription,
-        step::{CorruptFile, Slice},
+        step::{CorruptFile, StepBudget},
     },
     model::codec::{CodecError, Reader},
     storage::{
@@ -34,14 +34,14 @@ const FOOTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// A checkpoint file's footer and description, read without reading the rest of the file.
 #[derive(Clone, Debug)]
-pub(crate) struct FileEnd {
+pub(crate) struct FileTrailer {
     pub(crate) description: FileDescription,
     pub(crate) footer: FileFooter,
     footer_offset: u64,
 }
 
 /// Reads and validates the tail and footer of a checkpoint file.
-pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileEnd, CorruptFile> {
+pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileTrailer, CorruptFile> {
     let path = format!("{directory}/{name}");
     let damaged = |what: CodecError| CorruptFile(format!("{path}: {what}"));
     let size = files.size_of(&path).map_err(|error| unreadable(&path, &error))?;
@@ -63,13 +63,13 @@ pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) 
     }
     let footer = decode_file_footer(footer).map_err(damaged)?;
     let description = FileDescription { name: name.to_owned(), bytes: size, hash: tail.hash };
-    Ok(FileEnd { description, footer, footer_offset: tail.footer_offset })
+    Ok(FileTrailer { description, footer, footer_offset: tail.footer_offset })
 }
 
 /// Reads a checkpoint file's records sequentially, and verifies the file at the end.
 pub(crate) struct FileReader {
     path: String,
-    end: FileEnd,
+    end: FileTrailer,
     /// The file offset of the next disk read.
     offset: u64,
     hasher: XxHash3_128,
@@ -119,7 +119,7 @@ impl FileReader {
         Ok(reader)
     }
 
-    pub(crate) fn end(&self) -> &FileEnd {
+    pub(crate) fn end(&self) -> &FileTrailer {
         &self.end
     }
 
@@ -131,7 +131,7 @@ impl FileReader {
 
     /// Reads and discards records until the work budget `slice` is used up. Returns `true` once the end is reached and
     /// the file is verified.
-    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut Slice) -> Result<bool, CorruptFile> {
+    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut StepBudget) -> Result<bool, CorruptFile> {
         while !slice.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
             slice.count(&key, value.as_deref());

@@ -12,7 +12,7 @@ use crate::{
             file_reader::FileReader,
             stored_index::{StateSize, StoredIndex},
         },
-        step::{CorruptFile, Slice},
+        step::{CorruptFile, StepBudget},
     },
     model::types::Digest,
     state::record::{Footer, StateHeader, digest::RecordSum},
@@ -88,7 +88,7 @@ impl MergedReader {
     pub(crate) fn slice(
         &mut self,
         files: &mut dyn FileSource,
-        slice: &mut Slice,
+        slice: &mut StepBudget,
         live: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, CorruptFile> {
         let mut records = Vec::new();
@@ -102,7 +102,7 @@ impl MergedReader {
     pub(crate) fn slice_with_tombstones(
         &mut self,
         files: &mut dyn FileSource,
-        slice: &mut Slice,
+        slice: &mut StepBudget,
         records: &mut Vec<(Bytes, Option<Bytes>)>,
     ) -> Result<bool, CorruptFile> {
         while !slice.is_full() {

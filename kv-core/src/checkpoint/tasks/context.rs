@@ -14,7 +14,7 @@ use crate::{
             set_directory, set_numbers,
         },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
-        step::{SLICE_RECORDS_MAX, Slice, StepReport, TaskError},
+        step::{SLICE_RECORDS_MAX, StepBudget, StepReport, TaskError},
         transfer::{offers::Offers, staging::Stagings},
     },
     model::types::{Digest, LogIndex, ReplicaId},
@@ -125,8 +125,8 @@ impl WorkerContext {
     }
 
     /// Returns a fresh work budget for one step.
-    pub(crate) fn slice(&self) -> Slice {
-        Slice::of(self.slice_records_max)
+    pub(crate) fn slice(&self) -> StepBudget {
+        StepBudget::of(self.slice_records_max)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
         chain::{confirmed::record_confirmed, read_set_content, replica_files::ReplicaFiles, staging_directory},
         format::{merged_reader::MergedReader, stored_index::StateSize},
         job::{CheckpointEvent, Manifest},
-        step::{CorruptFile, Progress, Slice, StepReport, TaskError},
+        step::{CorruptFile, Progress, StepBudget, StepReport, TaskError},
     },
     model::types::ReplicaId,
     state::record::digest::RecordSum,
@@ -62,7 +62,7 @@ impl StagingVerificationTask {
         store: &dyn FileTrees,
         stagings: &mut Stagings,
         known: Option<&ReplicaFiles>,
-        mut slice: Slice,
+        mut slice: StepBudget,
         step: &mut StepReport,
     ) -> Result<Progress, TaskError> {
         let Some(staging) = stagings.directories.get_mut(&self.id()) else {

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::model::{
     shard_map::{
         ADDRESS_BYTES_MAX, Arc, NodeDescription, ReplicaPlace, ShardMap, ShardRow,
+        bucket_index::BucketIndex,
         changes::{MapChanges, MapHistory},
-        directory::BucketIndex,
     },
     types::{Epoch, META_SHARD, MapVersion, NodeId, Position, ReplicaId, ShardId},
 };

@@ -4,9 +4,9 @@
 //! Invariant: a [`ShardMap`] is never authoritative. It is only a routing hint. A shard's own replicated state
 //! determines which keys it owns, and the shard checks the arc and epoch whenever it applies a write or serves a read.
 
+mod bucket_index;
 mod changes;
 mod checked;
-mod directory;
 mod hosts;
 pub mod members;
 pub(super) mod rows;

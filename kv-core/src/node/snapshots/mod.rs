@@ -116,7 +116,7 @@ impl Snapshots {
                 self.open(Caller { request, range, user, since: now, deadline }, shard, scope)
             }
             SnapshotRequest::Renew(id) => return scope.answer(request, self.tables.renew(id, now)),
-            SnapshotRequest::GiveWay(id, user) => {
+            SnapshotRequest::RenewEvictable(id, user) => {
                 self.tables.renew_as_evictable(id, user, now).map(|table| scope.answer(request, table))
             }
             SnapshotRequest::Close(id, user) => {

@@ -24,14 +24,14 @@ use crate::{
 /// Tracks the scans for records left over from splits, in the shards that this node leads.
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
-    searches: BTreeMap<ShardId, Search>,
+    searches: BTreeMap<ShardId, LeftoverScan>,
     /// Replicas for which the checkpoint thread is currently reading a slice. A new search waits for that read, so that
     /// it doesn't mistake the result for its own.
     reading: BTreeSet<ReplicaId>,
 }
 
 #[derive(Debug)]
-struct Search {
+struct LeftoverScan {
     /// The search covers the splits that were settled up to this log index.
     since: LogIndex,
     /// The leader's term when the search started. Commands proposed in an earlier term may have been lost.
@@ -47,7 +47,7 @@ impl Leftovers {
         let since = leader.state().map_or(LogIndex(0), |state| state.header().strays_since);
         let is_begun = self.searches.get(&shard).is_some_and(|search| search.since == since);
         if since > LogIndex(0) && !is_begun && !self.reading.contains(&leader.id()) && leader.has_inserted(since) {
-            self.searches.insert(shard, Search { since, term: leader.term(), next: Some(Bytes::new()) });
+            self.searches.insert(shard, LeftoverScan { since, term: leader.term(), next: Some(Bytes::new()) });
         }
     }
 

@@ -354,9 +354,11 @@ fn a_small_range_opens_at_once_and_a_large_one_after_the_checkpoint_that_its_ref
 fn a_refusal_at_any_node_ends_one_abandoned_snapshot_and_none_that_is_in_use() {
     let mut fixture = Fixture::new();
     let tables: Vec<_> = (0..64).map(|_| fixture.open(ADA).unwrap()).collect();
-    assert!(fixture.call(fixture.coordinator, SnapshotRequest::GiveWay(tables[0].id, BOB)).unwrap_err().is_denial());
+    assert!(
+        fixture.call(fixture.coordinator, SnapshotRequest::RenewEvictable(tables[0].id, BOB)).unwrap_err().is_denial()
+    );
     for table in &tables[1..4] {
-        fixture.call(fixture.coordinator, SnapshotRequest::GiveWay(table.id, ADA)).unwrap();
+        fixture.call(fixture.coordinator, SnapshotRequest::RenewEvictable(table.id, ADA)).unwrap();
     }
     fixture.renew(&tables[1]);
     fixture.cluster.run_ticks(TICKS_IN_A_SECOND);

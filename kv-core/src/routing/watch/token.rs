@@ -32,12 +32,12 @@ pub struct WatchToken {
     /// Whether the initial listing is still in progress, meaning that `News::Synced` has not been delivered yet.
     pub(super) is_listing: bool,
     /// The watch's position in each hash ring arc. Never empty, and the arcs are adjacent and in ascending order.
-    pub(super) places: Vec<Place>,
+    pub(super) places: Vec<ArcPosition>,
 }
 
 /// A watch's position in one arc of the hash ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ArcPosition {
     pub(super) arc: Arc,
     /// The shard to query for the arc's next changes, or 0 if it must be looked up in the shard map.
     pub(super) shard: ShardId,
@@ -51,7 +51,7 @@ impl WatchToken {
     #[must_use]
     pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
         let is_listing = unlisted.is_some();
-        let place = Place { arc: range.arc(), shard: ShardId(0), after: Some(after), generation: None, unlisted };
+        let place = ArcPosition { arc: range.arc(), shard: ShardId(0), after: Some(after), generation: None, unlisted };
         Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, places: vec![place] }
     }
 
@@ -119,7 +119,7 @@ impl WatchToken {
         put_varint(&mut out, self.places[0].arc.first.0);
         put_varint(&mut out, self.places.len() as u64);
 
-        for Place { arc, shard, after, generation, unlisted } in &self.places {
+        for ArcPosition { arc, shard, after, generation, unlisted } in &self.places {
             put_u64(&mut out, arc.last.0);
             put_varint(&mut out, shard.0);
             put_u8(
@@ -172,7 +172,7 @@ impl WatchToken {
                 return Err(NO_TOKEN);
             }
             first = arc.last.0.checked_add(1);
-            places.push(Place { arc, shard, after, generation, unlisted });
+            places.push(ArcPosition { arc, shard, after, generation, unlisted });
         }
 
         reader.finish()?;

@@ -184,7 +184,7 @@ pub(crate) fn method_of(operation: &Operation) -> Method {
             SnapshotRequest::Page(..) => Method::Page,
             SnapshotRequest::Open(..)
             | SnapshotRequest::Renew(_)
-            | SnapshotRequest::GiveWay(..)
+            | SnapshotRequest::RenewEvictable(..)
             | SnapshotRequest::Close(..) => Method::Snapshot,
         },
         Operation::OpenSession(..) => Method::OpenSession,

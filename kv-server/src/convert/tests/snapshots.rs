@@ -22,7 +22,7 @@ pub(super) fn requests() -> [SnapshotRequest; 6] {
     [
         SnapshotRequest::Open(KeyRange::prefix(b"a/"), UserId::NOBODY),
         SnapshotRequest::Renew(ID),
-        SnapshotRequest::GiveWay(ID, UserId::NOBODY),
+        SnapshotRequest::RenewEvictable(ID, UserId::NOBODY),
         SnapshotRequest::Close(ID, UserId::NOBODY),
         SnapshotRequest::Get(ID, Key::new("a/1").unwrap()),
         SnapshotRequest::Page(ID, page_request()),

@@ -3,7 +3,7 @@
 mod accounts;
 mod changes;
 mod command_line;
-mod ends;
+mod expiry;
 mod readers;
 mod rights;
 mod snapshots;

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{CheckResults, Counterexample, Status, Verdict, appends::Anomaly, formatting};
 use crate::history::{
-    Answer, Call, End, Operation,
+    Answer, Call, Operation, OperationOutcome,
     run::{Run, RunEventData},
     transactions::Step,
 };
@@ -51,24 +51,24 @@ impl Counts {
         counts
     }
 
-    fn add(&mut self, end: End) {
+    fn add(&mut self, end: OperationOutcome) {
         self.operations += 1;
         match end {
-            End::Ok => self.ok += 1,
-            End::Fail => self.fail += 1,
-            End::Info => self.unknown += 1,
+            OperationOutcome::Ok => self.ok += 1,
+            OperationOutcome::Fail => self.fail += 1,
+            OperationOutcome::Info => self.unknown += 1,
         }
     }
 }
 
 /// Classifies an operation's outcome as succeeded, failed or unknown.
 #[must_use]
-pub fn outcome_of(operation: &Operation) -> End {
+pub fn outcome_of(operation: &Operation) -> OperationOutcome {
     match operation.answer() {
-        None => End::Info,
-        Some(Answer::Failed { outcome: kv_core::error::Outcome::Unknown, .. }) => End::Info,
-        Some(Answer::Failed { .. }) => End::Fail,
-        Some(_) => End::Ok,
+        None => OperationOutcome::Info,
+        Some(Answer::Failed { outcome: kv_core::error::Outcome::Unknown, .. }) => OperationOutcome::Info,
+        Some(Answer::Failed { .. }) => OperationOutcome::Fail,
+        Some(_) => OperationOutcome::Ok,
     }
 }
 

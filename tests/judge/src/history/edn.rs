@@ -20,7 +20,7 @@ use std::{
 use kv_core::{command::Condition, error::Outcome, types::Revision};
 
 use super::{
-    Answer, Call, Consistency, End, History, Moment, Name, Operation, Previous,
+    Answer, Call, Consistency, History, Moment, Name, Operation, OperationOutcome, Previous,
     run::Run,
     transactions::{Element, Step, Transaction},
 };
@@ -70,9 +70,9 @@ pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<(
         }
         let kind = match end {
             _ if is_call => ":invoke",
-            End::Ok => ":ok",
-            End::Fail => ":fail",
-            End::Info => ":info",
+            OperationOutcome::Ok => ":ok",
+            OperationOutcome::Fail => ":fail",
+            OperationOutcome::Info => ":info",
         };
         if kind == ":ok" || kind == ":fail" {
             free.insert(process_of[place]);
@@ -94,11 +94,13 @@ fn is_shown(operation: &Operation, key: Option<&Name>) -> bool {
     !is_old && operation.call.key().is_some_and(is_asked)
 }
 
-fn end(operation: &Operation) -> End {
+fn end(operation: &Operation) -> OperationOutcome {
     match operation.answer() {
-        None | Some(Answer::Accepted { .. } | Answer::Failed { outcome: Outcome::Unknown, .. }) => End::Info,
-        Some(Answer::Failed { .. }) => End::Fail,
-        Some(_) => End::Ok,
+        None | Some(Answer::Accepted { .. } | Answer::Failed { outcome: Outcome::Unknown, .. }) => {
+            OperationOutcome::Info
+        }
+        Some(Answer::Failed { .. }) => OperationOutcome::Fail,
+        Some(_) => OperationOutcome::Ok,
     }
 }
 
@@ -155,7 +157,7 @@ fn steps(transaction: &Transaction, is_call: bool) -> String {
     };
     let steps = transaction.steps.iter().map(|step| match step {
         Step::Append(key, element) => format!("[:append {} {}]", text(key), word(element)),
-        Step::Read(key, _) if is_call || transaction.end() != End::Ok => format!("[:r {} nil]", text(key)),
+        Step::Read(key, _) if is_call || transaction.end() != OperationOutcome::Ok => format!("[:r {} nil]", text(key)),
         Step::Read(key, list) => {
             format!("[:r {} [{}]]", text(key), list.iter().map(word).collect::<Vec<_>>().join(" "))
         }

@@ -75,7 +75,7 @@ impl Moment {
 
 /// The outcome of an operation, in Jepsen's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum OperationOutcome {
     /// The operation took effect.
     Ok,
     /// The operation did not take effect.

@@ -15,7 +15,7 @@ use std::{
 };
 
 use super::{
-    Answer, Call, End, Moment, Stamp,
+    Answer, Call, Moment, OperationOutcome, Stamp,
     json::Writer,
     run::{RunEvent, RunEventData, RunMetadata},
     transactions::Step,
@@ -100,7 +100,7 @@ impl Recorder {
     }
 
     /// Records the outcome of a transaction, along with the lists that it read.
-    pub fn complete_transaction(&self, call: PendingCall, end: End, steps: &[Step]) {
+    pub fn complete_transaction(&self, call: PendingCall, end: OperationOutcome, steps: &[Step]) {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let written = state.writer.complete_transaction(call.id, end, steps, at);

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::{End, Moment, Name};
+use super::{Moment, Name, OperationOutcome};
 
 /// Maximum number of list elements to display. Longer lists are shortened to their last elements.
 const ELEMENTS_SHOWN_MAX: usize = 8;
@@ -22,7 +22,7 @@ pub struct Transaction {
     /// When the client invoked the transaction.
     pub invoked: Moment,
     /// When the transaction completed and with what outcome, or `None` if there was no response.
-    pub completed: Option<(Moment, End)>,
+    pub completed: Option<(Moment, OperationOutcome)>,
     /// The transaction's reads and appends, in order.
     pub steps: Vec<Step>,
 }
@@ -32,7 +32,7 @@ pub struct Transaction {
 pub enum Step {
     /// Appends an element to a key's list.
     Append(Name, Element),
-    /// Reads a key's list. The list is only meaningful if the transaction's outcome is [`End::Ok`].
+    /// Reads a key's list. The list is only meaningful if the transaction's outcome is [`OperationOutcome::Ok`].
     Read(Name, Vec<Element>),
 }
 
@@ -48,8 +48,8 @@ pub enum Element {
 impl Transaction {
     /// Returns the transaction's outcome, which is unknown if there was no response.
     #[must_use]
-    pub fn end(&self) -> End {
-        self.completed.map_or(End::Info, |(_, end)| end)
+    pub fn end(&self) -> OperationOutcome {
+        self.completed.map_or(OperationOutcome::Info, |(_, end)| end)
     }
 
     /// Replaces the steps with those of a successful response, which include the lists that were read. Fails if they
@@ -74,9 +74,9 @@ impl Transaction {
             None => format!("client {} at {:.3} s", self.client, self.invoked.micros as f64 / 1e6),
         };
         let outcome = match self.end() {
-            End::Ok => "committed",
-            End::Fail => "failed",
-            End::Info => "outcome unknown",
+            OperationOutcome::Ok => "committed",
+            OperationOutcome::Fail => "failed",
+            OperationOutcome::Info => "outcome unknown",
         };
         format!("T{} ({origin}, {outcome})", self.id)
     }
@@ -86,7 +86,7 @@ impl Transaction {
     pub fn describe_steps(&self) -> Vec<String> {
         let words = self.steps.iter().map(|step| match step {
             Step::Append(key, element) => format!("append {element} to {key}"),
-            Step::Read(key, list) if self.end() == End::Ok => format!("read {key} = {}", shown(list)),
+            Step::Read(key, list) if self.end() == OperationOutcome::Ok => format!("read {key} = {}", shown(list)),
             Step::Read(key, _) => format!("read {key}"),
         });
         words.collect()

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The settings and results of one chaos run, stored as one line in `chaos.jsonl`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Line {
+pub struct ChaosRunRecord {
     /// The date of the run in UTC, for example 2026-11-21.
     pub date: String,
     /// The version of the server under test.
@@ -39,7 +39,7 @@ pub struct Line {
 ///
 /// # Errors
 /// Returns the number of the first invalid line, and the reason it is invalid.
-pub fn read_all(text: &str) -> Result<Vec<Line>, String> {
+pub fn read_all(text: &str) -> Result<Vec<ChaosRunRecord>, String> {
     let lines = text.lines().enumerate();
     lines.map(|(at, line)| serde_json::from_str(line).map_err(|error| format!("line {}: {error}", at + 1))).collect()
 }
@@ -61,7 +61,7 @@ pub struct Sum {
 
 impl Sum {
     /// Computes the totals of the given runs.
-    pub fn of<'a>(lines: impl IntoIterator<Item = &'a Line>) -> Self {
+    pub fn of<'a>(lines: impl IntoIterator<Item = &'a ChaosRunRecord>) -> Self {
         let mut sum = Self::default();
         for line in lines {
             sum.runs += 1;

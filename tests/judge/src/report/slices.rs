@@ -3,7 +3,7 @@
 use super::axis::Axis;
 use crate::{
     checkers::text::outcome_of,
-    history::{End, run::Run},
+    history::{OperationOutcome, run::Run},
 };
 
 /// Number of time slices that a run is divided into. Each slice is a few pixels wide.
@@ -44,16 +44,16 @@ impl Slices {
         let transactions = run.transactions.iter().map(|transaction| (transaction.invoked, transaction.completed));
         for (invoked, completed) in operations.chain(transactions) {
             // An operation without a response is counted in the slice where it was invoked.
-            let (at, end) = completed.unwrap_or((invoked, End::Info));
+            let (at, end) = completed.unwrap_or((invoked, OperationOutcome::Info));
             let place = usize::try_from(at.micros / slice_micros).unwrap_or(usize::MAX).min(all.len() - 1);
             match end {
-                End::Ok => {
+                OperationOutcome::Ok => {
                     all[place].ok += 1;
                     spans[place].push(at.micros.saturating_sub(invoked.micros));
                     answered.push(at.micros);
                 }
-                End::Fail => all[place].fail += 1,
-                End::Info => all[place].unknown += 1,
+                OperationOutcome::Fail => all[place].fail += 1,
+                OperationOutcome::Info => all[place].unknown += 1,
             }
         }
 

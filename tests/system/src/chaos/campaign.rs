@@ -10,10 +10,10 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use kv_judge::records::chaos::{Line, Sum, read_all};
+use kv_judge::records::chaos::{ChaosRunRecord, Sum, read_all};
 
 /// Appends the record of a run to the campaign file at `path`, creating the file if necessary.
-pub(crate) fn add(path: &Path, line: &Line) -> Result<(), String> {
+pub(crate) fn add(path: &Path, line: &ChaosRunRecord) -> Result<(), String> {
     let named = |error: std::io::Error| format!("{}: {error}", path.display());
     let text = serde_json::to_string(line).map_err(|error| error.to_string())?;
     let mut file = File::options().create(true).append(true).open(path).map_err(named)?;
@@ -75,9 +75,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("campaign.jsonl");
         let faults = BTreeMap::from([("kill".to_owned(), 3)]);
-        let line = Line { secs: 120, operations: 10, faults, ..Line::default() };
+        let line = ChaosRunRecord { secs: 120, operations: 10, faults, ..ChaosRunRecord::default() };
         add(&path, &line).unwrap();
-        add(&path, &Line { violations: vec!["lost".to_owned()], ..line }).unwrap();
+        add(&path, &ChaosRunRecord { violations: vec!["lost".to_owned()], ..line }).unwrap();
         let sum = sum(&path).unwrap();
         assert_eq!(sum, "2 runs, 4 minutes, 20 operations, 6 faults (6 kill), 1 runs with violations");
     }

@@ -13,8 +13,8 @@ use kv_judge::{
         self, CheckResults,
         outcome::{Kind, Outcome},
     },
-    history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
-    records::chaos::Line,
+    history::{Answer, Name, OperationOutcome, index::Index, run::Run, transactions::Step},
+    records::chaos::ChaosRunRecord,
     report,
 };
 
@@ -103,14 +103,14 @@ impl Report {
         }
     }
 
-    fn line(&self, options: &Options, nemeses: &[Nemesis], world: &World) -> Line {
+    fn line(&self, options: &Options, nemeses: &[Nemesis], world: &World) -> ChaosRunRecord {
         // A campaign record has a single list of problems. Include inconclusive results, so that the run doesn't count
         // as clean.
         let is_of_store = |kind| matches!(kind, Kind::Violation | Kind::Slow | Kind::Undecided);
         let problems = self.outcome.problems.iter().filter(|problem| is_of_store(problem.kind));
         let setup = world.cluster.borrow().setup().clone();
         let now = campaign::now();
-        Line {
+        ChaosRunRecord {
             date: now.split('T').next().unwrap_or_default().to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             seed: options.seed,
@@ -205,9 +205,9 @@ fn answers(run: &Run) -> BTreeMap<String, u64> {
 
     for transaction in &run.transactions {
         let name = match transaction.end() {
-            End::Ok => "transaction/committed",
-            End::Fail => "transaction/NotApplied",
-            End::Info => "transaction/Unknown",
+            OperationOutcome::Ok => "transaction/committed",
+            OperationOutcome::Fail => "transaction/NotApplied",
+            OperationOutcome::Info => "transaction/Unknown",
         };
         *answers.entry(name.to_owned()).or_default() += 1;
     }
@@ -217,7 +217,7 @@ fn answers(run: &Run) -> BTreeMap<String, u64> {
 /// Returns whether `run` contains at least one acknowledged write from `workload`.
 fn has_acknowledged_write(workload: Workload, run: &Run) -> bool {
     if workload == Workload::Transactions {
-        let committed = run.transactions.iter().filter(|transaction| transaction.end() == End::Ok);
+        let committed = run.transactions.iter().filter(|transaction| transaction.end() == OperationOutcome::Ok);
         return committed.flat_map(|transaction| &transaction.steps).any(|step| matches!(step, Step::Append(..)));
     }
 

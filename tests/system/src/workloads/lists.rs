@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use kv_client::{Entry, Keys, Outcome, Result, Transaction, Txn};
 use kv_judge::history::{
-    End, Name,
+    Name, OperationOutcome,
     transactions::{Element, Step},
 };
 
@@ -67,12 +67,12 @@ impl Caller {
         let recorded = self.recorder.invoke_transaction(self.number(), steps);
         let result = self.send_steps(method, steps).await;
         let end = match &result {
-            Ok(_) => End::Ok,
-            Err(error) if error.outcome() == Outcome::NotApplied => End::Fail,
-            Err(_) => End::Info,
+            Ok(_) => OperationOutcome::Ok,
+            Err(error) if error.outcome() == Outcome::NotApplied => OperationOutcome::Fail,
+            Err(_) => OperationOutcome::Info,
         };
         self.recorder.complete_transaction(recorded, end, &result.unwrap_or_default());
-        end == End::Ok
+        end == OperationOutcome::Ok
     }
 
     async fn send_steps(&self, method: Method, steps: &[Step]) -> Result<Vec<Step>> {

@@ -15,7 +15,7 @@ use super::{
     interrupted::{ends, hanging},
     json,
     pruning::rewrite,
-    s3::{S3, Trouble, URL},
+    s3::{Fault, S3, URL},
     until,
 };
 use crate::cli_data::{PATIENCE, Running, words};
@@ -39,7 +39,7 @@ fn a_failed_run_is_reported_and_repeated_and_a_signal_ends_the_series() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.ok("put price high");
-    s3.trouble("PUT backups/", 1, Trouble::AnswersAtFirst(1, "403 Forbidden", "AccessDenied"));
+    s3.trouble("PUT backups/", 1, Fault::RespondAtFirst(1, "403 Forbidden", "AccessDenied"));
 
     let series = cluster.spawn(&format!("backup {URL} --every 1ms --keep 2 -o json"), None);
     let removed: Vec<_> = (0..4).map(|_| json(&series.line())["removed"].as_u64().unwrap()).collect();

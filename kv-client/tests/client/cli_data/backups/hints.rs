@@ -13,11 +13,11 @@ use super::{
     interrupted::hanging,
     json,
     pruning::{redate, rewrite},
-    s3::{S3, Trouble, URL},
+    s3::{Fault, S3, URL},
 };
-use crate::cli_data::Ran;
+use crate::cli_data::CommandOutput;
 
-impl Ran {
+impl CommandOutput {
     /// Finds the backtick-quoted command in stderr that contains `part`, and returns it without the leading `kv`.
     #[track_caller]
     fn command(&self, part: &str) -> &str {
@@ -293,7 +293,7 @@ fn the_hints_on_protection_and_pruning_remove_only_what_they_name() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.ok("put a protected");
-    s3.trouble("PUT protected/", 0, Trouble::Refuses);
+    s3.trouble("PUT protected/", 0, Fault::Reject);
     let unprotected = cluster.kv(&format!("backup {URL} --protect"));
     s3.heal();
     cluster.ok(&unprotected.command("protect").replace("URL", URL));

@@ -13,11 +13,11 @@ use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
 use tonic::transport::Endpoint;
 
-use super::s3::{S3, Trouble, URL};
+use super::s3::{Fault, S3, URL};
 use crate::cli_data::{Cluster, Running, json, until};
 
 pub(super) fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
-    s3.trouble(request, after, Trouble::Hangs);
+    s3.trouble(request, after, Fault::Hang);
     let running = cluster.spawn(&format!("{command} {URL}"), None);
     until(|| s3.is_troubled());
     running
@@ -196,7 +196,7 @@ fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
     cluster.ok(&format!("backup {URL}"));
     cluster.ok("put order new");
 
-    s3.trouble("GET files/", 0, Trouble::Hangs);
+    s3.trouble("GET files/", 0, Fault::Hang);
     let mut job = unshare();
     job.args([env!("CARGO_BIN_EXE_kv"), "restore", URL, "--prefix=", "--yes", "--endpoints", &cluster.nodes.url()]);
     let child = job.envs(cluster.variables.clone()).spawn().unwrap();
@@ -283,7 +283,7 @@ fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
     }
     assert_eq!(s3.count("running/"), 0);
 
-    s3.trouble("PUT ", 0, Trouble::Refuses);
+    s3.trouble("PUT ", 0, Fault::Reject);
     let read_only = new.kv(&format!("restore {URL}"));
     assert_eq!(read_only.code, 0, "{read_only:?}");
     assert!(read_only.err.contains("could remove this backup"), "{read_only:?}");

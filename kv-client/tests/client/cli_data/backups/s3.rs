@@ -16,21 +16,21 @@ use super::Cluster;
 pub(super) const URL: &str = "s3://bucket/kv";
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Trouble {
-    Refuses,
-    Hangs,
+pub(super) enum Fault {
+    Reject,
+    Hang,
     /// Responds with the given HTTP status and S3 error code.
-    Answers(&'static str, &'static str),
+    Respond(&'static str, &'static str),
     /// Responds to the first N matching requests with the given HTTP status and S3 error code.
-    AnswersAtFirst(usize, &'static str, &'static str),
+    RespondAtFirst(usize, &'static str, &'static str),
     /// Executes the first N matching requests, but closes the connection without responding.
-    LosesAnswer(usize),
+    LoseResponse(usize),
     /// Responds to the first N matching requests with 503 Service Unavailable.
-    IsBusy(usize),
+    Busy(usize),
     /// Ignores the first N matching requests, leaving the connection open without ever responding.
-    Swallows(usize),
+    Ignore(usize),
     /// Truncates the responses to the first N matching requests by closing the connection after the headers.
-    BreaksOff(usize),
+    TruncateResponse(usize),
 }
 
 /// Configuration of the mock S3 bucket.
@@ -61,7 +61,7 @@ struct State {
     /// The HTTP request line of every request received so far.
     requests: Vec<String>,
     bucket: Bucket,
-    trouble: Option<(String, usize, Trouble)>,
+    trouble: Option<(String, usize, Fault)>,
     is_troubled: bool,
 }
 
@@ -100,7 +100,7 @@ impl S3 {
 
     /// Injects a fault into requests that start with `request` (for example `PUT files/`), after letting the first
     /// `after` of them through.
-    pub(super) fn trouble(&self, request: &str, after: usize, trouble: Trouble) {
+    pub(super) fn trouble(&self, request: &str, after: usize, trouble: Fault) {
         let mut state = self.state.lock().unwrap();
         state.trouble = Some((request.to_owned(), after, trouble));
         state.is_troubled = false;
@@ -160,26 +160,26 @@ impl S3 {
         state.requests.extend(head.lines().next().map(str::to_owned));
         let trouble = state.next_trouble(&head);
         let (status, body) = match trouble {
-            Some(Trouble::Refuses) => error("403 Forbidden", "AccessDenied"),
-            Some(Trouble::Answers(status, code) | Trouble::AnswersAtFirst(_, status, code)) => error(status, code),
-            Some(Trouble::LosesAnswer(_)) => {
+            Some(Fault::Reject) => error("403 Forbidden", "AccessDenied"),
+            Some(Fault::Respond(status, code) | Fault::RespondAtFirst(_, status, code)) => error(status, code),
+            Some(Fault::LoseResponse(_)) => {
                 state.apply(&head, body);
                 return Ok(());
             }
-            Some(Trouble::IsBusy(_)) => error("503 Service Unavailable", "SlowDown"),
-            Some(Trouble::Hangs) => {
+            Some(Fault::Busy(_)) => error("503 Service Unavailable", "SlowDown"),
+            Some(Fault::Hang) => {
                 self.healed.wait_while(state, |state| state.trouble.is_some()).unwrap().apply(&head, body)
             }
-            Some(Trouble::Swallows(_)) => {
+            Some(Fault::Ignore(_)) => {
                 drop(state);
                 return reader.read(&mut [0]).map(drop);
             }
-            Some(Trouble::BreaksOff(_)) | None => state.apply(&head, body),
+            Some(Fault::TruncateResponse(_)) | None => state.apply(&head, body),
         };
 
         let fields = "connection: close\r\netag: \"1\"\r\nlast-modified: Sat, 01 Jan 2000 00:00:00 GMT";
         write!(stream, "HTTP/1.1 {status}\r\n{fields}\r\ncontent-length: {}\r\n\r\n", body.len())?;
-        let is_left_out = head.starts_with("HEAD") || matches!(trouble, Some(Trouble::BreaksOff(_)));
+        let is_left_out = head.starts_with("HEAD") || matches!(trouble, Some(Fault::TruncateResponse(_)));
         stream.write_all(if is_left_out { &[] } else { &body })
     }
 }
@@ -191,16 +191,16 @@ fn error(status: &str, code: &str) -> (String, Vec<u8>) {
 }
 
 impl State {
-    fn next_trouble(&mut self, head: &str) -> Option<Trouble> {
+    fn next_trouble(&mut self, head: &str) -> Option<Fault> {
         let (_, after, trouble) = self.trouble.as_mut().filter(|(request, ..)| head.starts_with(request))?;
         if std::mem::replace(after, after.saturating_sub(1)) > 0 {
             return None;
         }
-        if let Trouble::IsBusy(times)
-        | Trouble::Swallows(times)
-        | Trouble::BreaksOff(times)
-        | Trouble::LosesAnswer(times)
-        | Trouble::AnswersAtFirst(times, ..) = trouble
+        if let Fault::Busy(times)
+        | Fault::Ignore(times)
+        | Fault::TruncateResponse(times)
+        | Fault::LoseResponse(times)
+        | Fault::RespondAtFirst(times, ..) = trouble
         {
             *times = times.checked_sub(1)?;
         }

@@ -6,7 +6,7 @@ use kv_core::{level::Level, ring};
 use kv_server::testing::TestCluster;
 
 use super::{Cluster, files, flip_a_bit, until};
-use crate::cli_data::Ran;
+use crate::cli_data::CommandOutput;
 
 const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
 
@@ -59,7 +59,7 @@ impl Cluster {
         Some(ran.bytes[0])
     }
 
-    fn import<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Ran {
+    fn import<'a>(&self, lines: impl Iterator<Item = &'a str>) -> CommandOutput {
         self.run(&[b"import", b"-"], lines.collect::<Vec<_>>().join("\n").as_bytes())
     }
 }

@@ -37,7 +37,7 @@ struct Stored {
 type State = BTreeMap<String, Stored>;
 
 /// The cluster's contents as reported by `kv export`: maps each key to its value and whether it has a TTL.
-type Seen = BTreeMap<String, (String, bool)>;
+type Contents = BTreeMap<String, (String, bool)>;
 
 /// Returns the key with the given number. Every eighth key lies outside the prefix being undone.
 fn key(number: usize) -> String {
@@ -164,7 +164,7 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
 
 /// Computes the expected result of `kv undo`. Keys under the prefix that differ between the two backups revert to their
 /// earlier state, unless they changed again afterwards or have a TTL in the first backup that contains them.
-fn undone(earlier: &State, later: &State, present: &State) -> Seen {
+fn undone(earlier: &State, later: &State, present: &State) -> Contents {
     let seen = |stored: &Stored| (stored.value.clone(), stored.has_ttl);
     let result = (0..KEYS).map(key).filter_map(|name| {
         let [earlier, later, present] = [earlier, later, present].map(|state| state.get(&name));
@@ -219,12 +219,12 @@ fn play(seed: u64) {
         let text = |field| json(line)[field].as_str().unwrap().to_owned();
         (text("key"), (text("value"), line.contains("\"ttl")))
     };
-    let seen: Seen = cluster.ok("export").lines().map(entry).collect();
+    let seen: Contents = cluster.ok("export").lines().map(entry).collect();
 
     let mut present = states[states.len() - 1].clone();
     let later_write = Stored { value: "later".to_owned(), has_ttl: false, step: states.len() };
     present.extend(overwritten.into_iter().map(|name| (name, later_write.clone())));
-    let wrong_keys = |right: Seen| -> Vec<_> {
+    let wrong_keys = |right: Contents| -> Vec<_> {
         let wrong = (0..KEYS).map(key).filter(|name| seen.get(name) != right.get(name));
         wrong.map(|name| format!("{name} is {:?}, not {:?}", seen.get(&name), right.get(&name))).collect()
     };

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{
     Changes, ChangesRequest, Event, PROGRESS_MICROS, WatchToken,
-    token::{Place, cluster_hash, range_hash},
+    token::{ArcPosition, cluster_hash, range_hash},
 };
 use crate::model::{
     error::{Error, ErrorKind},
@@ -189,7 +189,7 @@ impl Watcher {
             self.last_id += 1;
             retries.in_flight = Some((self.last_id, node, shard));
 
-            let Place { arc, after, generation, unlisted, .. } = place.clone();
+            let ArcPosition { arc, after, generation, unlisted, .. } = place.clone();
             // Only a request that waits for changes needs a long timeout. After a failure, use a short timeout so that
             // the watch finds a working replica before it has to give up.
             let is_patient = after.is_some()
@@ -332,7 +332,7 @@ impl Watcher {
             point!(WatchMetASplit);
             self.token.places[at].arc = arc;
             // The child shard continues from the revision of the split, so the old position is valid there too.
-            self.token.places.insert(at + 1, Place { arc: rest, ..place.clone() });
+            self.token.places.insert(at + 1, ArcPosition { arc: rest, ..place.clone() });
             self.retries.insert(at + 1, RetryState::default());
             debug_assert!(
                 self.token.places.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
@@ -422,21 +422,26 @@ impl RetryState {
     }
 }
 
-impl Place {
+impl ArcPosition {
     fn awaits_listing(&self) -> bool {
         self.after.is_some() && self.unlisted.as_ref().is_some_and(Bytes::is_empty)
     }
 }
 
-fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Place> {
-    let place =
-        |arc| Place { arc, shard: META_SHARD, after: None, generation: None, unlisted: is_listing.then(Bytes::new) };
+fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<ArcPosition> {
+    let place = |arc| ArcPosition {
+        arc,
+        shard: META_SHARD,
+        after: None,
+        generation: None,
+        unlisted: is_listing.then(Bytes::new),
+    };
     range.arcs(map.map()).into_iter().map(place).collect()
 }
 
 /// Returns the shard map row of the shard to query for `place`. A shard that is missing from the map was either just
 /// created by a split or removed by a recovery.
-fn row_of<'a>(place: &Place, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
+fn row_of<'a>(place: &ArcPosition, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);
     }

@@ -83,7 +83,7 @@ impl Snapshot {
     /// snapshots.
     pub(crate) async fn allow_eviction(&self) {
         let route = SnapshotRoute::new(&self.route.gateway, self.route.user, ALLOW_EVICTION_TIMEOUT);
-        let request = SnapshotRequest::GiveWay(self.id(), route.user);
+        let request = SnapshotRequest::RenewEvictable(self.id(), route.user);
         let _or_it_keeps_its_minute = request_table(&route, self.id(), request).await;
     }
 

@@ -70,7 +70,7 @@ async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) ->
             snapshot.set_closes_on_drop(false);
             Ok((snapshot.id(), state(SnapshotAnswer::Table(snapshot.table.clone()))))
         }
-        SnapshotRequest::Renew(id) | SnapshotRequest::GiveWay(id, _) => {
+        SnapshotRequest::Renew(id) | SnapshotRequest::RenewEvictable(id, _) => {
             Ok((id, state(SnapshotAnswer::Table(handle::request_table(&route, id, request).await?))))
         }
         SnapshotRequest::Close(id, _) => handle::close(&route, id).await.map(|()| (id, state(SnapshotAnswer::Closed))),

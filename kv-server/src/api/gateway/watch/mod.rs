@@ -48,7 +48,7 @@ use crate::{
 /// client can craft a token with a key for every arc of the hash ring.
 const TOKEN_BYTES_PER_SHARD: usize = 1024;
 
-type NewsBatch = Vec<(News, WatchToken)>;
+type UpdateBatch = Vec<(News, WatchToken)>;
 
 /// State shared by all watches of a gateway.
 pub(super) struct WatchDriver {
@@ -78,7 +78,7 @@ struct OpenWatch {
 
 enum Stage {
     /// A background task owns the watcher until it produces its first updates. Dropping the receiver cancels the task.
-    Starting(oneshot::Receiver<Result<(Watcher, NewsBatch), Error>>),
+    Starting(oneshot::Receiver<Result<(Watcher, UpdateBatch), Error>>),
     Running(Watcher),
 }
 
@@ -165,7 +165,7 @@ impl WatchDriver {
         user: UserId,
         mailbox: &Arc<Mailbox>,
         watcher: &mut Watcher,
-    ) -> Result<NewsBatch, Error> {
+    ) -> Result<UpdateBatch, Error> {
         loop {
             match mailbox.take() {
                 Some(MailboxItem::Answer(id, result, _)) => {
@@ -190,7 +190,7 @@ impl WatchDriver {
         watcher: &mut Watcher,
         id: u64,
         result: Result<Option<Box<Changes>>, Error>,
-    ) -> Result<NewsBatch, Error> {
+    ) -> Result<UpdateBatch, Error> {
         // Time during which this node held polls back must not count towards a shard's failure timeout. Progress
         // notifications are scheduled by the real time.
         let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.time_excluding_holds(clock::now()) };

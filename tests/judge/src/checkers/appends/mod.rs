@@ -21,7 +21,7 @@ use super::{
     formatting::counted,
 };
 use crate::history::{
-    End, Name,
+    Name, OperationOutcome,
     transactions::{Element, Step, Transaction},
 };
 
@@ -46,7 +46,7 @@ pub fn judge(history: &[Transaction]) -> Status {
         });
     }
 
-    match history.iter().filter(|transaction| transaction.end() == End::Ok).count() {
+    match history.iter().filter(|transaction| transaction.end() == OperationOutcome::Ok).count() {
         0 => Status::Undecided("no transaction is known to have committed".into()),
         count => {
             Status::Held(format!("{} on {}", counted(count, "committed transaction"), counted(lists.len(), "key")))
@@ -90,7 +90,7 @@ fn lists(history: &[Transaction]) -> Result<Lists<'_>, String> {
             let list = lists.entry(step.key()).or_insert_with(|| List::new(history, step.key()));
             match step {
                 Step::Append(_, element) => list.add_append(node, element)?,
-                Step::Read(_, elements) if transaction.end() == End::Ok => {
+                Step::Read(_, elements) if transaction.end() == OperationOutcome::Ok => {
                     let own = list.appends.partition_point(|append| append.writer < node)..list.appends.len();
                     list.reads.push(Read { reader: node, elements, own });
                 }
@@ -109,13 +109,13 @@ impl<'a> List<'a> {
     fn add_append(&mut self, writer: usize, element: &'a Element) -> Result<(), String> {
         // A client may reuse the elements of a failed transaction.
         let earlier = self.places.get(element).map(|&place| &self.history[self.appends[place].writer]);
-        match earlier.filter(|earlier| earlier.end() != End::Fail) {
+        match earlier.filter(|earlier| earlier.end() != OperationOutcome::Fail) {
             None => {
                 self.places.insert(element, self.appends.len());
                 self.appends.push(Append { writer, element, position: None });
                 Ok(())
             }
-            Some(_) if self.history[writer].end() == End::Fail => Ok(()),
+            Some(_) if self.history[writer].end() == OperationOutcome::Fail => Ok(()),
             Some(earlier) => Err(format!(
                 "{} and {} both append {element} to key {}; give each append an element of its own",
                 earlier.heading(),
@@ -141,7 +141,7 @@ impl<'a> List<'a> {
             };
             let writer = self.appends[place].writer;
             let id = self.history[writer].id;
-            if self.history[writer].end() == End::Fail {
+            if self.history[writer].end() == OperationOutcome::Fail {
                 return Err(self.make_anomaly(
                     Class::G1a,
                     reader,
@@ -258,7 +258,8 @@ impl<'a> List<'a> {
 }
 
 fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
-    let mut is_committed: Vec<_> = history.iter().map(|transaction| transaction.end() == End::Ok).collect();
+    let mut is_committed: Vec<_> =
+        history.iter().map(|transaction| transaction.end() == OperationOutcome::Ok).collect();
     for writer in lists.values().flat_map(List::writers) {
         is_committed[writer] = true;
     }
@@ -269,7 +270,7 @@ fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
     }
     // A transaction with an unknown outcome may commit long after its client gave up, so it has no end time.
     graph.add_real_time(history.iter().map(|transaction| {
-        let committed = transaction.completed.filter(|(_, end)| *end == End::Ok);
+        let committed = transaction.completed.filter(|(_, end)| *end == OperationOutcome::Ok);
         (transaction.invoked.event, committed.map(|(at, _)| at.event))
     }));
     for list in lists.values() {

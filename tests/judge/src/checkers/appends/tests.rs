@@ -61,7 +61,7 @@ fn each_anomaly_gets_its_name() {
 #[test]
 fn a_cycle_is_short_and_explained() {
     let mut history = history("[r x []] [a y 1]; [a x 1]; [a z 1]; [a z 2]; [r y []]");
-    history[0].completed = Some((Moment { event: 99, micros: 0 }, End::Ok));
+    history[0].completed = Some((Moment { event: 99, micros: 0 }, OperationOutcome::Ok));
 
     let Status::Violated(violated) = judge(&history) else { panic!("no order explains it") };
     let anomaly = violated.anomaly.unwrap();
@@ -98,14 +98,15 @@ fn execute(steps: &[Step], state: &mut State) -> Vec<Step> {
 }
 
 fn has_order(left: &[&Transaction], state: &State) -> bool {
-    let committed = || left.iter().filter(|transaction| transaction.end() == End::Ok);
+    let committed = || left.iter().filter(|transaction| transaction.end() == OperationOutcome::Ok);
     let may_be_next = |next: &&Transaction| {
-        if next.end() == End::Fail || committed().any(|other| other.completed.unwrap().0 < next.invoked) {
+        if next.end() == OperationOutcome::Fail || committed().any(|other| other.completed.unwrap().0 < next.invoked) {
             return false;
         }
         let mut state = state.clone();
         let rest: Vec<_> = left.iter().copied().filter(|other| other.id != next.id).collect();
-        (execute(&next.steps, &mut state) == next.steps || next.end() == End::Info) && has_order(&rest, &state)
+        (execute(&next.steps, &mut state) == next.steps || next.end() == OperationOutcome::Info)
+            && has_order(&rest, &state)
     };
     committed().next().is_none() || left.iter().any(may_be_next)
 }
@@ -119,7 +120,10 @@ fn random_history(random: &mut fastrand::Rng) -> Vec<Transaction> {
         let id = node as u64;
         let invoked = Moment { event: 2 * (id + random.u64(..4)), micros: 0 };
         let answered = Moment { event: invoked.event + 2 * random.u64(..5) + 1, micros: 0 };
-        let end = [End::Fail, End::Info, End::Info].get(random.usize(..12)).copied().unwrap_or(End::Ok);
+        let end = [OperationOutcome::Fail, OperationOutcome::Info, OperationOutcome::Info]
+            .get(random.usize(..12))
+            .copied()
+            .unwrap_or(OperationOutcome::Ok);
         let completed = Some((answered, end));
         history.push(Transaction { id, line: None, client: id, invoked, completed, steps: Vec::new() });
         schedule.extend(vec![node; random.usize(1..4)]);
@@ -131,7 +135,7 @@ fn random_history(random: &mut fastrand::Rng) -> Vec<Transaction> {
     for (number, node) in (0..).zip(schedule) {
         let key = Name::from(["x", "y"][random.usize(..2)]);
         let step = if random.bool() { Step::Append(key, Element::Number(number)) } else { Step::Read(key, Vec::new()) };
-        let is_lost = history[node].end() != End::Ok && random.bool();
+        let is_lost = history[node].end() != OperationOutcome::Ok && random.bool();
         let mut step = if is_lost { step } else { execute(&[step], &mut state).remove(0) };
         if let Step::Read(_, list) = &mut step {
             match random.u8(..30) {

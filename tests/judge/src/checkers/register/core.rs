@@ -14,7 +14,7 @@ use super::{NIL, RegisterEffect, steps};
 use crate::{
     consistency::linearizability::search::{Verdict, attempt, stuck_at},
     history::{
-        End,
+        OperationOutcome,
         jepsen::{RegisterCall, RegisterOperation},
     },
 };
@@ -59,8 +59,9 @@ fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, ste
     let beginning = truncate_at(operations, end);
     let mut trials = Shrinker { last, steps, hit_step_limit: false };
     // Try unconditional writes first, because they have no dependencies.
-    let is_plain =
-        |one: &RegisterOperation| matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, End::Ok))));
+    let is_plain = |one: &RegisterOperation| {
+        matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, OperationOutcome::Ok))))
+    };
     let kept = trials.near(&beginning, before_max, is_plain);
     let kept = kept.or_else(|| trials.near(&beginning, before_max, |_| true))?;
     let operations = trials.remove_unneeded(kept, &beginning);
@@ -203,8 +204,8 @@ impl<'a> NeededValues<'a> {
         let mut superseded = HashMap::new();
         for operation in left {
             let needed = match &operation.call {
-                RegisterCall::Read(found) if matches!(operation.end, Some((_, End::Ok))) => found,
-                RegisterCall::Cas(old, _) if !matches!(operation.end, Some((_, End::Fail))) => old,
+                RegisterCall::Read(found) if matches!(operation.end, Some((_, OperationOutcome::Ok))) => found,
+                RegisterCall::Cas(old, _) if !matches!(operation.end, Some((_, OperationOutcome::Fail))) => old,
                 _ => continue,
             };
             let before = writes.partition_point(|(end, _)| *end < operation.event);
@@ -223,9 +224,9 @@ impl<'a> NeededValues<'a> {
             RegisterCall::Write(value) | RegisterCall::Cas(_, value) => value,
         };
         match (gone.end, self.superseded.get(leaves)) {
-            (Some((_, End::Fail)), _) | (_, None) => true,
-            (Some((end, End::Ok)), Some(event)) => end < *event,
-            (Some((_, End::Info)) | None, Some(_)) => false,
+            (Some((_, OperationOutcome::Fail)), _) | (_, None) => true,
+            (Some((end, OperationOutcome::Ok)), Some(event)) => end < *event,
+            (Some((_, OperationOutcome::Info)) | None, Some(_)) => false,
         }
     }
 }
@@ -234,7 +235,9 @@ impl<'a> NeededValues<'a> {
 /// operation.
 fn completed_write(operation: &RegisterOperation) -> Option<(usize, usize)> {
     match (&operation.call, operation.end) {
-        (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, End::Ok))) => Some((end, operation.event)),
+        (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, OperationOutcome::Ok))) => {
+            Some((end, operation.event))
+        }
         _ => None,
     }
 }
@@ -273,9 +276,9 @@ mod tests {
 
             if is_done {
                 open[process] = None;
-                let end = log[place]
-                    .end
-                    .map_or(End::Info, |(_, end)| if place > 0 && rng.u8(0..20) == 0 { End::Info } else { end });
+                let end = log[place].end.map_or(OperationOutcome::Info, |(_, end)| {
+                    if place > 0 && rng.u8(0..20) == 0 { OperationOutcome::Info } else { end }
+                });
                 log[place].end = Some((event, end));
                 continue;
             }
@@ -283,17 +286,17 @@ mod tests {
             let end = match &mut log[place].call {
                 RegisterCall::Read(found) => {
                     found.clone_from(&held);
-                    End::Ok
+                    OperationOutcome::Ok
                 }
                 RegisterCall::Write(value) => {
                     held.clone_from(value);
-                    End::Ok
+                    OperationOutcome::Ok
                 }
                 RegisterCall::Cas(old, new) if *old == held => {
                     held.clone_from(new);
-                    End::Ok
+                    OperationOutcome::Ok
                 }
-                RegisterCall::Cas(..) => End::Fail,
+                RegisterCall::Cas(..) => OperationOutcome::Fail,
             };
 
             // The operation has taken effect. Its completion event is filled in on the process's next step.
@@ -308,7 +311,7 @@ mod tests {
         for seed in 0..40 {
             let log = busy(60, 1 + seed as usize % 8, seed);
             assert_eq!(super::super::judge(&log), super::super::RegisterVerdict::Ok, "seed {seed}");
-            for last in log.iter().filter(|operation| matches!(operation.end, Some((_, End::Ok)))) {
+            for last in log.iter().filter(|operation| matches!(operation.end, Some((_, OperationOutcome::Ok)))) {
                 assert_eq!(core_at(&log, last.event, usize::MAX, 0), None, "seed {seed}, {last}");
             }
         }
@@ -320,7 +323,7 @@ mod tests {
         for seed in 0..4 {
             let mut log = busy(1_000, 20, seed);
             let is_read = |operation: &RegisterOperation| {
-                matches!((&operation.call, operation.end), (RegisterCall::Read(_), Some((_, End::Ok))))
+                matches!((&operation.call, operation.end), (RegisterCall::Read(_), Some((_, OperationOutcome::Ok))))
             };
             let stale = log.iter().rposition(is_read).expect("there are reads");
             log[stale].call = RegisterCall::Read(Some("first".into()));

@@ -18,7 +18,7 @@ use crate::{
         steps::{Step, Steps},
     },
     history::{
-        End,
+        OperationOutcome,
         jepsen::{RegisterCall, RegisterOperation},
     },
 };
@@ -117,7 +117,13 @@ pub enum InitialValue {
 fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> RegisterVerdict {
     let Some(value) = value else { return judge(operations) };
     let call = RegisterCall::Write(Some(value.to_owned()));
-    let first = RegisterOperation { event: 1, lines: [0; 2], process: String::new(), call, end: Some((2, End::Ok)) };
+    let first = RegisterOperation {
+        event: 1,
+        lines: [0; 2],
+        process: String::new(),
+        call,
+        end: Some((2, OperationOutcome::Ok)),
+    };
     let later = operations.iter().map(|operation| RegisterOperation {
         event: operation.event + 2,
         end: operation.end.map(|(event, end)| (event + 2, end)),
@@ -133,8 +139,10 @@ pub fn judge_all(
     registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>,
     initial: &InitialValue,
 ) -> (super::Verdict, String) {
-    let ends = || registers.values().flatten().map(|operation| operation.end.map_or(End::Info, |(_, end)| end));
-    let [ok, failed, unknown] = [End::Ok, End::Fail, End::Info].map(|kind| ends().filter(|end| *end == kind).count());
+    let ends =
+        || registers.values().flatten().map(|operation| operation.end.map_or(OperationOutcome::Info, |(_, end)| end));
+    let [ok, failed, unknown] = [OperationOutcome::Ok, OperationOutcome::Fail, OperationOutcome::Info]
+        .map(|kind| ends().filter(|end| *end == kind).count());
     let what = if registers.len() == 1 { "one register".into() } else { format!("{} registers", registers.len()) };
     let all = counted(ends().count(), "operation");
     let mut out = format!("history  {what}, {all}: {ok} ok, {failed} failed, {unknown} unknown\n");
@@ -146,7 +154,7 @@ pub fn judge_all(
     // Writes alone are consistent with any order, so a history proves nothing if none of its reads and compare-and-sets
     // succeeded.
     let looks = || registers.values().flatten().filter(|operation| !matches!(operation.call, RegisterCall::Write(_)));
-    if looks().next().is_some() && !looks().any(|operation| matches!(operation.end, Some((_, End::Ok)))) {
+    if looks().next().is_some() && !looks().any(|operation| matches!(operation.end, Some((_, OperationOutcome::Ok)))) {
         let why = "no read and no compare-and-set has succeeded";
         return (super::Verdict::Undecided, out + &format!("verdict  UNDECIDED, which is no pass: {why}\n"));
     }
@@ -200,10 +208,10 @@ fn steps(operations: &[RegisterOperation]) -> Steps<RegisterEffect> {
         let id = operation.event as u64;
         let from = operation.event as u64;
         match operation.end {
-            Some((end, End::Ok)) => steps.must.push(Step { id, from, until: end as u64, effect }),
-            Some((_, End::Fail)) => {}
-            Some((_, End::Info)) | None if effect.is_read_only() => {}
-            Some((_, End::Info)) | None => steps.may.push(Step { id, from, until: u64::MAX, effect }),
+            Some((end, OperationOutcome::Ok)) => steps.must.push(Step { id, from, until: end as u64, effect }),
+            Some((_, OperationOutcome::Fail)) => {}
+            Some((_, OperationOutcome::Info)) | None if effect.is_read_only() => {}
+            Some((_, OperationOutcome::Info)) | None => steps.may.push(Step { id, from, until: u64::MAX, effect }),
         }
     }
     drop_unobserved(&mut steps);
@@ -316,7 +324,8 @@ mod tests {
     /// Returns whether the `remaining` operations are linearizable from `value`, by trying every order without any of
     /// the real search's optimizations.
     fn has_order(remaining: &[&RegisterOperation], value: &Option<String>) -> bool {
-        let ends = remaining.iter().filter_map(|operation| operation.end.filter(|(_, end)| *end == End::Ok));
+        let ends =
+            remaining.iter().filter_map(|operation| operation.end.filter(|(_, end)| *end == OperationOutcome::Ok));
         let Some(first_end) = ends.map(|(event, _)| event).min() else { return true };
         remaining.iter().filter(|next| next.event < first_end).any(|next| {
             let after = match &next.call {
@@ -344,7 +353,10 @@ mod tests {
                 let is_unknown = !matches!(call, RegisterCall::Read(_)) && rng.u8(0..3) > 0;
                 // All events are distinct, and an operation overlaps with up to two later ones.
                 let event = 10 * number;
-                let end = (event + 10 * rng.usize(0..3) + number + 1, if is_unknown { End::Info } else { End::Ok });
+                let end = (
+                    event + 10 * rng.usize(0..3) + number + 1,
+                    if is_unknown { OperationOutcome::Info } else { OperationOutcome::Ok },
+                );
                 RegisterOperation { event, lines: [event; 2], process: number.to_string(), call, end: Some(end) }
             };
             let history: Vec<_> = (0..8).map(operation).collect();

@@ -28,7 +28,7 @@ use self::{
     times::TimeOrderCheck,
 };
 use super::{
-    End, Moment, Name, ReadError,
+    Moment, Name, OperationOutcome, ReadError,
     transactions::{Element, Step, Transaction},
 };
 
@@ -59,13 +59,13 @@ pub struct RegisterOperation {
     /// The request. For an `:ok` read, it includes the value that was read.
     pub call: RegisterCall,
     /// The event number and outcome of the operation's completion, or `None` if it never completed.
-    pub end: Option<(usize, End)>,
+    pub end: Option<(usize, OperationOutcome)>,
 }
 
 /// A request to a register. Values are kept as text, and `None` represents `nil`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterCall {
-    /// A read, with the value it returned. The value is only meaningful if the outcome is [`End::Ok`].
+    /// A read, with the value it returned. The value is only meaningful if the outcome is [`OperationOutcome::Ok`].
     Read(Option<String>),
     /// An unconditional write of the given value.
     Write(Option<String>),
@@ -87,9 +87,9 @@ impl fmt::Display for RegisterOperation {
         }
         let end = match self.end {
             None => "no end".into(),
-            Some((_, End::Fail)) => format!("fail at line {line}"),
-            Some((_, End::Info)) => format!("info at line {line}"),
-            Some((_, End::Ok)) => {
+            Some((_, OperationOutcome::Fail)) => format!("fail at line {line}"),
+            Some((_, OperationOutcome::Info)) => format!("info at line {line}"),
+            Some((_, OperationOutcome::Ok)) => {
                 format!("ok{} at line {line}", found.map(|found| format!(" {found}")).unwrap_or_default())
             }
         };
@@ -154,7 +154,7 @@ pub fn read_value(text: &str) -> Result<Option<String>, ReadError> {
 struct HistoryBuilder<'a> {
     history: JepsenHistory,
     /// The function name and location of each process's in-flight operation.
-    open: HashMap<&'a str, (&'a str, Place)>,
+    open: HashMap<&'a str, (&'a str, OperationLocation)>,
     /// The client number assigned to each process.
     clients: HashMap<&'a str, u64>,
     /// Interns the keys of lists, so that each is stored only once.
@@ -167,7 +167,7 @@ struct HistoryBuilder<'a> {
     without_values: BTreeMap<&'a str, Option<usize>>,
 }
 
-enum Place {
+enum OperationLocation {
     Register(Option<String>, usize),
     Transaction(usize),
 }
@@ -217,9 +217,9 @@ impl<'a> HistoryBuilder<'a> {
 
         match entry.kind {
             "invoke" => self.invoke(entry),
-            "ok" => self.complete(entry, End::Ok),
-            "fail" => self.complete(entry, End::Fail),
-            "info" => self.complete(entry, End::Info),
+            "ok" => self.complete(entry, OperationOutcome::Ok),
+            "fail" => self.complete(entry, OperationOutcome::Fail),
+            "info" => self.complete(entry, OperationOutcome::Info),
             other => Err(format!("expected :invoke, :ok, :fail or :info, found {other:?}")),
         }
     }
@@ -232,7 +232,7 @@ impl<'a> HistoryBuilder<'a> {
         }
     }
 
-    fn add_transaction(&mut self, entry: &Entry<'a>) -> Result<Place, String> {
+    fn add_transaction(&mut self, entry: &Entry<'a>) -> Result<OperationLocation, String> {
         let place = self.history.transactions.len();
         let new_client = self.clients.len() as u64;
         let transaction = Transaction {
@@ -244,10 +244,10 @@ impl<'a> HistoryBuilder<'a> {
             steps: self.steps(entry)?,
         };
         self.history.transactions.push(transaction);
-        Ok(Place::Transaction(place))
+        Ok(OperationLocation::Transaction(place))
     }
 
-    fn add_operation(&mut self, entry: &Entry<'_>) -> Result<Place, String> {
+    fn add_operation(&mut self, entry: &Entry<'_>) -> Result<OperationLocation, String> {
         let (key, call) = register_call(entry)?;
         if self.history.registers.keys().next().is_some_and(|other| other.is_some() != key.is_some()) {
             return Err("expected [key value] in all operations or in none".into());
@@ -256,30 +256,30 @@ impl<'a> HistoryBuilder<'a> {
         let operations = self.history.registers.entry(key.clone()).or_default();
         let process = entry.process.to_owned();
         operations.push(RegisterOperation { event: self.events, lines: [entry.line; 2], process, call, end: None });
-        Ok(Place::Register(key, operations.len() - 1))
+        Ok(OperationLocation::Register(key, operations.len() - 1))
     }
 
-    fn complete(&mut self, entry: &Entry<'_>, end: End) -> Result<(), String> {
+    fn complete(&mut self, entry: &Entry<'_>, end: OperationOutcome) -> Result<(), String> {
         let (function, place) = self.open.remove(entry.process).ok_or("expected a call before its end")?;
         if function != entry.function {
             return Err(format!("expected the end of :{function}, which the process has called"));
         }
 
         match place {
-            Place::Transaction(place) => {
+            OperationLocation::Transaction(place) => {
                 self.history.transactions[place].completed = Some((self.moment(entry), end));
-                if end == End::Ok {
+                if end == OperationOutcome::Ok {
                     let steps = self.steps(entry)?;
                     self.history.transactions[place].fill(steps)?;
                 }
             }
-            Place::Register(key, place) => {
+            OperationLocation::Register(key, place) => {
                 let operation = &mut self.history.registers.get_mut(&key).expect("its call added the key")[place];
                 operation.end = Some((self.events, end));
                 operation.lines[1] = entry.line;
 
                 // The completion of a write doesn't have to repeat the value.
-                if end == End::Ok
+                if end == OperationOutcome::Ok
                     && (function == "read" || !matches!(entry.value, Value::Nil | Value::Atom("true" | ":ok")))
                 {
                     let (answered_key, answered) = register_call(entry)?;

@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use super::{Entry, LINE_BYTES_MAX, Line, PreviousField};
 use crate::history::{
-    Answer, Call, Consistency, Durability, End, History, Mode, Moment, Name, ObservedEntry, Operation, Previous,
-    ReadError, Stamp,
+    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, ObservedEntry, Operation, OperationOutcome,
+    Previous, ReadError, Stamp,
     run::{FORMAT, Run, RunEvent, RunEventData, RunMetadata},
     transactions::{Element, Step, Transaction},
 };
@@ -121,10 +121,10 @@ impl RunReader {
             "ok" => {
                 let steps = self.steps(line)?;
                 self.transactions[place].fill(steps)?;
-                End::Ok
+                OperationOutcome::Ok
             }
-            "fail" => End::Fail,
-            _ => End::Info,
+            "fail" => OperationOutcome::Fail,
+            _ => OperationOutcome::Info,
         };
 
         let transaction = &mut self.transactions[place];

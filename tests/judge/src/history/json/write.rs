@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Entry, Line, PreviousField};
 use crate::history::{
-    Answer, Call, Consistency, Durability, End, Mode, Moment, ObservedEntry, Previous, Stamp,
+    Answer, Call, Consistency, Durability, Mode, Moment, ObservedEntry, OperationOutcome, Previous, Stamp,
     run::{Run, RunEvent, RunEventData, RunMetadata},
     transactions::{Element, Step},
 };
@@ -137,13 +137,19 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     /// Fails if the underlying write fails.
-    pub fn complete_transaction(&mut self, id: u64, end: End, steps: &[Step], at: Moment) -> io::Result<()> {
+    pub fn complete_transaction(
+        &mut self,
+        id: u64,
+        end: OperationOutcome,
+        steps: &[Step],
+        at: Moment,
+    ) -> io::Result<()> {
         let kind = match end {
-            End::Ok => "ok",
-            End::Fail => "fail",
-            End::Info => "unknown",
+            OperationOutcome::Ok => "ok",
+            OperationOutcome::Fail => "fail",
+            OperationOutcome::Info => "unknown",
         };
-        let steps = (end == End::Ok).then(|| steps.iter().map(step_of).collect());
+        let steps = (end == OperationOutcome::Ok).then(|| steps.iter().map(step_of).collect());
         self.line(&Line { kind_of_line: kind.into(), steps, ..Line::at(id, at) })
     }
 

@@ -40,7 +40,7 @@ async fn hello(cluster: &TestCluster) -> PeerHello {
 
 /// The transport that a peer uses to send envelopes: gRPC, or length-prefixed frames directly over TCP.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum By {
+enum Transport {
     Grpc,
     Frames,
 }
@@ -65,10 +65,10 @@ async fn exchange_frames(address: SocketAddr, mut envelopes: mpsc::Receiver<Enve
 }
 
 /// Performs the peer handshake with node 1. Returns the node's response and a sender for subsequent messages.
-async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
+async fn greet(cluster: &TestCluster, by: Transport, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
     let (outgoing, requests) = mpsc::channel(16);
     outgoing.send(Envelope { content: Some(Content::Hello(hello)) }).await.unwrap();
-    if by == By::Frames {
+    if by == Transport::Frames {
         let answer = timeout(PATIENCE, exchange_frames(cluster.addresses(1).unwrap().peer, requests)).await.unwrap();
         return (answer.content.unwrap(), outgoing);
     }
@@ -84,10 +84,10 @@ async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mps
 #[tokio::test]
 #[ignore = "slow"]
 async fn callers_that_are_no_peers_are_told_why() {
-    tokio::join!(are_told_why(By::Grpc), are_told_why(By::Frames));
+    tokio::join!(are_told_why(Transport::Grpc), are_told_why(Transport::Frames));
 }
 
-async fn are_told_why(by: By) {
+async fn are_told_why(by: Transport) {
     let cluster = cluster(3).await;
     let right = hello(&cluster).await;
     let (welcome, _) = greet(&cluster, by, right.clone()).await;
@@ -115,10 +115,10 @@ async fn are_told_why(by: By) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn what_no_peer_would_say_is_not_believed() {
-    tokio::join!(is_not_believed(By::Grpc), is_not_believed(By::Frames));
+    tokio::join!(is_not_believed(Transport::Grpc), is_not_believed(Transport::Frames));
 }
 
-async fn is_not_believed(by: By) {
+async fn is_not_believed(by: Transport) {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
     whole(&cluster, &client).await;

@@ -8,7 +8,7 @@ use kv_client::console::options::Range;
 
 use super::{
     name,
-    session::{Reading, Session, stopped},
+    session::{ReadOptions, Session, stopped},
 };
 use crate::{
     backup::{At, Verified},
@@ -26,7 +26,7 @@ struct Source {
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
 }
 
 #[derive(Debug, clap::Args)]

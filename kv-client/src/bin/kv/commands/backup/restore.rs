@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     name,
-    session::{Reading, Session, StoreTimeout, URLS, stopped},
+    session::{ReadOptions, Session, StoreTimeout, URLS, stopped},
 };
 use crate::{
     backup::{At, Backup, Error, Plan, Preview, Selection, Store, Verified, cancel_restore, check_restore},
@@ -50,7 +50,7 @@ pub(crate) struct Restore {
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
     /// Also restore users that are missing from the cluster, with the tokens they had at backup time
     #[arg(long)]
     with_users: bool,

@@ -41,7 +41,7 @@ pub(super) struct StoreTimeout {
 
 /// Options shared by the commands that read a backup's data files.
 #[derive(Debug, clap::Args)]
-pub(super) struct Reading {
+pub(super) struct ReadOptions {
     /// The file with the age secret key that decrypts the backup; without it, `verify` checks only the hashes of an
     /// encrypted backup
     #[arg(long, value_name = "FILE")]
@@ -51,7 +51,7 @@ pub(super) struct Reading {
     jobs: u8,
 }
 
-impl Reading {
+impl ReadOptions {
     pub(super) fn has_identity(&self) -> bool {
         self.identity.is_some()
     }
@@ -67,7 +67,7 @@ impl Session {
         Self { options: StoreOptions { timeout: timeout.store_timeout, ..StoreOptions::default() } }
     }
 
-    pub(super) fn for_reading(mut self, reading: &Reading) -> Result<Self, Exit> {
+    pub(super) fn for_reading(mut self, reading: &ReadOptions) -> Result<Self, Exit> {
         self.options.jobs = NonZeroUsize::new(reading.jobs.into()).unwrap_or(JOBS_DEFAULT);
         if let Some(path) = &reading.identity {
             self.options.identities = read_identities(path)?;

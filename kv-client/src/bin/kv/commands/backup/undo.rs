@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{
     as_json,
-    session::{Reading, Session, StoreTimeout, URLS, stopped},
+    session::{ReadOptions, Session, StoreTimeout, URLS, stopped},
     time,
 };
 use crate::{
@@ -54,7 +54,7 @@ pub(crate) struct UndoCommand {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
     #[command(flatten)]
     timeout: StoreTimeout,
 }

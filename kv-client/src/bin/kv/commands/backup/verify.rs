@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::{
     name, report_errors,
-    session::{Reading, Session, stopped},
+    session::{ReadOptions, Session, stopped},
 };
 use crate::{
     backup::{At, Backup, Error, Store},
@@ -22,7 +22,7 @@ pub(super) struct Verify {
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
 }
 
 pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Result<(), Exit> {

@@ -9,7 +9,7 @@ use kv_client::{
 };
 use serde_json::json;
 
-use super::{record, scan::Parts, source};
+use super::{record, scan::ScanBatches, source};
 use crate::output::{Output, exit::Exit, json_line, progress};
 
 /// Arguments of `kv export`.
@@ -26,7 +26,7 @@ pub(crate) struct Export {
 pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, output: &Output) -> Result<(), Exit> {
     let keys = range.keys().map_err(Exit::Usage)?;
     source::read(client, snapshot.then(|| keys.clone()), async |source| {
-        let ended = write_all(Parts::new(source.scan(keys).stream()), output).await;
+        let ended = write_all(ScanBatches::new(source.scan(keys).stream()), output).await;
 
         // A pipeline hides the exit code, so mark the output itself. A partial snapshot must not be mistaken for a
         // complete one.
@@ -40,7 +40,7 @@ pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, outp
     .await
 }
 
-async fn write_all(mut parts: Parts, output: &Output) -> Result<(), Exit> {
+async fn write_all(mut parts: ScanBatches, output: &Output) -> Result<(), Exit> {
     // If the entries go to the terminal too, the progress bar would be interleaved with them.
     let bar = if io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::bar("exporting", None) };
     let incomplete =

@@ -37,13 +37,13 @@ const PART_BYTES: usize = 64 * 1024;
 /// The scan sends no requests between batches, so it can't time out while a slow consumer, such as a pager, blocks the
 /// output.
 #[derive(Debug)]
-pub(crate) struct Parts {
+pub(crate) struct ScanBatches {
     entries: Entries,
     /// The scan's final result, once it has finished. An error is returned only after the entries that preceded it.
     end: Option<Result<(), Error>>,
 }
 
-impl Parts {
+impl ScanBatches {
     pub(crate) fn new(entries: Entries) -> Self {
         Self { entries, end: None }
     }
@@ -74,12 +74,12 @@ pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<
     let keys = scan.options.range.keys().map_err(Exit::Usage)?;
     source::read(client, scan.snapshot.then(|| keys.clone()), async |source| {
         let entries = scan.options.apply_to(source.scan(keys)).consistency(scan.consistency).stream();
-        write_all(Parts::new(entries), List::new(scan.options.keys_only, output)).await
+        write_all(ScanBatches::new(entries), List::new(scan.options.keys_only, output)).await
     })
     .await
 }
 
-async fn write_all(mut parts: Parts, mut list: List<'_>) -> Result<(), Exit> {
+async fn write_all(mut parts: ScanBatches, mut list: List<'_>) -> Result<(), Exit> {
     loop {
         match parts.next().await {
             Ok(Some(part)) => list.write(&part).await?,

@@ -22,7 +22,7 @@ pub(crate) struct Groups {
 
 /// Arguments that select the dead-letter messages to retry or discard.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Chosen {
+pub(crate) struct DeadLetterSelection {
     #[command(flatten)]
     groups: Groups,
     /// Limit the command to these messages, such as 0-17,0-23
@@ -69,7 +69,7 @@ pub(super) async fn list(client: &Client, groups: Groups, output: &Output) -> Re
 
 pub(super) async fn change(
     client: &Client,
-    chosen: Chosen,
+    chosen: DeadLetterSelection,
     action: DeadLetterAction,
     output: &Output,
 ) -> Result<(), Exit> {

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{
     confirm,
-    dead::{self, Chosen, DeadLetterAction, Groups},
+    dead::{self, DeadLetterAction, DeadLetterSelection, Groups},
     delayed, report,
 };
 use crate::output::{Format, Output, exit::Exit};
@@ -69,11 +69,11 @@ pub(crate) enum TopicCommand {
     /// List the dead-letter queue: the messages that exhausted their delivery attempts, with the failure reasons
     Dead(Groups),
     /// Redeliver dead-letter messages, with a fresh set of attempts
-    Retry(Chosen),
+    Retry(DeadLetterSelection),
     /// Discard dead-letter messages without processing them
     Discard {
         #[command(flatten)]
-        chosen: Chosen,
+        chosen: DeadLetterSelection,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,

@@ -375,16 +375,16 @@ fn all_nodes_down_and_then_up_again() {
 
 /// The simulated result of one attempt in the property test.
 #[derive(Clone, Debug)]
-enum AttemptFate {
+enum AttemptResult {
     Refuses(ErrorKind, bool, Option<u64>, Option<u64>),
     Down,
     Unsent,
     Held,
-    Breaks,
-    Silent,
+    ConnectionLost,
+    NoResponse,
 }
 
-fn attempt_fate() -> impl Strategy<Value = AttemptFate> {
+fn attempt_fate() -> impl Strategy<Value = AttemptResult> {
     use ErrorKind::*;
     let kinds = prop::sample::select(vec![
         NotLeader, NotLeader, NotLeader, StaleEpoch, StaleEpoch, NoQuorum, Overloaded, DiskFull, Timeout, Corrupt,
@@ -392,12 +392,12 @@ fn attempt_fate() -> impl Strategy<Value = AttemptFate> {
     ]);
     prop_oneof![
         6 => (kinds, any::<bool>(), prop::option::of(0_u64..5), prop::option::of(0_u64..3_000))
-            .prop_map(|(kind, unknown, leader, retry)| AttemptFate::Refuses(kind, unknown, leader, retry)),
-        2 => Just(AttemptFate::Down),
-        1 => Just(AttemptFate::Unsent),
-        1 => Just(AttemptFate::Held),
-        1 => Just(AttemptFate::Breaks),
-        1 => Just(AttemptFate::Silent),
+            .prop_map(|(kind, unknown, leader, retry)| AttemptResult::Refuses(kind, unknown, leader, retry)),
+        2 => Just(AttemptResult::Down),
+        1 => Just(AttemptResult::Unsent),
+        1 => Just(AttemptResult::Held),
+        1 => Just(AttemptResult::ConnectionLost),
+        1 => Just(AttemptResult::NoResponse),
     ]
 }
 
@@ -458,22 +458,22 @@ proptest! {
 
                     now = now.plus_micros((*latency).min(answer_micros_max));
                     decision = match world {
-                        AttemptFate::Refuses(kind, may_have, leader, retry) => {
+                        AttemptResult::Refuses(kind, may_have, leader, retry) => {
                             let error = refusal(*kind, *may_have, *leader, *retry, epoch);
                             unknown |= is_write && error.outcome() == Outcome::Unknown;
                             attempt.next(&mut router, LastResult::Refused(&error), now, *random)
                         }
-                        AttemptFate::Down => attempt.next(&mut router, LastResult::NodeDown, now, *random),
-                        AttemptFate::Unsent => attempt.next(&mut router, LastResult::NotSent, now, *random),
-                        AttemptFate::Held => {
+                        AttemptResult::Down => attempt.next(&mut router, LastResult::NodeDown, now, *random),
+                        AttemptResult::Unsent => attempt.next(&mut router, LastResult::NotSent, now, *random),
+                        AttemptResult::Held => {
                             let held = Error::overloaded("much waits here", 20);
                             attempt.next(&mut router, LastResult::LocalQueueFull(&held), now, *random)
                         }
-                        AttemptFate::Breaks => {
+                        AttemptResult::ConnectionLost => {
                             unknown |= is_write;
                             attempt.next(&mut router, LastResult::ConnectionLost, now, *random)
                         }
-                        AttemptFate::Silent => {
+                        AttemptResult::NoResponse => {
                             unknown |= is_write;
                             attempt.next(&mut router, LastResult::NoAnswer, now, *random)
                         }

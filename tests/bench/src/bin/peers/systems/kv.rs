@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use kv_bench::results::Shape;
+use kv_bench::results::Topology;
 use kv_client::{
     Client, Consistency, Durability,
     admin::{Layout, Standing},
@@ -76,7 +76,7 @@ pub(super) async fn start(
 /// members.
 pub(super) async fn start_shaped(
     server: Option<PathBuf>,
-    shape: Shape,
+    shape: Topology,
     settings: &[&str],
     place: &Path,
 ) -> Result<(System, Layout), String> {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_bench::{kind::Kind, results::Shape};
+use kv_bench::{kind::Kind, results::Topology};
 use kv_client::{admin::Layout, load::Target};
 use kv_tests::harness::{Process, until};
 use rustix::process::Signal;
@@ -84,7 +84,7 @@ impl System {
     /// Fails if the server binary is missing, or if rebalancing times out.
     pub(crate) async fn start_shaped(
         server: Option<PathBuf>,
-        shape: Shape,
+        shape: Topology,
         settings: &[&str],
         place: &Path,
     ) -> Result<(Self, Layout), String> {
