@@ -78,7 +78,7 @@ impl Connection {
 
     /// Stops all background tasks of the connection and waits for them to clean up.
     pub(crate) async fn close(&self, has_failed: bool) {
-        self.closing.send_replace(Some(cause_of(has_failed)));
+        self.closing.send_replace(Some(stop_reason(has_failed)));
         self.closing.closed().await;
     }
 }
@@ -90,7 +90,7 @@ pub(crate) fn release_all(has_failed: Option<bool>) -> Option<Call> {
     let connections = locked(&Runtime::running()?.connections).clone();
     Some(Call::done(async move {
         for closing in &connections {
-            closing.send_replace(Some(has_failed.map_or(StopReason::ProgramEnded, cause_of)));
+            closing.send_replace(Some(has_failed.map_or(StopReason::ProgramEnded, stop_reason)));
         }
         let released = join_all(connections.iter().map(|closing| closing.closed()));
         let _or_they_expire = timeout(EXIT_WAIT, released).await;
@@ -98,7 +98,7 @@ pub(crate) fn release_all(has_failed: Option<bool>) -> Option<Call> {
     }))
 }
 
-fn cause_of(has_failed: bool) -> StopReason {
+fn stop_reason(has_failed: bool) -> StopReason {
     if has_failed { StopReason::ProgramFailed } else { StopReason::ClientClosed }
 }
 

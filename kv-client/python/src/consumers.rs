@@ -99,14 +99,14 @@ pub(crate) fn settle(
     let verdict = verdict_of(verdict, time)?;
     let (ids, bytes) = ids_of(ids)?;
     let group = group_of(client, names)?;
-    Ok(Call::with_bytes(bytes, async move { Ok(texts(group.settle(ids, verdict).await?)) }))
+    Ok(Call::with_bytes(bytes, async move { Ok(ids_to_strings(group.settle(ids, verdict).await?)) }))
 }
 
 #[pyfunction]
 pub(crate) fn fail(client: &Client, names: TopicAndGroup, ids: &Bound<'_, PyList>, failure: Failure) -> PyResult<Call> {
     let (ids, bytes) = ids_of(ids)?;
     let group = group_of(client, names)?;
-    Ok(Call::with_bytes(bytes, async move { Ok(texts(group.fail(ids, nack_of(failure)).await?)) }))
+    Ok(Call::with_bytes(bytes, async move { Ok(ids_to_strings(group.fail(ids, nack_of(failure)).await?)) }))
 }
 
 fn ids_of(ids: &Bound<'_, PyList>) -> PyResult<(Vec<DeliveryId>, usize)> {
@@ -115,7 +115,7 @@ fn ids_of(ids: &Bound<'_, PyList>) -> PyResult<(Vec<DeliveryId>, usize)> {
     Ok((ids, bytes))
 }
 
-fn texts(ids: Vec<DeliveryId>) -> Vec<String> {
+fn ids_to_strings(ids: Vec<DeliveryId>) -> Vec<String> {
     ids.iter().map(DeliveryId::to_string).collect()
 }
 

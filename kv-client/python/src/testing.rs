@@ -59,7 +59,7 @@ impl MemoryKv {
         let failure = Failure::new(kind)
             .when(is_unknown, |failure| failure.outcome(Outcome::Unknown))
             .when(happens, Failure::after_the_fact)
-            .with(only.map(|only| choice_of(&only.0)).transpose()?, |failure, choose| choose(failure))
+            .with(only.map(|only| parse_operation_filter(&only.0)).transpose()?, |failure, choose| choose(failure))
             .with(key, |failure, key| failure.key(key.0))
             .always()
             .with(times.map(Unsigned::to_u32).transpose()?, Failure::times);
@@ -80,7 +80,7 @@ impl MemoryKv {
     }
 }
 
-fn choice_of(operations: &str) -> Result<fn(Failure) -> Failure> {
+fn parse_operation_filter(operations: &str) -> Result<fn(Failure) -> Failure> {
     Ok(match operations {
         "gets" => Failure::gets,
         "puts" => Failure::puts,

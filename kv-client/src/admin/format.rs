@@ -8,7 +8,7 @@ const NAMES_MAX: usize = 16;
 /// Formats a list of nodes, for example "node 1" or "nodes 1, 2 and 3".
 pub fn node_names(nodes: &[NodeId]) -> String {
     let numbers: Vec<_> = nodes.iter().map(ToString::to_string).collect();
-    format!("{} {}", if numbers.len() == 1 { "node" } else { "nodes" }, listed(&numbers))
+    format!("{} {}", if numbers.len() == 1 { "node" } else { "nodes" }, join_names(&numbers))
 }
 
 /// Formats a list of shards, for example "shard 7", "the meta shard" or "shards 1, 2 and meta".
@@ -20,7 +20,7 @@ pub fn shard_names(shards: &[ShardId]) -> String {
             // List the meta shard last, as the tables do.
             let (meta, shards): (Vec<ShardId>, Vec<ShardId>) = shards.iter().partition(|shard| **shard == META_SHARD);
             let names = shards.iter().map(ToString::to_string).chain(meta.iter().map(|_| "meta".to_owned()));
-            format!("shards {}", listed(&names.collect::<Vec<_>>()))
+            format!("shards {}", join_names(&names.collect::<Vec<_>>()))
         }
     }
 }
@@ -47,7 +47,7 @@ pub fn span(seconds: u64) -> String {
     count(seconds / length, unit)
 }
 
-fn listed(names: &[String]) -> String {
+fn join_names(names: &[String]) -> String {
     match names {
         [] => "none".to_owned(),
         [one] => one.clone(),

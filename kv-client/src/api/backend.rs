@@ -117,7 +117,7 @@ impl ConnectedCluster {
     ///
     /// # Errors
     /// Same as [`Cluster::connect`].
-    pub(super) async fn find(settings: &Settings, deadline: Instant) -> Result<Self> {
+    pub(super) async fn discover(settings: &Settings, deadline: Instant) -> Result<Self> {
         let cluster = Arc::new(Cluster::connect(&settings.dial, deadline).await?);
         let near_caches = NearCaches::new(&settings.near_caches, &cluster);
         Ok(Self { cluster, watches: Arc::default(), near_caches })
@@ -212,7 +212,7 @@ impl LazyCluster {
     ///
     /// Discovery runs in a task that outlives its caller. If a node is hung, discovery takes half a second, which may
     /// be longer than any caller is willing to wait.
-    async fn find(self, settings: Settings, deadline: Instant) -> Result<()> {
+    async fn discover(self, settings: Settings, deadline: Instant) -> Result<()> {
         let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
         let turn = timeout_at(deadline, self.discovery_lock().lock_owned()).await.map_err(late)?;
         if self.found.get().is_some() {
@@ -220,7 +220,8 @@ impl LazyCluster {
         }
 
         let search = tokio::spawn(async move {
-            let connected = timeout_at(deadline, ConnectedCluster::find(&settings, deadline)).await.map_err(late)??;
+            let connected =
+                timeout_at(deadline, ConnectedCluster::discover(&settings, deadline)).await.map_err(late)??;
             self.found.get_or_init(|| connected);
             drop(turn);
             Ok(())
@@ -320,7 +321,7 @@ impl Backend {
             Store::Cluster(lazy) => {
                 let deadline = self.call_deadline(deadline);
                 let Some(connected) = lazy.found.get() else {
-                    return self.find_and_run(lazy, operation, deadline).await;
+                    return self.discover_and_run(lazy, operation, deadline).await;
                 };
                 connected.near_caches.run(&connected.cluster, operation, &self.claims, deadline).await
             }
@@ -426,7 +427,7 @@ impl Backend {
         if lazy.found.get().is_none() {
             // Run this in a task. Otherwise a caller that stops being polled could hold the discovery lock and block
             // all other callers.
-            let find = Box::pin(lazy.clone().find(self.shared.settings.clone(), deadline));
+            let find = Box::pin(lazy.clone().discover(self.shared.settings.clone(), deadline));
             SpawnedFuture::spawn(&Handle::current(), Outcome::NotApplied, find).await?;
         }
         let connected = lazy.found.get().expect("a search succeeds only once the cluster is found");
@@ -434,7 +435,7 @@ impl Backend {
         Ok(connected)
     }
 
-    fn find_and_run(&self, lazy: &LazyCluster, operation: Operation, deadline: Instant) -> SpawnedFuture<Answer> {
+    fn discover_and_run(&self, lazy: &LazyCluster, operation: Operation, deadline: Instant) -> SpawnedFuture<Answer> {
         let backend = self.clone();
         let lazy = lazy.clone();
         let outcome = operation.outcome_if_cancelled();

@@ -253,7 +253,7 @@ impl ClientBuilder {
         // timeout.
         let mut is_resolver_slow = false;
         let found = tokio::select! {
-            found = ConnectedCluster::find(&self.settings, began + timeout) => found,
+            found = ConnectedCluster::discover(&self.settings, began + timeout) => found,
             never = async {
                 is_resolver_slow = is_patient && !wait_for_dns(&self.settings.dial.endpoints, began + timeout / 2).await;
                 std::future::pending().await
@@ -264,7 +264,7 @@ impl ClientBuilder {
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
                 wait_for_dns(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
-                ConnectedCluster::find(&self.settings, Instant::now() + timeout).await?
+                ConnectedCluster::discover(&self.settings, Instant::now() + timeout).await?
             }
             found => found?,
         };

@@ -75,7 +75,7 @@ impl IntoFuture for WatchMap {
             let mut watching = self.watch.await?;
             let mut copier = Copier { published, listing: Some(Contents::default()), bytes_max: self.bytes_max };
             while copier.listing.is_some() {
-                copier.take(watching.next().await.ok_or_else(ended)??)?;
+                copier.apply_event(watching.next().await.ok_or_else(watch_stopped_error)??)?;
             }
             state.mark_unchanged();
             tokio::spawn(copier.follow(watching));
@@ -123,7 +123,7 @@ impl WatchedMap {
     /// # Errors
     /// Only fails if the map has permanently stopped updating, with `Denied`, or with `Invalid` if it grew too large.
     pub async fn changed(&mut self) -> Result<()> {
-        self.state.changed().await.map_err(|_| self.error().unwrap_or_else(ended))
+        self.state.changed().await.map_err(|_| self.error().unwrap_or_else(watch_stopped_error))
     }
 
     /// Returns the reason the map may be stale, if any: its watch has terminated, or has been failing for about 30
@@ -131,11 +131,11 @@ impl WatchedMap {
     #[must_use]
     pub fn error(&self) -> Option<Error> {
         let error = self.state.borrow().error.clone();
-        error.or_else(|| self.state.has_changed().is_err().then(ended))
+        error.or_else(|| self.state.has_changed().is_err().then(watch_stopped_error))
     }
 }
 
-fn ended() -> Error {
+fn watch_stopped_error() -> Error {
     Error::not_applied(ErrorKind::Invalid, "the map's watch stopped when its runtime shut down; make a new map")
 }
 
@@ -183,7 +183,7 @@ impl Copier {
                 () = self.published.closed() => None,
             };
             match event {
-                Some(Ok(event)) => match self.take(event) {
+                Some(Ok(event)) => match self.apply_event(event) {
                     Ok(()) if self.listing.is_some() => {}
                     Ok(()) => self.set_error(None),
                     Err(error) => return self.set_error(Some(error)),
@@ -194,7 +194,7 @@ impl Copier {
         }
     }
 
-    fn take(&mut self, event: Event) -> Result<()> {
+    fn apply_event(&mut self, event: Event) -> Result<()> {
         match event {
             Event::Put(new) | Event::Exists(new) => {
                 self.set(&new.key, Some(Entry { value: new.value, revision: new.revision }))?

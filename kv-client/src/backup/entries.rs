@@ -46,7 +46,7 @@ impl Verified {
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyEntry>> {
         let at = self.shard_of(key)?;
         let decides = |primary: &usize| {
-            let primary = self.backup.manifest.shards[*primary].to_read();
+            let primary = self.backup.manifest.shards[*primary].to_backup_shard();
             self.reader.keys_decided_by(&primary).any(|locked| locked.as_bytes() == key)
         };
         if self.corrupt_shards.contains(&at) || self.corrupt_shards.iter().any(decides) {
@@ -91,7 +91,7 @@ impl Verified {
                     batcher.push(found);
                 }
             };
-            download.read(is_encrypted, |files| reader.entries(files, &shard.to_read(), give))?;
+            download.read(is_encrypted, |files| reader.entries(files, &shard.to_backup_shard(), give))?;
             batcher.flush();
             Ok(())
         });

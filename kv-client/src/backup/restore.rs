@@ -104,7 +104,7 @@ impl Verified {
         let nodes = Nodes::of(client).await?;
         let restore = self.close(client, &nodes).await?;
         advance(&nodes, restore).await?;
-        record_on_all_shards(&nodes, restore, self.floor()).await?;
+        record_on_all_shards(&nodes, restore, self.revision_floor()).await?;
 
         let shards = &self.backup.manifest.shards;
         let first = (restore.progress - Restore::WRITING) as usize;
@@ -194,12 +194,12 @@ impl Verified {
         // The meta shard serializes this with a full restore that starts at the same time.
         match record_on_shard(nodes, META_SHARD, ended, 0).await?.1 {
             other if other.is_running() => Err(conflicting_restore_error(other)),
-            _ => record_on_all_shards(nodes, ended, self.floor()).await.map(drop),
+            _ => record_on_all_shards(nodes, ended, self.revision_floor()).await.map(drop),
         }
     }
 
     /// Returns a revision higher than any that the backup's cluster could have issued, even after the backup was taken.
-    fn floor(&self) -> u64 {
+    fn revision_floor(&self) -> u64 {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let revision_bump = Leap::new(now.as_micros() as u64, fastrand::u64(..));

@@ -215,12 +215,12 @@ impl Store {
 
         self.take_was_full();
         let error = match run.under_lock().await {
-            Err(error @ Error::Store(_)) if self.take_was_full() && !run.pruning().retention.keeps_all() => error,
+            Err(error @ Error::Store(_)) if self.take_was_full() && !run.prune_options().retention.keeps_all() => error,
             ended => return ended,
         };
 
         // Prune now. If only successful backups pruned, a full store would stay full permanently.
-        let Ok(pruned) = self.lock_and_prune(&run.pruning()).await else { return Err(error) };
+        let Ok(pruned) = self.lock_and_prune(&run.prune_options()).await else { return Err(error) };
         if pruned.freed_bytes == 0 {
             return Err(error);
         }
@@ -402,7 +402,7 @@ impl BackupRun<'_> {
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
         for _ in 1..UPLOAD_ATTEMPTS {
             match self.upload(source, number, file).await? {
-                Err(failure) if failure.is_loss() => self.store.tracker.expect_more(file.bytes),
+                Err(failure) if failure.is_lost_in_transit() => self.store.tracker.expect_more(file.bytes),
                 uploaded => return Ok(uploaded?),
             }
         }
@@ -536,14 +536,14 @@ impl BackupRun<'_> {
     /// for a backup taken with `Store::back_up_quickly`.
     async fn prune(&self, store_lock: &StoreLock<'_>) -> Result<usize> {
         // The manifest now references the backup's files, so the files from its failed cuts can be deleted.
-        let pruning = PruneOptions { spared: BTreeSet::new(), ..self.pruning() };
+        let pruning = PruneOptions { spared: BTreeSet::new(), ..self.prune_options() };
         if pruning.retention.keeps_all() || self.search == Search::Predecessor {
             return Ok(0);
         }
         Ok(self.store.prune_with(&pruning, store_lock).await?.removed.len())
     }
 
-    fn pruning(&self) -> PruneOptions {
+    fn prune_options(&self) -> PruneOptions {
         let BackupOptions { keep, retention, .. } = *self.options;
         let retention = Retention { last: retention.last.max(keep.map_or(0, NonZeroUsize::get)), ..retention };
         PruneOptions {

@@ -89,7 +89,7 @@ impl Store {
         let is_encrypted = backup.is_encrypted;
         let verify = move |download: &Download<'_>, shard: &Shard| {
             let mut reader = BackupReader::default();
-            download.read(is_encrypted, |files| reader.verify_shard(files, &shard.to_read())).map(|()| reader)
+            download.read(is_encrypted, |files| reader.verify_shard(files, &shard.to_backup_shard())).map(|()| reader)
         };
 
         let mut all = BackupReader::default();
@@ -176,7 +176,8 @@ pub(super) fn corruption_error(backup: &Backup, what: &str) -> Error {
 
 impl Verified {
     fn new(store: &Store, backup: &Backup, reader: BackupReader, damage: &CorruptShards) -> Self {
-        let left_out = damage.iter().flat_map(|(at, lines)| losses(&backup.manifest.shards[*at], lines, &reader));
+        let left_out =
+            damage.iter().flat_map(|(at, lines)| describe_losses(&backup.manifest.shards[*at], lines, &reader));
         Self {
             store: store.clone(),
             backup: backup.clone(),
@@ -227,14 +228,14 @@ impl Verified {
 
 /// Describes what is lost with a corrupt shard: its keys, and the outcome of the transactions for which it was the
 /// primary shard.
-fn losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
+fn describe_losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
     let causes = lines.replace('\n', "; ");
     let Some([first, last]) = shard.arc else { return vec![format!("the users are left out: {causes}")] };
     let percent = 100.0 * (last - first) as f64 / u64::MAX as f64;
     let share = format!("{} and about {percent:.2} % of the keys", size(shard.data_bytes));
     let mut losses = vec![format!("shard {} is left out, with {share}: {causes}", shard.shard)];
 
-    let primary = shard.to_read();
+    let primary = shard.to_backup_shard();
     let undecided: Vec<_> = reader.keys_decided_by(&primary).collect();
     if !undecided.is_empty() {
         let examples: Vec<_> = undecided.iter().take(EXAMPLES_MAX).map(|key| shown(key.as_bytes())).collect();

@@ -124,7 +124,7 @@ impl Bucket {
 
     pub(super) fn blob_of(&self, key: &[u8], manifest: Bytes, revision: Revision) -> Result<Blob> {
         let name = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(&self.manifest_key("")));
-        name.and_then(|name| decode_manifest(name, manifest, revision)).ok_or_else(|| foreign(key))
+        name.and_then(|name| decode_manifest(name, manifest, revision)).ok_or_else(|| unrecognized_record_error(key))
     }
 
     pub(super) fn registration_of(&self, entry: &KeyEntry) -> Result<Registration> {
@@ -136,13 +136,15 @@ impl Bucket {
             let name = str::from_utf8(name).ok().filter(|name| stage == Stage::Orphan || is_blob_name(name))?;
             Some(Registration { upload, stage, name: name.to_owned(), revision: entry.revision })
         };
-        decode().filter(|_| entry.key == self.registration_key(upload)).ok_or_else(|| foreign(&entry.key))
+        decode()
+            .filter(|_| entry.key == self.registration_key(upload))
+            .ok_or_else(|| unrecognized_record_error(&entry.key))
     }
 
     /// Extracts the upload id from the key of a piece or a registration.
     pub(super) fn upload_of(&self, key: &[u8]) -> Result<UploadId> {
         let decode = || UploadId::parse(str::from_utf8(key).ok()?.split('/').nth(3)?);
-        decode().ok_or_else(|| foreign(key))
+        decode().ok_or_else(|| unrecognized_record_error(key))
     }
 
     /// Extends the transaction `to` so that it registers a blob upload in `stage` and sets the upload's timer key. The
@@ -177,6 +179,6 @@ impl Bucket {
     }
 }
 
-fn foreign(key: &[u8]) -> Error {
+fn unrecognized_record_error(key: &[u8]) -> Error {
     invalid_value(Some(key), "is not a blob record that this version knows; upgrade the client, or delete the key")
 }

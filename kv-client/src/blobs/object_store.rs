@@ -178,7 +178,7 @@ impl Bucket {
         let key = self.manifest_key(path.as_ref());
         match put.await {
             Err(error) if is_conflict(&error) && error.key() == Some(key.as_bytes()) => Err(unmet(error.into())),
-            ended => ended.map(written).map_err(failed(path)),
+            ended => ended.map(put_result).map_err(failed(path)),
         }
     }
 }
@@ -195,7 +195,7 @@ impl MultipartUpload for Multipart {
     /// Adds a part to the upload. The part is split into pieces before this call returns, so parts can have any size
     /// and can finish in any order.
     fn put_part(&mut self, part: PutPayload) -> UploadPart {
-        let Some(upload) = &mut self.upload else { return Box::pin(ready(Err(ended()))) };
+        let Some(upload) = &mut self.upload else { return Box::pin(ready(Err(upload_finished_error()))) };
         let mut writes = Vec::new();
         for mut chunk in part {
             writes.extend(iter::from_fn(|| upload.cut(&mut chunk)));
@@ -210,7 +210,13 @@ impl MultipartUpload for Multipart {
     }
 
     async fn complete(&mut self) -> Result<PutResult> {
-        self.upload.take().ok_or_else(ended)?.commit(None).await.map(written).map_err(failed(&self.path))
+        self.upload
+            .take()
+            .ok_or_else(upload_finished_error)?
+            .commit(None)
+            .await
+            .map(put_result)
+            .map_err(failed(&self.path))
     }
 
     /// Aborts the upload. Succeeds without doing anything if `complete` or `abort` was already called, because
@@ -243,7 +249,7 @@ fn meta(blob: &Blob) -> Result<ObjectMeta> {
     })
 }
 
-fn written(blob: Blob) -> PutResult {
+fn put_result(blob: Blob) -> PutResult {
     PutResult { e_tag: Some(blob.revision.to_string()), version: None, extensions: Extensions::new() }
 }
 
@@ -261,6 +267,6 @@ fn generic(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error
     Error::Generic { store: "kv", source: source.into() }
 }
 
-fn ended() -> Error {
+fn upload_finished_error() -> Error {
     generic("the upload is already completed or aborted")
 }

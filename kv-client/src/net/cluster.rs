@@ -167,7 +167,7 @@ impl Cluster {
 
     fn spawn_maintenance(&self) -> AbortHandle {
         let refresh = keep_fresh(self.routing.clone(), self.endpoints.clone(), self.dialer.clone());
-        let forget = forget_former_nodes(self.routing.clone(), self.runtime_state.clone());
+        let forget = evict_former_nodes(self.routing.clone(), self.runtime_state.clone());
         tokio::spawn(join3(refresh, forget, close_idle_links(self.runtime_state.clone()))).abort_handle()
     }
 
@@ -253,13 +253,13 @@ async fn close_idle_links(runtime_state: Arc<Mutex<RuntimeState>>) {
 
 /// After each shard map update, closes the links to nodes that left the cluster and removes their addresses. A link
 /// with calls in flight is closed when the last of them finishes. Runs until aborted.
-async fn forget_former_nodes(routing: Arc<Routing>, runtime_state: Arc<Mutex<RuntimeState>>) {
+async fn evict_former_nodes(routing: Arc<Routing>, runtime_state: Arc<Mutex<RuntimeState>>) {
     loop {
         // Subscribe first, so that a change made while this task reads the map still wakes it.
         let changed = routing.map_changed.notified();
         let members = routing.members();
         lock(&runtime_state).links.retain(|(node, _), _| members.contains(node));
-        routing.forget_addresses(&members);
+        routing.retain_addresses(&members);
         changed.await;
     }
 }

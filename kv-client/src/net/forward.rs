@@ -137,14 +137,14 @@ const KEEPALIVE: Keepalive = Keepalive { interval: PEER_KEEPALIVE_INTERVAL, time
 struct Member(ClusterId);
 
 impl Host for Member {
-    fn known(&self) -> (ClusterId, u64) {
+    fn cluster_and_map_version(&self) -> (ClusterId, u64) {
         // Claim a version that no shard map has, so that the other node never sends its map. Invariant: each request is
         // counted once per cluster, on the node that the client contacted. The other node recognizes forwarded requests
         // by this version.
         (self.0, u64::MAX)
     }
 
-    fn take_map(&self, _map: v1::ShardMap) {}
+    fn on_map(&self, _map: v1::ShardMap) {}
 }
 
 fn error(node: NodeId, failure: LinkError) -> Error {

@@ -86,7 +86,7 @@ impl Store {
                 Ok(Answer::Read(Read { entry: self.entry(&key), revision: self.revision, age: Some(Duration::ZERO) }))
             }
             Operation::Get { key, read: KeyRead::Ttl, .. } => {
-                Ok(Answer::Found(self.held(&key).map(|held| self.found(held, false))))
+                Ok(Answer::Found(self.stored_entry(&key).map(|held| self.found(held, false))))
             }
             Operation::Page { request, .. } => Ok(Answer::Page(self.page(&request))),
             Operation::Write(write) => self.write(write),
@@ -192,13 +192,13 @@ impl Store {
             Action::PutKeepingTtl(value) => self.put_keeping_ttl(key, value),
             Action::Renew(_) | Action::Persist => {
                 if let Some(held) = self.take(&key) {
-                    self.hold(StoredEntry { deadline, ..held });
+                    self.insert_entry(StoredEntry { deadline, ..held });
                 }
                 current
             }
             Action::Increment(by, _) => {
                 let number = counter::add(held.as_ref().map(|entry| &entry.value[..]), by).map_err(CoreError::from)?;
-                let deadline = self.held(&key).map_or(deadline, |held| held.deadline);
+                let deadline = self.stored_entry(&key).map_or(deadline, |held| held.deadline);
                 self.put(key, counter::value_of(number), deadline);
                 return Ok(Answer::Counted(number));
             }
@@ -259,7 +259,7 @@ impl Store {
             PlannedWrite::Put(key, value, ttl) => _ = self.put(key, value, self.deadline(ttl)),
             PlannedWrite::PutGroup(key, value) => {
                 let revision = self.put(key.clone(), Value::default(), None);
-                self.hold(StoredEntry { key, entry: types::Entry { revision, value }, deadline: None });
+                self.insert_entry(StoredEntry { key, entry: types::Entry { revision, value }, deadline: None });
             }
             PlannedWrite::Delete(key) => _ = self.remove(key, EventKind::Delete),
         }
@@ -268,12 +268,12 @@ impl Store {
     fn put(&mut self, key: Key, value: Value, deadline: Option<Duration>) -> Revision {
         self.take(&key);
         let revision = self.record(EventKind::Put, key.clone(), value.clone());
-        self.hold(StoredEntry { key, entry: types::Entry { revision, value }, deadline });
+        self.insert_entry(StoredEntry { key, entry: types::Entry { revision, value }, deadline });
         revision
     }
 
     fn put_keeping_ttl(&mut self, key: Key, value: Value) -> Revision {
-        let deadline = self.held(&key).and_then(|held| held.deadline);
+        let deadline = self.stored_entry(&key).and_then(|held| held.deadline);
         self.put(key, value, deadline)
     }
 
@@ -281,7 +281,7 @@ impl Store {
         self.take(&key).map_or(Revision(0), |_| self.record(kind, key, Value::default()))
     }
 
-    fn hold(&mut self, held: StoredEntry) {
+    fn insert_entry(&mut self, held: StoredEntry) {
         self.deadlines.extend(held.deadline.map(|deadline| (deadline, held.key.clone())));
         self.entries.insert(held.key.as_bytes().clone(), held);
     }
@@ -317,12 +317,12 @@ impl Store {
         ttl.map(|ttl| self.now().saturating_add(Duration::from_millis(ttl.millis())))
     }
 
-    fn held(&self, key: &Key) -> Option<&StoredEntry> {
+    fn stored_entry(&self, key: &Key) -> Option<&StoredEntry> {
         self.entries.get(key.as_bytes())
     }
 
     fn stored(&self, key: &Key) -> Option<types::Entry> {
-        self.held(key).map(|held| held.entry.clone())
+        self.stored_entry(key).map(|held| held.entry.clone())
     }
 
     fn moment(&self) -> Moment {
@@ -331,11 +331,12 @@ impl Store {
     }
 
     fn revision_of(&self, key: &Key) -> Revision {
-        self.held(key).map_or(Revision(0), |held| held.entry.revision)
+        self.stored_entry(key).map_or(Revision(0), |held| held.entry.revision)
     }
 
     fn entry(&self, key: &Key) -> Option<Entry> {
-        self.held(key).map(|held| Entry { value: held.entry.value.as_bytes().clone(), revision: held.entry.revision })
+        self.stored_entry(key)
+            .map(|held| Entry { value: held.entry.value.as_bytes().clone(), revision: held.entry.revision })
     }
 
     fn found(&self, held: &StoredEntry, keys_only: bool) -> Found {

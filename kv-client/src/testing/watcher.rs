@@ -58,7 +58,9 @@ impl Watcher {
             let due = {
                 let store = &mut kv.lock().store;
                 let due = store.expire();
-                if let Some(news) = self.news(store).or_else(|| quiet.is_zero().then(|| News::Events(Vec::new()))) {
+                if let Some(news) =
+                    self.next_update(store).or_else(|| quiet.is_zero().then(|| News::Events(Vec::new())))
+                {
                     return (news, self.token(store));
                 }
                 due
@@ -72,7 +74,7 @@ impl Watcher {
     }
 
     /// Returns the watch's next update, if any, and advances its position past that update.
-    fn news(&mut self, store: &Store) -> Option<News> {
+    fn next_update(&mut self, store: &Store) -> Option<News> {
         let behind = store.revision.0.checked_sub(self.after.0).and_then(|behind| usize::try_from(behind).ok());
         let Some(first) = behind.and_then(|behind| store.history.len().checked_sub(behind)) else {
             self.after = store.revision;

@@ -15,9 +15,9 @@ use kv_proto::v1::{self, Standing as Wanted};
 const LONG: Duration = Duration::from_secs(60);
 
 /// Starts a fake four-node cluster at a level that supports membership changes. Node 4 has no replicas yet.
-fn four() -> Cluster {
+fn four_node_cluster() -> Cluster {
     let mut cluster = Cluster::start(3);
-    cluster.raise();
+    cluster.raise_level();
     cluster.join(4);
     cluster
 }
@@ -33,7 +33,7 @@ fn refusal(kind: v1::ErrorKind, message: &str) -> v1::ErrorDetail {
 
 #[tokio::test]
 async fn a_drain_is_followed_until_the_node_holds_nothing() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
     let mut told: Vec<String> = Vec::new();
     let drain = admin.drain(NodeId(2)).wait(LONG).on_progress(|progress| {
@@ -61,7 +61,7 @@ async fn a_drain_is_followed_until_the_node_holds_nothing() {
 
 #[tokio::test]
 async fn a_dead_node_is_removed_and_another_takes_its_place() {
-    let mut cluster = four();
+    let mut cluster = four_node_cluster();
     cluster.kill(2);
     let admin = cluster.client().await.admin();
     let removal = admin.remove([NodeId(2)]);
@@ -82,7 +82,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() {
 #[tokio::test]
 async fn a_removal_without_room_needs_consent_and_then_plans_smaller_shards() {
     let cluster = Cluster::start(3);
-    cluster.raise();
+    cluster.raise_level();
     let admin = cluster.client().await.admin();
     let refused = admin.remove([NodeId(3)]).await.unwrap_err();
     assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::Invalid, Outcome::NotApplied));
@@ -101,7 +101,7 @@ async fn a_removal_without_room_needs_consent_and_then_plans_smaller_shards() {
 
 #[tokio::test]
 async fn a_replica_moves_and_the_same_operation_again_changes_nothing() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
     let operation = admin.move_replica(ShardId(2), NodeId(3), NodeId(4));
     assert!(operation.clone().wait(LONG).await.unwrap().is_done());
@@ -115,7 +115,7 @@ async fn a_replica_moves_and_the_same_operation_again_changes_nothing() {
 
 #[tokio::test]
 async fn each_operation_splits_a_shard_once() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
     let mut told = Vec::new();
     let waited = admin.split(ShardId(1)).wait(LONG).on_progress(|progress| told.push(progress.to_string()));
@@ -134,7 +134,7 @@ async fn each_operation_splits_a_shard_once() {
 
 #[tokio::test]
 async fn a_mistake_is_told_with_what_there_is() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
     let one = NodeId(1);
     let two = NodeId(2);
@@ -182,7 +182,7 @@ async fn a_leadership_is_transferred_for_good_where_the_version_allows() {
         "the preferred leader can't be changed yet"
     );
 
-    cluster.raise();
+    cluster.raise_level();
     operation.wait(LONG).await.unwrap();
     let shard = &admin.shards().await.unwrap()[2];
     assert_eq!((shard.leader, shard.nodes()), (Some(NodeId(3)), [3, 1, 2].map(NodeId).to_vec()));
@@ -190,7 +190,7 @@ async fn a_leadership_is_transferred_for_good_where_the_version_allows() {
 
 #[tokio::test]
 async fn nodes_of_an_older_version_are_named() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     cluster.store.lock().map.level = 1;
     cluster.store.lock().members.released = [2, 3].into();
     let admin = cluster.client().await.admin();
@@ -208,7 +208,7 @@ async fn nodes_of_an_older_version_are_named() {
 
 #[tokio::test]
 async fn an_operation_that_can_not_be_taken_yet_is_given_again_while_its_caller_waits() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let store = cluster.store.clone();
     let agreeing = refusal(v1::ErrorKind::NoQuorum, "the nodes are agreeing on what they all can do");
     store.lock().members.refusals.extend(vec![agreeing; 10_000]);
@@ -229,7 +229,7 @@ async fn an_operation_that_can_not_be_taken_yet_is_given_again_while_its_caller_
 
 #[tokio::test]
 async fn a_wait_ends_when_its_time_is_up_or_another_operation_comes() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let store = cluster.store.clone();
     store.lock().members.stage_max = Some(Stage::Entries);
     let admin = cluster.client().await.admin();
@@ -255,7 +255,7 @@ async fn a_wait_ends_when_its_time_is_up_or_another_operation_comes() {
 #[tokio::test]
 async fn a_node_that_hangs_takes_no_time_from_the_operation_to_remove_it() {
     let mut cluster = Cluster::start(3);
-    cluster.raise();
+    cluster.raise_level();
     // This listener accepts connections but never responds.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.kill(3);

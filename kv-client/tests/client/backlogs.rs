@@ -37,7 +37,7 @@ async fn message(subscriber: &mut Subscriber) -> Message {
 
 /// Creates a queue with 1,000 messages, of which the group `old` has acknowledged every other message and postponed the
 /// rest for a later retry. Returns the queue and the offsets of the postponed messages.
-async fn scattered(client: &Client, name: &str) -> (Topic, Vec<u64>) {
+async fn queue_with_scattered_retries(client: &Client, name: &str) -> (Topic, Vec<u64>) {
     let topic = create(client, name, TopicOptions::queue()).await;
     for _ in 0..10 {
         topic.publish_batch(["job"; 100]).await.unwrap();
@@ -108,7 +108,7 @@ async fn replace_the_group(topic: &Topic, waiting: &[u64]) {
 
 #[tokio::test]
 async fn retried_messages_reach_a_subscriber_and_a_new_group() {
-    let (topic, waiting) = scattered(&MemoryKv::new().client(), "jobs").await;
+    let (topic, waiting) = queue_with_scattered_retries(&MemoryKv::new().client(), "jobs").await;
     replace_the_group(&topic, &waiting).await;
 }
 
@@ -123,7 +123,7 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     .unwrap();
     let client = cluster.client().await.unwrap();
     until(async || client.admin().layout().await.is_ok_and(|layout| layout.level == Level::TOPIC_TIMERS.0)).await;
-    let (topic, waiting) = scattered(&client, "jobs").await;
+    let (topic, waiting) = queue_with_scattered_retries(&client, "jobs").await;
     assert_eq!(subscribed(&topic).await, waiting);
     check_from_the_end(&topic, &waiting).await;
     assert_eq!(topic.group("old").rewind(Start::Now).await.unwrap(), 0, "a rewind waits for no level");
@@ -131,7 +131,7 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
 
     // The import must be rejected, because level 4 would lose the messages listed in level 5's pages.
     let newer = MemoryKv::new().client();
-    scattered(&newer, "paged").await;
+    queue_with_scattered_retries(&newer, "paged").await;
     let page = newer.scan_prefix("topics/paged/{paged/0}s/").await.unwrap().remove(0);
     let error = Import::new(&client, ImportOptions::default()).put(page.key, page.value, None).await.unwrap_err();
     assert!(error.to_string().contains("level 5"), "{error}");
@@ -146,7 +146,7 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
 
 #[tokio::test]
 async fn a_skip_and_a_rewind_end_the_retries_that_they_pass() {
-    let (topic, waiting) = scattered(&MemoryKv::new().client(), "jobs").await;
+    let (topic, waiting) = queue_with_scattered_retries(&MemoryKv::new().client(), "jobs").await;
     assert_eq!(topic.group("old").skip(Start::Offset(waiting[200])).await.unwrap(), 200);
     assert_eq!(topic.describe().await.unwrap().partitions[0].first, waiting[200]);
 

@@ -343,7 +343,7 @@ async fn status_finds_a_node_whose_address_became_known_after_the_client_had_con
 
 #[tokio::test]
 async fn addresses_that_lead_nowhere_or_apart_are_told() {
-    let (_kept, unused) = fake::refusing();
+    let (_kept, unused) = fake::refusing_address();
     let alone = Client::builder().endpoints([&unused]).deadline(Duration::from_millis(200));
     let error = alone.connect().await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
@@ -360,7 +360,7 @@ async fn addresses_that_lead_nowhere_or_apart_are_told() {
 #[tokio::test]
 async fn nodes_with_unreachable_announced_addresses_are_asked_where_they_answered() {
     let cluster = Cluster::start(2);
-    let refusing = [fake::refusing(), fake::refusing()];
+    let refusing = [fake::refusing_address(), fake::refusing_address()];
     for (node, (_, address)) in cluster.store.lock().map.nodes.iter_mut().zip(&refusing) {
         node.client_address.clone_from(address);
     }

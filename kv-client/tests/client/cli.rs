@@ -77,7 +77,7 @@ fn exit_codes_show_the_result() {
     assert_eq!(code(&kv(&cluster, &["put", "", "2"])), 2);
     assert_eq!(code(&kv(&cluster, &["put", "a"])), 2);
     assert_eq!(code(&kv(&cluster, &["--endpoints", "nowhere", "get", "a"])), 2);
-    let (_kept, refusing) = fake::refusing();
+    let (_kept, refusing) = fake::refusing_address();
     let twice = format!("{refusing},{refusing}");
     let nobody = kv(&cluster, &["--endpoints", &twice, "--timeout", "100ms", "get", "a"]);
     assert_eq!(code(&nobody), 5);
@@ -230,36 +230,36 @@ fn a_shell_gets_its_completion_without_a_cluster() {
 
 /// Normalizes command output for comparison: replaces each fake node's address with one like `host1:7101`, and
 /// separates columns by exactly two spaces.
-fn told(cluster: &Cluster, output: &[u8]) -> String {
+fn normalize_output(cluster: &Cluster, output: &[u8]) -> String {
     let nodes = cluster.store.lock().map.nodes.clone();
     let named = nodes
         .iter()
         .fold(text(output), |text, node| text.replace(&node.client_address, &format!("host{}:7101", node.node)));
-    narrow(&named)
+    collapse_padding(&named)
 }
 
 /// Collapses the padding between table columns to exactly two spaces.
-fn narrow(text: &str) -> String {
+fn collapse_padding(text: &str) -> String {
     let lines =
         text.lines().map(|line| line.split("  ").filter(|cell| !cell.is_empty()).map(str::trim).collect::<Vec<_>>());
     lines.map(|cells| cells.join("  ") + "\n").collect()
 }
 
 /// Runs a `kv` command and asserts that `docs/command-line.md` shows it with the same output.
-fn documented(cluster: &Cluster, args: &[&str]) -> Output {
+fn run_documented(cluster: &Cluster, args: &[&str]) -> Output {
     let output = kv(cluster, args);
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md");
-    let page = narrow(&fs::read_to_string(page).expect("the page is there"));
-    let expected = told(cluster, &[&output.stdout[..], &output.stderr].concat());
+    let page = collapse_padding(&fs::read_to_string(page).expect("the page is there"));
+    let expected = normalize_output(cluster, &[&output.stdout[..], &output.stderr].concat());
     let expected = format!("$ kv {}\n{expected}", args.join(" "));
     assert!(page.contains(&expected), "docs/command-line.md does not show this:\n{expected}");
     output
 }
 
 /// Starts a fake cluster of four nodes in three zones, with membership changes enabled. Node 4 has just joined.
-fn four() -> Cluster {
+fn four_node_cluster() -> Cluster {
     let mut cluster = Cluster::start(3);
-    cluster.raise();
+    cluster.raise_level();
     cluster.join(4);
     for (node, zone) in cluster.store.lock().map.nodes.iter_mut().zip(["a", "b", "c", "b"]) {
         node.zone = zone.into();
@@ -270,13 +270,13 @@ fn four() -> Cluster {
 #[test]
 #[ignore = "slow"]
 fn the_page_on_the_command_line_shows_real_output() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     cluster.store.lock().members.stage_max = Some(Stage::Entries);
-    assert_eq!(code(&documented(&cluster, &["node", "drain", "2"])), 0);
+    assert_eq!(code(&run_documented(&cluster, &["node", "drain", "2"])), 0);
     while !text(&kv(&cluster, &["node", "list"]).stdout).contains("62 %") {}
-    documented(&cluster, &["node", "list"]);
-    documented(&cluster, &["shard", "list"]);
-    let status = told(&cluster, &kv(&cluster, &["status"]).stdout);
+    run_documented(&cluster, &["node", "list"]);
+    run_documented(&cluster, &["shard", "list"]);
+    let status = normalize_output(&cluster, &kv(&cluster, &["status"]).stdout);
     assert!(status.contains("b  ready, draining"), "{status}");
     assert!(status.contains("shards 1, 2, 3 and meta: 62 %"), "{status}");
     let status = json(&kv(&cluster, &["status", "-o", "json"]));
@@ -286,19 +286,19 @@ fn the_page_on_the_command_line_shows_real_output() {
     assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&5.into(), &"draining".into()));
     let shards = json(&kv(&cluster, &["shard", "list", "-o", "json"]));
     assert_eq!(shards["shards"][1]["planned_nodes"], serde_json::json!([1, 4, 3]));
-    let vain = documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
+    let vain = run_documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
     assert_eq!(code(&vain), 6);
 
     let small = Cluster::start(3);
-    small.raise();
-    assert_eq!(code(&documented(&small, &["node", "remove", "3"])), 2);
+    small.raise_level();
+    assert_eq!(code(&run_documented(&small, &["node", "remove", "3"])), 2);
     assert!(small.store.lock().members.operations.is_empty(), "it would have had to ask");
     assert_eq!(code(&kv(&small, &["node", "remove", "3", "--yes", "--wait", "60"])), 0);
 }
 
 #[test]
 fn members_are_changed_in_the_words_that_people_type() {
-    let mut cluster = four();
+    let mut cluster = four_node_cluster();
     let moved = kv(&cluster, &["shard", "move", "shard", "2", "--from", "node", "3", "--to", "n4", "--wait", "1m"]);
     assert_eq!(
         (code(&moved), text(&moved.stdout)),
@@ -333,7 +333,7 @@ fn every_listing_says_what_the_cluster_lacks() {
     cluster.store.lock().members.released = [3].into();
     says(&cluster, "members can't change until node 3 is upgraded");
     cluster.store.lock().members.released.clear();
-    cluster.raise();
+    cluster.raise_level();
     assert_eq!(json(&kv(&cluster, &["status", "-o", "json"]))["notes"], serde_json::json!([]));
     cluster.kill(2);
     says(&cluster, "add a node with `kv-server serve --peers ");
@@ -347,7 +347,7 @@ fn every_listing_says_what_the_cluster_lacks() {
 
 #[test]
 fn status_waits_for_moves_only_if_it_is_asked_to() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     cluster.store.lock().members.stage_max = Some(Stage::Entries);
     assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
     assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m"])), 0);
@@ -363,7 +363,7 @@ fn status_waits_for_moves_only_if_it_is_asked_to() {
 #[test]
 fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
     let mut cluster = Cluster::start(1);
-    cluster.raise();
+    cluster.raise_level();
     cluster.store.lock().members.on_each_host = 2;
     // An upgrade hold at the newest level doesn't prevent members from joining.
     for holds_level in [true, false] {
@@ -383,7 +383,7 @@ fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
 #[test]
 fn a_single_host_has_not_settled_between_two_splits() {
     let cluster = Cluster::start(1);
-    cluster.raise();
+    cluster.raise_level();
     cluster.store.lock().map.standings = vec![v1::NodeStanding { node: 1, standing: v1::Standing::Filling.into() }];
     cluster.store.lock().members.outlook = Some(v1::Outlook { shards_min: 24, ..Default::default() });
     let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
@@ -397,7 +397,7 @@ fn status_says_what_the_cluster_can_lose() {
     let alone = status(&Cluster::start(1));
     assert!(alone.contains("can lose now: 0 nodes; 4 shards with missing replicas"), "{alone}");
     assert!(alone.contains("3 shards and the meta shard have only one replica"), "{alone}");
-    let mut cluster = four();
+    let mut cluster = four_node_cluster();
     assert!(status(&cluster).ends_with("can lose now: 1 node, 1 zone\n"), "{}", status(&cluster));
     cluster.store.lock().map.nodes[0].zone = "b".into();
     let crowded = status(&cluster);
@@ -410,7 +410,7 @@ fn status_says_what_the_cluster_can_lose() {
 
 #[test]
 fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_the_preferred_leaders() {
-    let mut cluster = four();
+    let mut cluster = four_node_cluster();
     cluster.store.lock().members.stage_max = Some(Stage::Entries);
     assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
     cluster.kill(2);
@@ -441,7 +441,7 @@ fn a_removal_is_taken_back_with_its_plans() {
 
 #[test]
 fn a_split_that_is_requested_twice_is_done_once() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     for (line, shards) in
         [("2", 4), ("2", 4), ("3 --once", 5), ("3", 5), ("2 --once", 5), ("2", 6), ("2 --again", 7), ("4 --once", 8)]
     {
@@ -452,7 +452,7 @@ fn a_split_that_is_requested_twice_is_done_once() {
 
 #[test]
 fn a_node_that_its_peers_can_not_reach_is_named_with_address_and_reason() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     let peer = v1::UnreachedPeer { node: 4, address: "wrong:1".into(), reason: "refused\u{1b}[2J".into() };
     cluster.store.lock().members.unreached.push(peer);
     let sentence = "nodes 1, 2 and 3 can't reach node 4 at wrong:1: refused\\x1b[2J";
@@ -463,7 +463,7 @@ fn a_node_that_its_peers_can_not_reach_is_named_with_address_and_reason() {
 
 #[test]
 fn mistakes_about_members_are_told_with_their_cause() {
-    let cluster = four();
+    let cluster = four_node_cluster();
     for (args, cause) in [
         (&["node", "drain", "two"][..], "this is no number; write its number"),
         (&["node", "drain", "9"], "the cluster has nodes 1, 2, 3 and 4"),

@@ -10,7 +10,7 @@ use kv_client::{Client, ClientBuilder, ErrorKind};
 use kv_proto::v1;
 
 /// Returns a client builder whose only endpoint is the cluster's first node.
-fn of_first(cluster: &Cluster) -> ClientBuilder {
+fn builder_for_first_node(cluster: &Cluster) -> ClientBuilder {
     Client::builder().endpoints([&cluster.nodes[0].address]).deadline(Duration::from_secs(20))
 }
 
@@ -29,7 +29,7 @@ fn move_to(cluster: &Cluster, nodes: &[u64]) {
 #[tokio::test]
 async fn a_refusal_that_names_a_node_which_is_new_is_followed() {
     let mut cluster = Cluster::start(2);
-    let client = of_first(&cluster).connect().await.unwrap();
+    let client = builder_for_first_node(&cluster).connect().await.unwrap();
     client.put("a", "1").await.unwrap();
     cluster.join(3);
     // The client only learns about node 3 from rejections, which name it as the leader and include the shard's new map
@@ -87,7 +87,8 @@ async fn a_node_that_is_silent_does_not_delay_news_of_others() {
     let node = v1::Node { node: 9, client_address: address, weight: 1, ..Default::default() };
     cluster.store.lock().map.nodes.push(node);
     // The deadline is shorter than the 15 s after which the client abandons a hung connection.
-    let patient = of_first(&cluster).connect_timeout(Duration::from_secs(60)).deadline(Duration::from_secs(8));
+    let patient =
+        builder_for_first_node(&cluster).connect_timeout(Duration::from_secs(60)).deadline(Duration::from_secs(8));
     let client = patient.connect().await.unwrap();
     client.put("a", "0").await.unwrap();
     cluster.store.lock().pushes_map = false;
@@ -102,7 +103,7 @@ async fn a_node_that_is_silent_does_not_delay_news_of_others() {
 }
 
 /// Starts a TCP proxy to `address` that delays each new connection by 700 ms, and returns the proxy's address.
-async fn slow_way_to(address: String) -> String {
+async fn start_slow_proxy(address: String) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let slow = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -121,7 +122,7 @@ async fn slow_way_to(address: String) -> String {
 async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
     let ours = Cluster::start(1);
     let other = Cluster::with_id(1, 9);
-    let addresses = format!("{},{}", other.url(), slow_way_to(ours.nodes[0].address.clone()).await);
+    let addresses = format!("{},{}", other.url(), start_slow_proxy(ours.nodes[0].address.clone()).await);
     let connect = |url: String| {
         let patience = Duration::from_secs(60);
         Client::builder().url(&url).unwrap().deadline(patience).connect_timeout(patience).connect()
@@ -137,10 +138,10 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
 async fn a_node_of_another_cluster_at_a_members_address_gets_no_admin_operation_and_no_watch() {
     let ours = Cluster::start(1);
     let other = Cluster::with_id(1, 9);
-    ours.raise();
+    ours.raise_level();
     let node = v1::Node { node: 2, client_address: other.nodes[0].address.clone(), weight: 1, ..Default::default() };
     ours.store.lock().map.nodes.push(node);
-    let client = of_first(&ours).connect().await.unwrap();
+    let client = builder_for_first_node(&ours).connect().await.unwrap();
     // Admin operations connect to nodes the same way as status requests, so this covers both.
     let report = client.status().await.unwrap().nodes.remove(1).report;
     assert!(report.unwrap_err().contains("another cluster"));
@@ -154,7 +155,7 @@ async fn a_client_opens_new_sessions_when_most_nodes_keep_telling_an_older_map()
     let restored = cluster.store.lock().map.clone();
     cluster.join(4);
     move_to(&cluster, &[4]);
-    let client = of_first(&cluster).connect().await.unwrap();
+    let client = builder_for_first_node(&cluster).connect().await.unwrap();
     client.put("a", "1").await.unwrap();
     cluster.kill(4);
     cluster.store.lock().leaders.clear();

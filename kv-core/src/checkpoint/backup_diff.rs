@@ -103,7 +103,7 @@ impl BackupDiff {
 
             let differs = earlier.as_ref().map(comparable_state) != later.as_ref().map(comparable_state)
                 || (self.compares_deadlines && has_deadline_moved(earlier.as_ref(), later.as_ref(), elapsed_millis));
-            if differs && later_shard.has(ring::position(key.as_bytes())) {
+            if differs && later_shard.owns_position(ring::position(key.as_bytes())) {
                 give(Difference { key: key.clone(), earlier, later });
             }
         }

@@ -101,7 +101,7 @@ impl BackupReader {
 
         // After a split, the parent's files may still contain a stale copy of the child's commit list. Trust only the
         // shard that owns the transaction's primary key.
-        self.commit_list.extend(parse_commit_list_key(key).filter(|(primary, _)| shard.has(*primary)));
+        self.commit_list.extend(parse_commit_list_key(key).filter(|(primary, _)| shard.owns_position(*primary)));
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl BackupReader {
     /// committed is known only once that shard is verified. Until then, [`Self::entries`] yields the keys' old values.
     pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
         let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
-        writes.filter(|lock| primary.has(lock.owner.primary)).map(|lock| &lock.key)
+        writes.filter(|lock| primary.owns_position(lock.owner.primary)).map(|lock| &lock.key)
     }
 
     /// Calls `give` once for each entry of a shard, in key order. All shards must have been verified first.
@@ -144,7 +144,8 @@ impl BackupReader {
         // A lock is committed if and only if it is in its primary shard's commit list. Keys under any other lock keep
         // their old values.
         let is_committed = |lock: &&KeyLock| self.commit_list.contains(&(lock.owner.primary, lock.id()));
-        let is_wanted = |lock: &&KeyLock| shard.has(lock.id().position) && lock.key.as_bytes().starts_with(prefix);
+        let is_wanted =
+            |lock: &&KeyLock| shard.owns_position(lock.id().position) && lock.key.as_bytes().starts_with(prefix);
         self.locks.iter().filter(is_wanted).filter(is_committed).map(|lock| (&lock.key, lock)).collect()
     }
 }
@@ -222,18 +223,18 @@ impl BackupShard {
     /// Returns whether `later`, a shard of a later backup, is this shard or was split off from it.
     #[must_use]
     pub fn contains(&self, later: &Self) -> bool {
-        later.arc.map_or(self.arc.is_none(), |arc| self.has(arc.first) && self.has(arc.last))
+        later.arc.map_or(self.arc.is_none(), |arc| self.owns_position(arc.first) && self.owns_position(arc.last))
     }
 
     /// Returns whether the shard owns a ring position. A shard's files may also contain stale records that now belong
     /// to its split children.
-    pub(super) fn has(&self, position: Position) -> bool {
+    pub(super) fn owns_position(&self, position: Position) -> bool {
         self.arc.is_some_and(|own| own.contains(position))
     }
 
     /// Extracts the user key from a record key, if the record is in key space `space` and belongs to this shard's arc.
     fn own_key(&self, space: u8, key: &Bytes) -> Option<Bytes> {
-        (key.first() == Some(&space) && self.has(ring::position(&key[1..]))).then(|| key.slice(1..))
+        (key.first() == Some(&space) && self.owns_position(ring::position(&key[1..]))).then(|| key.slice(1..))
     }
 }
 
@@ -256,13 +257,13 @@ impl Records {
 
     fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Bytes)>, String> {
         while self.slice.is_empty() && !self.is_verified {
-            self.read_slice(files).map_err(|CorruptFile(reason)| reason)?;
+            self.read_batch(files).map_err(|CorruptFile(reason)| reason)?;
         }
         Ok(self.slice.pop())
     }
 
-    fn read_slice(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
-        if self.merged.slice(files, &mut StepBudget::default(), &mut self.slice)? {
+    fn read_batch(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
+        if self.merged.read_batch(files, &mut StepBudget::default(), &mut self.slice)? {
             self.merged.verify()?;
             self.is_verified = true;
         }

@@ -10,7 +10,7 @@ use crate::{
         format::{
             FileKind,
             closing::ClosingFile,
-            file_reader::read_end,
+            file_reader::read_trailer,
             file_writer::{FileWriter, file_name, parse_file_name},
             merged_reader::MergedReader,
         },
@@ -110,7 +110,9 @@ fn describe_gaps(
 
     let mut gaps = Vec::new();
     for (_, name) in present.iter().filter(|(index, name)| Some(*index) > reached && !complete.contains(name)) {
-        let Some((needed, _)) = read_end(files, place, name).ok().and_then(|end| end.footer.based_on) else { continue };
+        let Some((needed, _)) = read_trailer(files, place, name).ok().and_then(|end| end.footer.based_on) else {
+            continue;
+        };
         gaps.push(match present.iter().find(|(index, _)| *index == needed) {
             Some((_, before)) => format!("{place}/{name} builds on {before}, and that chain is broken"),
             None => format!("{place}/{name} builds on delta-{needed} or base-{needed}, which is missing"),
@@ -200,7 +202,7 @@ fn verify_files(
     let mut reader = MergedReader::open(files, place, names)?;
     loop {
         let mut slice = StepBudget::default();
-        let is_end = reader.slice(files, &mut slice, &mut Vec::new())?;
+        let is_end = reader.read_batch(files, &mut slice, &mut Vec::new())?;
         read(slice.bytes);
         if is_end {
             return reader.verify();

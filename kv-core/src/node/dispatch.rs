@@ -228,7 +228,7 @@ impl Node {
             PeerMessage::Unheard { nodes } => self.failure_detector.handle_unreachable_report(from, nodes, replicas),
             PeerMessage::UsersVersion(version) => self.user_sync.handle_version(from, version, replicas, outputs),
             PeerMessage::UsersTell { users, is_current } => {
-                self.user_sync.take(users, is_current, &mut self.levels, &mut environment.context(outputs));
+                self.user_sync.adopt(users, is_current, &mut self.levels, &mut environment.context(outputs));
             }
 
             PeerMessage::CreateReplica { shard, replica, configuration } => {
@@ -440,7 +440,7 @@ impl Node {
         if report.wants_meta_checkpoint {
             self.replicas.work_on(META_SHARD, cx, |replica, cx| {
                 replica.request_checkpoint();
-                replica.unpin_log(cx);
+                replica.truncate_log_to_checkpoint(cx);
             });
         }
     }

@@ -249,7 +249,7 @@ impl Node {
             self.map_changed(outputs);
         }
         if let Some(users) = self.user_sync.newer_in_meta(&self.replicas) {
-            self.user_sync.take_from_meta(
+            self.user_sync.adopt_from_meta(
                 users,
                 &self.replicas,
                 &mut self.levels,

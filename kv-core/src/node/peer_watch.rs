@@ -14,7 +14,7 @@ impl Node {
     pub(super) fn handle_connection_change(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
         self.peers.update_connection(peer, level, self.environment.settings.level);
         if level.is_none() {
-            self.pings.forget(peer);
+            self.pings.discard_measurements(peer);
             return self.handle_peer_loss(peer, LossCause::Connection, outputs);
         }
 
@@ -50,7 +50,7 @@ impl Node {
     /// shares a shard. Called on every tick.
     pub(super) fn watch_peers(&mut self, outputs: &mut Vec<Output>) {
         for peer in self.environment.health.tick(&self.environment.settings) {
-            self.pings.forget(peer);
+            self.pings.discard_measurements(peer);
             // Only leaders are expected to send heartbeats. Any other peer may simply be idle.
             if self.follows(peer) {
                 self.handle_peer_loss(peer, LossCause::Silence, outputs);

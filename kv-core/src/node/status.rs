@@ -116,7 +116,7 @@ impl Node {
             slow: self.pings.slow_reason(),
             round_trips: self.pings.round_trips(),
             indivisible: self.planning.divisibility.indivisible(&self.replicas, settings.split_bytes),
-            has_undecided: self.has_undecided(),
+            has_undecided: self.has_uncommitted_async(),
             leased_reads: outbox.rounds.leased(),
             delayed_writes: self.pacer.delayed_writes(),
         }
@@ -209,7 +209,7 @@ impl Node {
 
     /// Returns whether any acknowledged async writes are still uncommitted.
     #[must_use]
-    pub fn has_undecided(&self) -> bool {
+    pub fn has_uncommitted_async(&self) -> bool {
         self.replicas.iter().any(Replica::has_uncommitted_async)
     }
 

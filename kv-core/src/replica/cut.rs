@@ -74,7 +74,7 @@ impl Replica {
     /// Returns whether a cut requires commands to stay queued. A hold for snapshot readers is ended early, before its
     /// queue grows enough to make the shard reject requests.
     #[cold]
-    pub(super) fn hold_or_lapse(&mut self, cx: &Context<'_>) -> bool {
+    pub(super) fn check_write_hold(&mut self, cx: &Context<'_>) -> bool {
         let Some(cut) = &mut self.cut else { return false };
         if cut.is_holding && cut.backup.is_none() && self.requests.has_long_queue(cx.settings) {
             point!(HoldYieldedToWrites);

@@ -219,8 +219,8 @@ impl Replica {
     }
 
     /// Truncates the Raft log up to the confirmed checkpoint, except for entries that a snapshot receiver still needs.
-    pub(crate) fn unpin_log(&mut self, cx: &mut Context<'_>) {
-        self.machine.unpin_log(&mut self.consensus, cx);
+    pub(crate) fn truncate_log_to_checkpoint(&mut self, cx: &mut Context<'_>) {
+        self.machine.truncate_log_to_checkpoint(&mut self.consensus, cx);
     }
 
     /// Truncates the Raft log as far as possible, even entries that a snapshot receiver needs, because the node retains

@@ -203,7 +203,7 @@ impl Replica {
 
             // Only start raft's leadership transfer once all proposed writes have a response. A leader that stepped
             // down earlier could only report their outcome as unknown.
-            if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
+            if self.consensus.has_successor() && self.requests.first_unapplied_proposal().is_none() {
                 self.consensus.start_raft_transfer();
             }
 
@@ -243,7 +243,7 @@ impl Replica {
     /// for all waiting reads.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
-            let is_held = (self.cut.is_some() && self.hold_or_lapse(cx))
+            let is_held = (self.cut.is_some() && self.check_write_hold(cx))
                 || self.backup.as_ref().is_some_and(|backup| backup.holds_writes());
             self.requests.propose(is_held, &mut self.consensus, &self.machine, cx);
         }
@@ -264,7 +264,7 @@ impl Replica {
             self.release(None, unsent, cx);
         }
         // raft silently ignores a snapshot that the log has already caught up with.
-        if self.consensus.forget_refused_snapshot() {
+        if self.consensus.discard_rejected_snapshot() {
             self.machine.receiver.snapshot_refused(cx);
         }
     }
@@ -324,7 +324,7 @@ impl Replica {
 
     fn apply(&mut self, cx: &mut Context<'_>) -> Result<(), Fault> {
         let mut is_first = true;
-        let awaited = self.requests.first_awaited();
+        let awaited = self.requests.first_unapplied_proposal();
         while let Some(applied) = self.machine.apply_next(is_first, awaited, &self.consensus, cx)? {
             is_first = false;
 

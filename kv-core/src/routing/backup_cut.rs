@@ -183,7 +183,7 @@ impl Cut {
         if matches!(self.stage, Stage::Hold | Stage::Mark | Stage::Confirm) {
             self.held_micros += round_micros;
         }
-        let has_progressed = self.take(results)?;
+        let has_progressed = self.handle_results(results)?;
         self.is_first_round = false;
         self.stalled_micros = if has_progressed { 0 } else { self.stalled_micros + round_micros };
 
@@ -218,7 +218,7 @@ impl Cut {
     }
 
     /// Passes each result to its shard. Returns whether any replica completed the current stage's step.
-    fn take(&mut self, results: Vec<(Call, Result<BackupAnswer, Error>)>) -> Result<bool, Error> {
+    fn handle_results(&mut self, results: Vec<(Call, Result<BackupAnswer, Error>)>) -> Result<bool, Error> {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for (call, result) in results {
             // Ignore renewal results. A failed renewal surfaces in the shard's next step.
@@ -229,7 +229,7 @@ impl Cut {
 
         let mut has_progressed = false;
         for (shard, part) in &mut self.shards {
-            let taken = part.take(self.stage, by_shard.remove(shard).unwrap_or_default());
+            let taken = part.handle_results(self.stage, by_shard.remove(shard).unwrap_or_default());
             has_progressed |= taken.map_err(|error| {
                 let what = format!("shard {shard}: {}", error.message());
                 match error.kind() {
@@ -264,7 +264,11 @@ impl ShardCut {
     ///
     /// # Errors
     /// Returns the most informative error if no replica has completed the step or is still working on it.
-    fn take(&mut self, stage: Stage, results: Vec<(NodeId, Result<BackupAnswer, Error>)>) -> Result<bool, Error> {
+    fn handle_results(
+        &mut self,
+        stage: Stage,
+        results: Vec<(NodeId, Result<BackupAnswer, Error>)>,
+    ) -> Result<bool, Error> {
         let mut has_progressed = false;
         let mut is_leader_late = false;
         let mut errors = Vec::new();

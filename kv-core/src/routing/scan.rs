@@ -207,12 +207,20 @@ impl ScanMerger {
             entry_bytes_max: Some(bytes_max.max(part.left_out)),
             totals: None,
         };
-        usual.into_iter().chain(self.due(long, bytes_max).into_iter().take(left)).map(request).collect()
+        usual
+            .into_iter()
+            .chain(self.select_large_to_fetch(long, bytes_max).into_iter().take(left))
+            .map(request)
+            .collect()
     }
 
     /// Selects which of the parts whose next entry is large should be fetched now. These are the first ones in scan
     /// order, within the prefetch budget.
-    fn due<'a>(&self, mut long: Vec<(&'a Part, &'a KeyRange)>, share_bytes: usize) -> Vec<(&'a Part, &'a KeyRange)> {
+    fn select_large_to_fetch<'a>(
+        &self,
+        mut long: Vec<(&'a Part, &'a KeyRange)>,
+        share_bytes: usize,
+    ) -> Vec<(&'a Part, &'a KeyRange)> {
         long.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
         let Some((_, first)) = long.first() else { return long };
 
@@ -242,7 +250,7 @@ impl ScanMerger {
     ///
     /// # Errors
     /// Returns `Internal` if the page is not a valid response to any request.
-    pub fn take(&mut self, page: Page) -> Result<(), Error> {
+    pub fn handle_page(&mut self, page: Page) -> Result<(), Error> {
         let unexpected_answer = || Error::not_applied(ErrorKind::Internal, "a shard's page does not match the scan");
         let at =
             self.parts.binary_search_by_key(&page.arc.first, |part| part.arc.first).map_err(|_| unexpected_answer())?;
@@ -425,7 +433,7 @@ mod tests {
         let mut entries = Vec::new();
         while !merge.is_done() {
             for request in merge.requests() {
-                merge.take(page(&all, &request)).unwrap();
+                merge.handle_page(page(&all, &request)).unwrap();
             }
             entries.extend(merge.next_page());
         }
@@ -455,7 +463,7 @@ mod tests {
             let mut keys = Vec::new();
             while !merge.is_done() {
                 let requests = merge.requests();
-                requests.iter().for_each(|request| merge.take(page(&all, request)).unwrap());
+                requests.iter().for_each(|request| merge.handle_page(page(&all, request)).unwrap());
                 let held: usize = merge.parts.iter().map(|part| part.bytes).sum();
                 prop_assert!(held <= ahead + 4 * PAGE_BYTES_MAX, "{held} bytes");
                 let entries = merge.next_page();

@@ -153,7 +153,7 @@ impl ShardState {
 
     /// Discards the Raft configurations that were superseded by log index `index`. The one in effect at `index` is
     /// kept, because a checkpoint needs every configuration from the start of the log onwards.
-    pub fn forget_configurations_before(&mut self, index: LogIndex) {
+    pub fn discard_configurations_before(&mut self, index: LogIndex) {
         let upto = self.header.configurations.partition_point(|(from, _)| *from <= index);
         self.header.configurations.drain(..upto.saturating_sub(1));
         debug_assert!(upto == 0 || self.header.configurations[0].0 <= index, "the configuration at the index stays");
@@ -231,7 +231,7 @@ impl ShardState {
 
         let done = run(self)?;
         if let Some(stamp) = stamp {
-            self.sessions.remember(stamp, done.clone());
+            self.sessions.cache_outcome(stamp, done.clone());
         }
         Ok(done.into())
     }
@@ -255,7 +255,7 @@ impl ShardState {
             let mut stays = *deadline > self.header.time
                 || !self.header.owns(key)
                 || self.header.pauses_expiry()
-                || self.locks.defer_expiry(key, partition, self.header.level);
+                || self.locks.must_defer_expiry(key, partition, self.header.level);
 
             if !stays
                 && let Some(partition) = partition
@@ -374,7 +374,7 @@ impl ShardState {
 
         // Remove the child's locks from memory too. They count towards the lock limit, and a replica that loads this
         // state won't have them, so the two replicas would diverge.
-        self.locks.forget_all(|key| self.header.is_dropped(key));
+        self.locks.remove_from_memory_if(|key| self.header.is_dropped(key));
         CommandOutcome::Divided
     }
 
@@ -382,7 +382,7 @@ impl ShardState {
         // A recovery may have returned an arc to this shard since the leader found these keys.
         for key in keys.iter().filter(|key| self.header.is_leftover(key)) {
             self.memtables.active.set(key, None);
-            self.locks.forget(key);
+            self.locks.remove_from_memory(key);
         }
         CommandOutcome::Divided
     }

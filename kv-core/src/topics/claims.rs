@@ -48,7 +48,7 @@ impl Draft<'_> {
             deliveries.push((offset, attempts));
         }
 
-        let group = self.end(change, count)?;
+        let group = self.finish_group_change(change, count)?;
         let has_more = self.claimable(name, &group) > 0;
         self.put_group(name, group);
         Ok(TopicResult::Claimed(Box::new(Claimed { token, revision: moment.revision, deliveries, has_more })))
@@ -207,7 +207,7 @@ impl Draft<'_> {
             }
         }
 
-        let group = self.end(change, settlements.len())?;
+        let group = self.finish_group_change(change, settlements.len())?;
         self.put_group(name, group);
         Ok(settlements.len())
     }
@@ -231,7 +231,7 @@ impl Draft<'_> {
         if !reasons.0.is_empty() {
             self.write_reasons(name, &change.group, reasons)?;
         }
-        let group = self.end(change, deliveries.len())?;
+        let group = self.finish_group_change(change, deliveries.len())?;
         self.put_group(name, group);
         Ok(deliveries.len())
     }
@@ -303,7 +303,7 @@ impl Draft<'_> {
 
     /// Finishes a command's changes to a group: frees settled messages, moves due retries back into the group's record,
     /// and returns the updated group. `count` is the number of messages that the command named or requested.
-    fn end(&mut self, change: GroupChange<'_>, count: usize) -> PlanResult<Group> {
+    fn finish_group_change(&mut self, change: GroupChange<'_>, count: usize) -> PlanResult<Group> {
         let GroupChange { name, mut group, settled } = change;
         self.free_settled(name, &settled)?;
         self.take_returns(name, &mut group, count)?;

@@ -116,7 +116,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns a copy of the draft with a different `extra` record, for a dry run that reveals which keys a step reads.
-    pub(super) fn trial(&mut self, extra: Extra) -> Draft<'_> {
+    pub(super) fn dry_run(&mut self, extra: Extra) -> Draft<'_> {
         let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.context, self.lookup);
         trial.pages = self.pages.clone();
         trial.groups = self.groups.clone();
@@ -258,7 +258,7 @@ impl<'a> Draft<'a> {
     pub(super) fn delete(&mut self, offset: u64) {
         let key = self.partition.message(offset);
         let bytes = self.bytes_of(&key);
-        if self.forget(offset, bytes) {
+        if self.unlist_message(offset, bytes) {
             self.writes.push(PlannedWrite::Delete(key));
         }
     }
@@ -269,7 +269,7 @@ impl<'a> Draft<'a> {
 
     /// Removes an offset from the partition's list of stored messages, and returns whether it was listed. If `bytes` is
     /// `None` because the key no longer exists, the average message size is subtracted instead.
-    pub(super) fn forget(&mut self, offset: u64, bytes: Option<u64>) -> bool {
+    pub(super) fn unlist_message(&mut self, offset: u64, bytes: Option<u64>) -> bool {
         if !self.unlist(offset) {
             return false;
         }
@@ -291,7 +291,7 @@ impl<'a> Draft<'a> {
             return None;
         }
 
-        // Leave an existing key unchanged. When it expires, `take_expired` recreates it if any delivery is still due in
+        // Leave an existing key unchanged. When it expires, `handle_expired` recreates it if any delivery is still due in
         // the future.
         let key = self.partition.clock();
         let ttl = Ttl::clamped(self.context.until(last).millis().max(CLOCK_MILLIS_MIN));

@@ -70,7 +70,7 @@ pub fn after_expiry(
     context: Moment,
     lookup: Lookup<'_>,
 ) -> Vec<PlannedWrite> {
-    let planned = Draft::open(partition, 0, context, lookup).and_then(|draft| draft.take_expired(expired));
+    let planned = Draft::open(partition, 0, context, lookup).and_then(|draft| draft.handle_expired(expired));
 
     // An expiry can't be rejected, because its keys are already deleted. If the partition is missing or corrupt,
     // restart its timers so that their messages are not lost.
@@ -90,7 +90,7 @@ fn renewal(partition: &Partition, slot: Slot, entry: &Entry) -> PlannedWrite {
 }
 
 impl Draft<'_> {
-    fn take_expired(mut self, expired: &[ExpiredKey]) -> PlanResult<Vec<PlannedWrite>> {
+    fn handle_expired(mut self, expired: &[ExpiredKey]) -> PlanResult<Vec<PlannedWrite>> {
         // Handle expired messages first, so that a retry does not bring back a message that is gone.
         let mut lowest = None;
         for expired in expired {
@@ -119,7 +119,7 @@ impl Draft<'_> {
 
     fn message_expired(&mut self, offset: u64, bytes: u64) -> PlanResult<()> {
         // An unlisted message may be parked, in which case its pin and the parked totals account for it.
-        if !self.forget(offset, Some(bytes)) {
+        if !self.unlist_message(offset, Some(bytes)) {
             if self.take_parked(offset)?.is_none() {
                 return Ok(());
             }

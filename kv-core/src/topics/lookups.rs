@@ -216,7 +216,7 @@ impl Lookups<'_> {
     }
 
     /// Returns the offsets from which the commands may start advancing their groups through the list of messages.
-    fn places(&mut self) -> BTreeSet<u64> {
+    fn start_offsets(&mut self) -> BTreeSet<u64> {
         let mut places = BTreeSet::new();
         let mut names = BTreeSet::new();
         for action in self.actions {
@@ -249,7 +249,7 @@ impl Lookups<'_> {
         }
 
         let steps = self.offsets.len() + self.actions.iter().map(|action| action.count()).sum::<usize>();
-        for place in self.places() {
+        for place in self.start_offsets() {
             // Don't count the first page, since all of its offsets may be below the starting offset.
             let first = Page::number_of(place);
             let mut passed = 0;
@@ -271,13 +271,13 @@ impl Lookups<'_> {
         }
         let may_drop = self.actions.iter().any(|action| matches!(action, TopicAction::Configure(_)))
             || (self.draft.head.limits.drops_oldest && may_be_full(&self.draft, self.published()));
-        let Some(from) = (if may_drop { Some(0) } else { self.places().first().copied() }) else { return };
+        let Some(from) = (if may_drop { Some(0) } else { self.start_offsets().first().copied() }) else { return };
         if !self.draft.needs_search(from) {
             return;
         }
 
         // Ignore errors: if a step is rejected here, the real command will be rejected too.
-        let mut draft = self.draft.trial(self.draft.extra.clone());
+        let mut draft = self.draft.dry_run(self.draft.extra.clone());
         for _ in self.actions {
             let _ = draft.search_parked(from);
         }
@@ -330,7 +330,7 @@ impl Lookups<'_> {
                 let mut extra = draft.extra.clone();
                 extra.retries = extra.retries.max(self.has_pins.into());
                 extra.retired.clear();
-                let mut trial = draft.trial(extra);
+                let mut trial = draft.dry_run(extra);
                 trial.deletions_left = OFFSETS_MAX * actions.len() + changed;
 
                 // Only the lookups matter here. If a step is rejected, the real command will be rejected too.

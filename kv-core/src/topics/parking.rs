@@ -19,7 +19,7 @@ impl Draft<'_> {
     pub(super) fn park(&mut self, offset: u64, pin: Pin) {
         // If the message's key no longer exists, it is still unlisted, but there is nothing to park.
         let bytes = self.bytes_of(&self.partition.message(offset));
-        if self.forget(offset, bytes)
+        if self.unlist_message(offset, bytes)
             && let Some(bytes) = bytes
         {
             self.extra.parked.add(bytes);

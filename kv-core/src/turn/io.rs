@@ -251,7 +251,7 @@ pub enum SnapshotRequest {
 impl Operation {
     /// Returns the permission that a client needs in order to perform this operation.
     #[must_use]
-    pub fn need(&self) -> Need<'_> {
+    pub fn required_permission(&self) -> Need<'_> {
         match self {
             Self::Get { key, .. } | Self::GetTtl { key, .. } => Need::Read(key.as_bytes()),
             Self::Page { request, .. } => Need::ReadRange(&request.scan.range),

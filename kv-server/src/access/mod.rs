@@ -46,7 +46,7 @@ pub(crate) use self::{
     peers::EXCHANGE,
 };
 use self::{
-    peers::{JOIN, allowed_peers, allowed_to_node},
+    peers::{JOIN, allowed_peers, authorize_node},
     refusals::{denied, missing_permission_reason, unauthenticated, unknown_user_reason},
 };
 use crate::{
@@ -195,7 +195,7 @@ fn authorize_call(
     let is_on_keys = [KV_SERVICE, TOPICS_SERVICE, HTTP_DATA].iter().any(|service| path.starts_with(service));
     // Administrators are limited only on key requests, so that they can always lift a limit.
     if let (Some(meter), Some(connection)) =
-        (shared.security.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
+        (shared.security.users.rate_limiter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
     {
         let counted = meter.connect(connection).inspect_err(|_| connection.close());
         // Key operations are charged later, when they are decoded.
@@ -274,6 +274,6 @@ fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attemp
         (Credentials::Node(_), _) if is_for_clients => {
             Err(denied("a node's certificate has no rights on this port; use a user's certificate"))
         }
-        (Credentials::Node(certificate), attempt) => allowed_to_node(shared, certificate, attempt),
+        (Credentials::Node(certificate), attempt) => authorize_node(shared, certificate, attempt),
     }
 }

@@ -48,7 +48,7 @@ impl<'a> Admission<'a> {
     pub(crate) fn new(security: &'a Security, caller: &'a Caller) -> Self {
         let users = security.users.table();
         let user = users.as_deref().and_then(|users| caller.user_in(users)).cloned();
-        let meter = user.as_ref().and_then(|user| security.users.meter(user.id));
+        let meter = user.as_ref().and_then(|user| security.users.rate_limiter(user.id));
         // The stream may have been opened before the connection limit was set.
         if let (Some(meter), Some(connection)) = (&meter, &caller.origin.0)
             && meter.connect(connection).is_err()
@@ -76,7 +76,9 @@ impl<'a> Admission<'a> {
             operation.set_user(said);
             let user = self.users.as_ref().and_then(|users| users.identify(&credential, 0));
             return self
-                .check_permission(user, &credential, operation.need(), || self.audit_line(user, operation))
+                .check_permission(user, &credential, operation.required_permission(), || {
+                    self.audit_line(user, operation)
+                })
                 .map(|()| None);
         }
         operation.set_user(self.user());
@@ -88,8 +90,8 @@ impl<'a> Admission<'a> {
 
         let audit = &self.security.audit;
         let line = || self.audit_line(self.user.as_ref(), operation);
-        self.begin(operation.need(), operation.bytes(), line)?;
-        let lines = match operation.need() {
+        self.begin(operation.required_permission(), operation.bytes(), line)?;
+        let lines = match operation.required_permission() {
             Need::Read(_) | Need::ReadRange(_) if audit.is_enabled_for(Audited::Reads) => vec![audit.begin(line())],
             Need::Write(_) if audit.is_enabled_for(Audited::Writes) => vec![audit.begin(line())],
             Need::Transact(transaction) if audit.is_enabled_for(Audited::Writes) => self.transaction_lines(transaction),
@@ -116,7 +118,9 @@ impl<'a> Admission<'a> {
     /// Checks only the permission for an operation. Use this if the request was already charged to the rate limit.
     pub(crate) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.check_permission(user, &self.caller.credential, operation.need(), || self.audit_line(user, operation))
+        self.check_permission(user, &self.caller.credential, operation.required_permission(), || {
+            self.audit_line(user, operation)
+        })
     }
 
     /// Checks only the permission to write `key`. Use this as an early check for a request whose operations are
@@ -178,7 +182,7 @@ impl<'a> Admission<'a> {
             Method::Other => "order",
             method => method.label(),
         };
-        let key = match operation.need() {
+        let key = match operation.required_permission() {
             Need::ReadRange(range) => return self.range_line(user, what, range),
             Need::Read(key) | Need::Write(key) => Some(key),
             Need::Transact(transaction) => {

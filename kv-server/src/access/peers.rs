@@ -25,7 +25,7 @@ pub(super) fn allowed_peers(path: &str) -> Peers {
     Method::of_path(path).unwrap_or(Method::Other).peers()
 }
 
-pub(super) fn allowed_to_node(
+pub(super) fn authorize_node(
     shared: &Shared,
     certificate: &CertificateDer<'_>,
     attempt: Attempt<'_>,

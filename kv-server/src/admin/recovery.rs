@@ -296,7 +296,7 @@ impl LeftCluster {
 
     fn keep_skipped(&self) -> Result<(), Failure> {
         for ((path, directory), left) in self.directories.iter().zip(&self.survivors) {
-            directory.keep(path, &self.parts_to_keep(path, left)).map_err(|error| {
+            directory.preserve(path, &self.parts_to_keep(path, left)).map_err(|error| {
                 let message = format!(
                     "{error}. The recovery has not started, because it can't keep the files that it skips. Free some \
                      space, or make `set-aside` in {} a link to a directory with free space, ideally on the same \

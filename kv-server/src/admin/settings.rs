@@ -19,7 +19,7 @@ const SWITCHES: [&str; 8] = ["false", "true", "no", "yes", "off", "on", "0", "1"
 
 /// Parses the name and value in a request to set or unset a cluster setting.
 pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
-    let name = plain(&change.name).replace('_', "-");
+    let name = normalize(&change.name).replace('_', "-");
     let names = Setting::ALL.map(Setting::name);
     let setting = Setting::ALL[position(name.trim_start_matches('-'), &names).map_err(|nearest| {
         Error::invalid(format!("there is no setting {name:?}; the nearest is `{nearest}`, of {}", names.join(", ")))
@@ -30,7 +30,7 @@ pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
         return Ok(PolicyChange::Set(setting, change.value.as_deref().map(|zone| zone_hash(zone.trim()))));
     }
 
-    let value = change.value.as_deref().map(plain).map(|text| {
+    let value = change.value.as_deref().map(normalize).map(|text| {
         parse_value(setting, &text)
             .map_err(|advice| Error::invalid(format!("{} can't be {text:?}; {advice}", setting.name())))
     });
@@ -43,7 +43,7 @@ pub(super) fn check_zone(typed: &str, map: &ShardMap) -> Result<(), Error> {
     let advice = match position(typed.trim(), &zones) {
         Ok(_) => return Ok(()),
         // `kv config list` shows this word while no zone is set.
-        Err(_) if plain(typed) == NO_ZONE => "to prefer no zone, run `kv config unset leader-zone`".to_owned(),
+        Err(_) if normalize(typed) == NO_ZONE => "to prefer no zone, run `kv config unset leader-zone`".to_owned(),
         Err("") => "start the nodes with `--zone` first".to_owned(),
         Err(nearest) => format!("the nearest is {nearest:?}"),
     };
@@ -56,7 +56,7 @@ fn zones(map: &ShardMap) -> impl Iterator<Item = &str> {
     map.nodes.iter().map(|node| map.zone_of(node.node)).filter(|zone| !zone.is_empty())
 }
 
-fn plain(text: &str) -> String {
+fn normalize(text: &str) -> String {
     let mut letters = text.trim().chars();
     let kept: String = letters.by_ref().take(TEXT_CHARS_MAX).collect();
     kept.to_lowercase() + letters.next().map_or("", |_| "...")

@@ -87,7 +87,7 @@ pub(crate) async fn serve(shared: Arc<Shared>) {
 
 async fn listen(shared: &Arc<Shared>) -> io::Result<()> {
     let data = shared.guard.root().clone();
-    let (listener, owner) = spawn_blocking(move || with_socket_path(&data.alias(), bind)).await??;
+    let (listener, owner) = spawn_blocking(move || with_socket_path(&data.proc_fd_path(), bind)).await??;
     loop {
         let (stream, _) = listener.accept().await?;
         // Check the peer's uid, because the socket's file mode is only set shortly after it is created.

@@ -145,7 +145,7 @@ impl DataPath {
     /// path is valid for as long as `self` exists.
     ///
     /// *Limitation*: without `/proc`, this falls back to the configured path, which may now point somewhere else.
-    pub(crate) fn alias(&self) -> PathBuf {
+    pub(crate) fn proc_fd_path(&self) -> PathBuf {
         let link = self.held.as_ref().map(|held| {
             let handle = held.handle.read().unwrap_or_else(PoisonError::into_inner);
             PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()))

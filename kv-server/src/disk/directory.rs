@@ -262,7 +262,7 @@ impl DataDirectory {
 
     /// Returns a second handle to this data directory, sharing its lock, for a component that takes over from the
     /// current owner.
-    pub(crate) fn successor(&self) -> Self {
+    pub(crate) fn clone_handle(&self) -> Self {
         Self {
             path: self.path.clone(),
             root: self.root.clone(),

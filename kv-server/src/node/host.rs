@@ -30,7 +30,7 @@ impl Host {
     /// Fails if the configuration is invalid, an address can't be bound, or a data directory can't be used.
     pub fn start(config: Config, members: u16) -> Result<Self, Failure> {
         let bound = bind_members(config, members)?;
-        let places = HostSlot::first_of(bound.len());
+        let places = HostSlot::new(bound.len());
         let mut members = Vec::new();
         for (index, BoundMember { number, config, listeners }) in bound.into_iter().enumerate() {
             let directory = shown_path(&config.data);

@@ -98,7 +98,7 @@ impl Server {
     /// # Errors
     /// Fails if the configuration is invalid or the data directory can't be used.
     pub fn start_with(config: Config, listeners: Listeners) -> Result<Self, Failure> {
-        Self::start_in(HostSlot::first_of(1), config, listeners)
+        Self::start_in(HostSlot::new(1), config, listeners)
     }
 
     /// Starts the node on listeners that are already bound, in the given slot of a process that may run several nodes.
@@ -200,7 +200,7 @@ impl Server {
             }
             store.close();
             drop(audit);
-            guard.report_end();
+            guard.report_at_shutdown();
             history.end(stop.ending());
             // Nothing writes to the directory after this point.
             guard.close();

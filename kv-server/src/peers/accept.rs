@@ -429,7 +429,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
         () = take => {}
         () = shared.peering.links.until(peer.node, shared.identity.node(), false) => {}
         () = shared.peering.starts.until_replaced(peer.node, peer.start), if is_member => {}
-        () = shared.view.until_no_member(peer.node, peer.incarnation), if is_member => {}
+        () = shared.view.until_not_member(peer.node, peer.incarnation), if is_member => {}
         () = shared.peering.until_too_old(peer.level) => {}
         // The peer learns this build's real level from the next handshake response.
         () = shared.peering.hold.until_released(), if peer.held_level => {}

@@ -168,7 +168,7 @@ impl LaneTask {
         } else if reason == LARGE_PACKETS_LOST {
             // A leader that stepped down no longer sends large messages, so the main connection wouldn't detect the
             // problem without a new handshake.
-            self.shared.peering.contacts.recheck(self.to).notify_waiters();
+            self.shared.peering.contacts.reconnect_signal(self.to).notify_waiters();
         }
     }
 
@@ -351,7 +351,7 @@ impl LaneTask {
             }
         };
 
-        let recheck = self.shared.peering.contacts.recheck(self.to);
+        let recheck = self.shared.peering.contacts.reconnect_signal(self.to);
         let reason = tokio::select! {
             reason = link.send(envelopes) => return DisconnectReason::Lost(reason),
             () = recheck.notified(), if self.lane == Lane::Main => return DisconnectReason::Lost(LARGE_PACKETS_LOST.to_owned()),

@@ -13,7 +13,7 @@ pub(crate) struct HostSlot<T> {
 
 impl<T> HostSlot<T> {
     /// Creates a table for `count` nodes and returns its first slot.
-    pub(crate) fn first_of(count: usize) -> Self {
+    pub(crate) fn new(count: usize) -> Self {
         Self { index: 0, members: (0..count).map(|_| OnceLock::new()).collect() }
     }
 

@@ -204,7 +204,7 @@ impl Inbox {
             self.capacity_freed.notify_waiters();
         }
         let mut polls = lock(&self.polls);
-        for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_wanted()).take(TURN_POLLS_MAX) {
+        for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_watch_open()).take(TURN_POLLS_MAX) {
             let request = poll.request(now);
             into.push(Event::Request(ReplyTo::Watch(poll), request, now));
         }

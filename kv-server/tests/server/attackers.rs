@@ -5,7 +5,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use frames::{DATA, HEADERS, WINDOW_UPDATE, frame, greeting, headers, read_frame};
+use frames::{DATA, HEADERS, WINDOW_UPDATE, frame, handshake, headers, read_frame};
 use kv_client::Client;
 use kv_server::testing::TestCluster;
 use tokio::{
@@ -44,7 +44,7 @@ async fn get_page(cluster: &TestCluster, path: &str) -> String {
     page
 }
 
-async fn silent(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+async fn open_idle_connections(address: SocketAddr, count: usize) -> Vec<TcpStream> {
     let mut streams = Vec::new();
     for _ in 0..count {
         streams.push(TcpStream::connect(address).await.unwrap());
@@ -58,7 +58,7 @@ async fn idle_connections_make_room_for_clients_that_call() {
     let address = cluster.addresses(1).unwrap().client;
     let early = cluster.client().await.unwrap();
     early.put("early", "1").await.unwrap();
-    let _silent = silent(address, 2 * CONNECTIONS_MAX).await;
+    let _silent = open_idle_connections(address, 2 * CONNECTIONS_MAX).await;
     // Both a client that connects while the port is at its connection limit and a client that connected earlier are
     // served.
     let late = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
@@ -71,7 +71,7 @@ async fn idle_connections_make_room_for_clients_that_call() {
 #[tokio::test]
 async fn nobody_keeps_the_http_port() {
     let cluster = cluster().await;
-    let _silent = silent(cluster.addresses(1).unwrap().http.unwrap(), HTTP_CONNECTIONS_MAX + 20).await;
+    let _silent = open_idle_connections(cluster.addresses(1).unwrap().http.unwrap(), HTTP_CONNECTIONS_MAX + 20).await;
     assert!(get_page(&cluster, "/health").await.contains("alive"));
     until_metric(&cluster, "kv_connections_left_total{port=\"http\"}", |left| left > 0).await;
 }
@@ -80,7 +80,7 @@ async fn nobody_keeps_the_http_port() {
 async fn endless_headers_at_the_http_port_count_and_cost_their_connection() {
     let cluster = cluster().await;
     let head = format!("GET /health HTTP/1.1\r\nlong: {}", "v".repeat(390_000));
-    let mut streams = silent(cluster.addresses(1).unwrap().http.unwrap(), 30).await;
+    let mut streams = open_idle_connections(cluster.addresses(1).unwrap().http.unwrap(), 30).await;
     for stream in &mut streams {
         let _closed = stream.write_all(head.as_bytes()).await;
     }
@@ -107,11 +107,11 @@ async fn read_grants(mut read: OwnedReadHalf, window: &Semaphore) -> std::io::Re
 /// Connects to `address` and sends each gRPC message on its own stream. A message is given as its declared length and
 /// the number of bytes actually sent. The client obeys HTTP/2 flow control, because a protocol violation would close
 /// the connection. Returns only when the connection is closed or fails.
-async fn say(address: SocketAddr, messages: &[(usize, usize)]) {
+async fn send_partial_messages(address: SocketAddr, messages: &[(usize, usize)]) {
     let (read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
     let window = Semaphore::new(65_535);
     let sends = async {
-        write.write_all(&greeting()).await?;
+        write.write_all(&handshake()).await?;
         for (number, (claimed, sent)) in (1..).step_by(2).zip(messages) {
             write.write_all(&frame(HEADERS, 4, number, &headers("/kv.v1.Kv/Put"))).await?;
             write.write_all(&frame(DATA, 0, number, &[&[0], &(*claimed as u32).to_be_bytes()[..]].concat())).await?;
@@ -137,7 +137,7 @@ async fn endless_messages_cost_their_connection() {
     // Each connection has only one message, so the node cannot reject one message in favour of another. The third
     // connection exceeds the memory limit.
     let address = cluster.addresses(1).unwrap().client;
-    let speakers = [(); 3].map(|()| Box::pin(say(address, &[(4 * MIB, 3 * MIB)])));
+    let speakers = [(); 3].map(|()| Box::pin(send_partial_messages(address, &[(4 * MIB, 3 * MIB)])));
     drop(timeout(PATIENCE, futures_util::future::select_all(speakers)).await.expect("a connection is ended"));
     until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
     until_metric(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
@@ -170,7 +170,7 @@ async fn only_connections_that_send_useless_bytes_are_slowed_down() {
     let address = cluster.addresses(1).unwrap().client;
     // Each message is rejected as oversized as soon as its length is read, so its remaining bytes belong to no message.
     let oversized = vec![(5 * MIB, 5 * MIB); 20];
-    let speaker = tokio::spawn(async move { say(address, &oversized).await });
+    let speaker = tokio::spawn(async move { send_partial_messages(address, &oversized).await });
     until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |waits| waits > 0).await;
     client.put("large", vec![7; MIB]).await.unwrap();
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), MIB);

@@ -25,7 +25,7 @@ use tonic::{
 };
 
 use crate::{
-    fan_out::patient,
+    fan_out::with_deadline,
     support::{start_cluster, until_layout, until_metric},
 };
 
@@ -87,7 +87,7 @@ async fn assert_all_succeed(count: usize, call: impl AsyncFn() -> Result<(), Sta
 }
 
 async fn open_scan(channel: &Channel, request: v1::ScanRequest) -> Result<Streaming<v1::ScanResponse>, Status> {
-    Ok(KvClient::new(channel.clone()).scan(patient(request)).await?.into_inner())
+    Ok(KvClient::new(channel.clone()).scan(with_deadline(request)).await?.into_inner())
 }
 
 /// Runs a scan to completion, and asserts that it returns exactly one entry.
@@ -103,7 +103,7 @@ async fn scan(channel: &Channel, request: v1::ScanRequest) -> Result<(), Status>
 
 async fn put(channel: &Channel, value_bytes: usize) -> Result<(), Status> {
     let put = v1::PutRequest { key: "k".into(), value: vec![7; value_bytes].into(), ..Default::default() };
-    KvClient::new(channel.clone()).put(patient(put)).await.map(drop)
+    KvClient::new(channel.clone()).put(with_deadline(put)).await.map(drop)
 }
 
 /// Publishes `count` messages of the given size, and asserts that `count` concurrent claim calls each receive one
@@ -118,7 +118,7 @@ async fn assert_all_claimed(cluster: &TestCluster, channel: Channel, count: usiz
     let stub = TopicsClient::new(channel);
     let claim = v1::ClaimRequest { topic: "t".into(), group: "g".into(), visibility_ms: 600_000, ..Default::default() };
     assert_all_succeed(count, async || {
-        assert_eq!(stub.clone().claim(patient(claim.clone())).await?.into_inner().deliveries.len(), 1);
+        assert_eq!(stub.clone().claim(with_deadline(claim.clone())).await?.into_inner().deliveries.len(), 1);
         Ok(())
     })
     .await;
@@ -133,7 +133,7 @@ async fn snapshot_gets_of_large_values_wait_for_memory() {
 
     let get = v1::SnapshotRequest { id, action: Some(Action::Get("k".into())) };
     assert_all_succeed(400, async || {
-        let entry = stub.clone().snapshot(patient(get.clone())).await?.into_inner().entry;
+        let entry = stub.clone().snapshot(with_deadline(get.clone())).await?.into_inner().entry;
         assert_eq!(entry.unwrap().value.len(), LARGE_VALUE_BYTES);
         Ok(())
     })
@@ -205,7 +205,7 @@ async fn claims_beyond_the_nodes_limit_of_readers_wait() {
 
     let stub = TopicsClient::new(channel(&cluster).await);
     let claim = v1::ClaimRequest { topic: "t".into(), group: "g".into(), ..Default::default() };
-    assert_all_succeed(200, async || stub.clone().claim(patient(claim.clone())).await.map(drop)).await;
+    assert_all_succeed(200, async || stub.clone().claim(with_deadline(claim.clone())).await.map(drop)).await;
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use frames::{DATA, Frame, HEADERS, frame, greeting, headers, read_frame};
+use frames::{DATA, Frame, HEADERS, frame, handshake, headers, read_frame};
 use kv_client::Client;
 use kv_proto::v1;
 use kv_server::testing::TestCluster;
@@ -49,7 +49,7 @@ fn get(stream: u32) -> Vec<u8> {
 
 /// Encodes the HTTP/2 frames of `count` calls that are reset immediately after they are opened, with stream ids
 /// starting at `stream`.
-fn given_up(stream: u32, count: u32) -> Vec<u8> {
+fn reset_calls(stream: u32, count: u32) -> Vec<u8> {
     let block = headers("/kv.v1.Kv/Get");
     let each = (0..count).map(|number| stream + 2 * number).flat_map(|stream| {
         [frame(HEADERS, END_HEADERS, stream, &block), frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes())].concat()
@@ -67,11 +67,11 @@ impl RawH2Client {
     async fn connect(address: SocketAddr) -> Self {
         let (read, write) = TcpStream::connect(address).await.unwrap().into_split();
         let mut this = Self { read, write };
-        this.say(&greeting()).await;
+        this.send(&handshake()).await;
         this
     }
 
-    async fn say(&mut self, bytes: &[u8]) {
+    async fn send(&mut self, bytes: &[u8]) {
         self.write.write_all(bytes).await.unwrap();
     }
 
@@ -93,7 +93,7 @@ impl RawH2Client {
     }
 
     /// Waits until the call on the given stream completes. Fails if the server sends GOAWAY or closes the connection.
-    async fn answered(&mut self, stream: u32) -> Result<(), String> {
+    async fn wait_for_response(&mut self, stream: u32) -> Result<(), String> {
         let last =
             self.next(|came| came.kind == GOAWAY || (came.stream, came.flags & END_STREAM) == (stream, END_STREAM));
         match last.await {
@@ -110,8 +110,8 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
     let mut idle = Vec::new();
     for _ in 0..CONNECTIONS_MAX {
         let mut honest = RawH2Client::connect(address).await;
-        honest.say(&get(1)).await;
-        honest.answered(1).await.unwrap();
+        honest.send(&get(1)).await;
+        honest.wait_for_response(1).await.unwrap();
         idle.push(honest);
     }
     let client = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
@@ -119,7 +119,7 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
     // This connection has been idle the longest, so the server is closing it. The client has not read the GOAWAY yet,
     // and its call still gets a response.
     let leaving = &mut idle[0];
-    leaving.say(&get(3)).await;
+    leaving.send(&get(3)).await;
     let goaway = leaving.next(|came| came.kind == GOAWAY).await.unwrap();
     assert_eq!(goaway.payload[4..8], [0; 4], "it has done nothing wrong");
     leaving.next(|came| (came.stream, came.flags & END_STREAM) == (3, END_STREAM)).await.unwrap();
@@ -131,22 +131,22 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
 async fn resets_during_a_stall_do_not_cost_the_connection() {
     let (cluster, address) = cluster().await;
     let mut honest = RawH2Client::connect(address).await;
-    honest.say(&get(1)).await;
-    honest.answered(1).await.unwrap();
+    honest.send(&get(1)).await;
+    honest.wait_for_response(1).await.unwrap();
     let faults = cluster.faults(1).unwrap();
     faults.pause();
     sleep(Duration::from_millis(200)).await;
-    honest.say(&[given_up(3, 150), get(303), given_up(305, 50)].concat()).await;
+    honest.send(&[reset_calls(3, 150), get(303), reset_calls(305, 50)].concat()).await;
     sleep(Duration::from_millis(200)).await;
     faults.resume();
-    assert_eq!(honest.answered(303).await, Ok(()));
+    assert_eq!(honest.wait_for_response(303).await, Ok(()));
 }
 
 #[tokio::test]
 async fn a_flood_of_resets_is_slowed_down_and_keeps_its_connection() {
     let (cluster, address) = cluster().await;
     let mut hasty = RawH2Client::connect(address).await;
-    hasty.say(&[given_up(1, 6_000), get(12_001)].concat()).await;
-    assert_eq!(hasty.answered(12_001).await, Ok(()));
+    hasty.send(&[reset_calls(1, 6_000), get(12_001)].concat()).await;
+    assert_eq!(hasty.wait_for_response(12_001).await, Ok(()));
     until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |pauses| pauses > 0).await;
 }

@@ -23,19 +23,19 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
     support::{metric, random_value, start_cluster},
-    tls::support::made,
+    tls::support::generate_certificate,
 };
 
 /// Runs the doctor once and returns the finding with the given `id` whose description contains `words`. If there is no
 /// match, returns all findings as the error.
-pub(crate) async fn look(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
+pub(crate) async fn try_find_finding(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
     let findings = client.admin().checkup().await.unwrap().findings;
     assert!(findings.is_sorted_by(|one, next| one.severity >= next.severity), "{findings:?}");
     findings.iter().find(|finding| finding.id == id && finding.what.contains(words)).cloned().ok_or(findings)
 }
 
-pub(crate) async fn finds(client: &Client, id: &str, words: &str) -> Finding {
-    until(async || look(client, id, words).await).await
+pub(crate) async fn wait_for_finding(client: &Client, id: &str, words: &str) -> Finding {
+    until(async || try_find_finding(client, id, words).await).await
 }
 
 /// Waits until the doctor reports no findings. Ignores `file-limit` if the test machine's open file limit can't be
@@ -61,31 +61,31 @@ async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
     until_healthy(&client).await;
 
     faults.advance_clock(Duration::from_secs(630));
-    finds(&client, "clocks", "10 minutes on node 2").await;
+    wait_for_finding(&client, "clocks", "10 minutes on node 2").await;
     faults.advance_clock(Duration::ZERO);
     faults.fill_disk(true);
-    finds(&client, "disk-full", "node 2").await;
+    wait_for_finding(&client, "disk-full", "node 2").await;
     faults.fill_disk(false);
     until(async || admin.set("repair-paused", "true").await.and(admin.hold_upgrade().await)).await;
-    finds(&client, "repairs-off", "").await;
-    finds(&client, "versions", "held at level 5").await;
+    wait_for_finding(&client, "repairs-off", "").await;
+    wait_for_finding(&client, "versions", "held at level 5").await;
     until(async || admin.unset("repair-paused").await.and(admin.finish_upgrade().await)).await;
     cluster.partition(&[1], &[2]).unwrap();
-    finds(&client, "links", "can't reach node").await;
+    wait_for_finding(&client, "links", "can't reach node").await;
     cluster.heal();
 
     cluster.server(3).unwrap().announce_shutdown();
-    finds(&client, "node-unready", "node 3").await;
+    wait_for_finding(&client, "node-unready", "node 3").await;
     cluster.kill(3).unwrap();
-    finds(&client, "node-silent", "node 3").await;
-    finds(&client, "no-failure-tolerated", "").await;
+    wait_for_finding(&client, "node-silent", "node 3").await;
+    wait_for_finding(&client, "no-failure-tolerated", "").await;
     cluster.kill(2).unwrap();
-    assert!(finds(&client, "no-leader", "shards 1, 2 and meta").await.advice.contains("recover"));
-    finds(&client, "replicas-missing", "3 shards").await;
+    assert!(wait_for_finding(&client, "no-leader", "shards 1, 2 and meta").await.advice.contains("recover"));
+    wait_for_finding(&client, "replicas-missing", "3 shards").await;
     (2..=3).for_each(|node| cluster.restart(node).unwrap());
     until_healthy(&client).await;
     until(async || admin.drain(NodeId(3)).await).await;
-    finds(&client, "change-stuck", "add a node").await;
+    wait_for_finding(&client, "change-stuck", "add a node").await;
 }
 
 #[tokio::test]
@@ -96,9 +96,9 @@ async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
     let after_a_write = async |id, words| {
         // The injected fault may make this write fail.
         let _any = client.put("key", "value").await;
-        look(&client, id, words).await
+        try_find_finding(&client, id, words).await
     };
-    finds(&client, "zones", "shards 1 and meta").await;
+    wait_for_finding(&client, "zones", "shards 1 and meta").await;
     cluster.faults(2).unwrap().slow_log(Duration::from_millis(120));
     until(async || after_a_write("slow-syncs", " 2").await).await;
     cluster.faults(2).unwrap().stall_log();
@@ -109,7 +109,7 @@ async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
     cluster.faults(2).unwrap().resume_log();
     cluster.faults(3).unwrap().panic_in_lookup();
     until(async || client.delete("absent").await).await;
-    finds(&client, "replica-damaged", "shard 1 on node 3").await;
+    wait_for_finding(&client, "replica-damaged", "shard 1 on node 3").await;
 }
 
 #[tokio::test]
@@ -124,12 +124,14 @@ async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found()
     let client = cluster.client().await.unwrap();
     let growing = until(async || {
         client.put(fastrand::u64(..).to_string(), vec![0; 100_000]).await.unwrap();
-        look(&client, "backup", "never").await.and(look(&client, "capacity", "runs out on node 1").await)
+        try_find_finding(&client, "backup", "never")
+            .await
+            .and(try_find_finding(&client, "capacity", "runs out on node 1").await)
     });
     assert!(growing.await.advice.contains("for the next 90 days"));
     until(async || {
         join_all((0..500).map(|_| client.get("hot").into_future())).await;
-        look(&client, "hot-shard", "of all operations").await
+        try_find_finding(&client, "hot-shard", "of all operations").await
     })
     .await;
 }
@@ -144,14 +146,14 @@ async fn a_node_that_is_killed_again_and_again_is_found() {
     cluster.ready().await.unwrap();
 
     let client = cluster.client().await.unwrap();
-    finds(&client, "restarts", "node 1: 4 in the last 15 minutes, most often because it was killed").await;
+    wait_for_finding(&client, "restarts", "node 1: 4 in the last 15 minutes, most often because it was killed").await;
     until(async || metric(&cluster, 1, r#"kv_recent_disruptions{cause="killed",kind="restart"}"#).await == 4.0).await;
 }
 
 /// Starts a single node that has too little disk space to compact its only shard. The shard has 2 MB of checkpoint
 /// files, and only 1 MB is free above the default reserve. The node's data directory looks as if it had just been
 /// upgraded from an older release.
-async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
+async fn node_without_compaction_headroom(sets_disk_reserve: bool) -> (TestCluster, Client) {
     let mut cluster = start_cluster(1, 1, |config| {
         config.settings.checkpoint_ticks = 4;
         config.sets_disk_reserve = sets_disk_reserve;
@@ -181,31 +183,31 @@ fn leave_1_mb(cluster: &TestCluster) {
 }
 
 /// Lifts node 1's disk limit until the `merge-room` finding clears, and then restores the limit.
-async fn have_room_for_a_while(cluster: &TestCluster, client: &Client) {
+async fn free_space_temporarily(cluster: &TestCluster, client: &Client) {
     cluster.faults(1).unwrap().limit_disk(0);
-    until(async || look(client, "merge-room", "").await.is_err()).await;
+    until(async || try_find_finding(client, "merge-room", "").await.is_err()).await;
     leave_1_mb(cluster);
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_without_room_for_a_merge_is_a_warning_until_it_has_had_that_room_and_then_keeps_it() {
-    let (cluster, client) = short_of_merge_room(false).await;
-    finds(&client, "merge-room", "node 1").await;
+    let (cluster, client) = node_without_compaction_headroom(false).await;
+    wait_for_finding(&client, "merge-room", "node 1").await;
     client.put("small", "value").await.unwrap();
 
-    have_room_for_a_while(&cluster, &client).await;
-    finds(&client, "disk-full", "node 1").await;
-    look(&client, "merge-room", "").await.unwrap_err();
+    free_space_temporarily(&cluster, &client).await;
+    wait_for_finding(&client, "disk-full", "node 1").await;
+    try_find_finding(&client, "merge-room", "").await.unwrap_err();
 }
 
 #[tokio::test]
 async fn a_node_with_a_chosen_reserve_keeps_no_room_for_a_merge_and_is_a_warning() {
-    let (cluster, client) = short_of_merge_room(true).await;
-    finds(&client, "merge-room", "node 1").await;
+    let (cluster, client) = node_without_compaction_headroom(true).await;
+    wait_for_finding(&client, "merge-room", "node 1").await;
 
-    have_room_for_a_while(&cluster, &client).await;
-    finds(&client, "merge-room", "node 1").await;
+    free_space_temporarily(&cluster, &client).await;
+    wait_for_finding(&client, "merge-room", "node 1").await;
     client.put("small", "value").await.unwrap();
 }
 
@@ -237,12 +239,14 @@ async fn a_certificate_is_a_warning_two_weeks_before_its_end_and_then_critical()
     let cluster = cluster.await.unwrap();
     let files = files.unwrap();
     let client = cluster.client().await.unwrap();
-    look(&client, "certificates", "").await.unwrap_err();
+    try_find_finding(&client, "certificates", "").await.unwrap_err();
     for (days, severity) in [(10, Severity::Warning), (2, Severity::Critical)] {
         let end = SystemTime::now() + Duration::from_secs(days * 86_400 + 7_200);
-        let both = made(cluster.certificates(), &[NODE_NAME, "127.0.0.1"], |params| params.not_after = end.into());
+        let both = generate_certificate(cluster.certificates(), &[NODE_NAME, "127.0.0.1"], |params| {
+            params.not_after = end.into()
+        });
         [&files.certificate, &files.key].into_iter().for_each(|file| fs::write(file, &both).unwrap());
-        assert_eq!(finds(&client, "certificates", &format!("in {days} days")).await.severity, severity);
+        assert_eq!(wait_for_finding(&client, "certificates", &format!("in {days} days")).await.severity, severity);
     }
 }
 
@@ -254,6 +258,6 @@ async fn a_low_limit_of_files_is_found() {
     let mut playground = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(playground.stdout.take().unwrap()).lines().map(Result::unwrap);
     let address = lines.find_map(|line| Some(line.split_once("clients ")?.1.split(' ').next()?.to_owned())).unwrap();
-    finds(&Client::connect(&format!("kv://{address}")).await.unwrap(), "file-limit", "node 1: 250").await;
+    wait_for_finding(&Client::connect(&format!("kv://{address}")).await.unwrap(), "file-limit", "node 1: 250").await;
     playground.wait().unwrap();
 }

@@ -38,7 +38,7 @@ async fn call<T>(attempt: impl AsyncFn() -> Result<Response<T>, Status>) -> Resu
     }
 }
 
-pub(crate) fn patient<T>(message: T) -> Request<T> {
+pub(crate) fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(DEADLINE_MAX);
     request
@@ -46,13 +46,13 @@ pub(crate) fn patient<T>(message: T) -> Request<T> {
 
 async fn get(channel: &Channel) -> Result<usize, Code> {
     let get = v1::GetRequest { key: "k".into(), ..Default::default() };
-    let response = call(async || KvClient::new(channel.clone()).get(patient(get.clone())).await).await?;
+    let response = call(async || KvClient::new(channel.clone()).get(with_deadline(get.clone())).await).await?;
     Ok(response.entry.map_or(0, |entry| entry.value.len()))
 }
 
 async fn put(channel: &Channel, value: &Bytes) -> Code {
     let put = v1::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
-    call(async || KvClient::new(channel.clone()).put(patient(put.clone())).await).await.err().unwrap_or(Code::Ok)
+    call(async || KvClient::new(channel.clone()).put(with_deadline(put.clone())).await).await.err().unwrap_or(Code::Ok)
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn subscribers_that_replay_a_topic_at_once_share_the_memory() {
     let mut streams = Vec::new();
     for _ in 0..12 {
         let mut stub = TopicsClient::new(endpoint.connect().await.unwrap());
-        let request = patient(v1::SubscribeRequest { topic: "t".into(), position: "start".into() });
+        let request = with_deadline(v1::SubscribeRequest { topic: "t".into(), position: "start".into() });
         streams.push(stub.subscribe(request).await.unwrap().into_inner());
     }
 
@@ -163,7 +163,7 @@ async fn publishes_wait_for_checkpoints() {
     let publisher = async || {
         let stub = TopicsClient::new(channel(&cluster, 1).await);
         for _ in 0..6 {
-            call(async || stub.clone().publish(patient(publish.clone())).await).await.unwrap();
+            call(async || stub.clone().publish(with_deadline(publish.clone())).await).await.unwrap();
         }
     };
     join_all((0..16).map(|_| publisher())).await;

@@ -17,7 +17,7 @@ use kv_server::{
 };
 
 use crate::{
-    doctor::finds,
+    doctor::wait_for_finding,
     support::{data_files, files, metric, random_value, read_all, start_cluster, write_all},
 };
 
@@ -53,7 +53,7 @@ async fn survives(harm: impl Fn(&Path), words: &str) {
     for_each_segment(&cluster, harm);
     client.put("key-10", "value-10").deadline(Duration::from_secs(100)).await.unwrap();
     until_repaired(&cluster).await;
-    finds(&client, "files-lost", words).await;
+    wait_for_finding(&client, "files-lost", words).await;
 
     write_all(&client, 11..20).await;
     read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
@@ -127,7 +127,7 @@ async fn a_directory_that_is_moved_away_and_back_keeps_the_writes_in_between() {
     let away = cluster.directory().join("away");
 
     fs::rename(&data, &away).unwrap();
-    finds(&client, "files-lost", "the data directory was moved").await;
+    wait_for_finding(&client, "files-lost", "the data directory was moved").await;
     write_all(&client, 0..10).await;
     assert!(!data.exists());
 
@@ -147,7 +147,7 @@ async fn stop(cluster: &TestCluster) -> Ending {
 }
 
 /// Returns two single-node clusters: a running cluster with ten keys, and an unrelated cluster that is stopped.
-async fn beside_another_cluster() -> (TestCluster, TestCluster) {
+async fn running_and_stopped_clusters() -> (TestCluster, TestCluster) {
     let (other, _) = with_a_checkpoint(1).await;
     stop(&other).await;
 
@@ -158,7 +158,7 @@ async fn beside_another_cluster() -> (TestCluster, TestCluster) {
 
 #[tokio::test]
 async fn a_directory_to_which_the_path_now_leads_stays_as_it_is() {
-    let (mut cluster, other) = beside_another_cluster().await;
+    let (mut cluster, other) = running_and_stopped_clusters().await;
     let before = checksums(&other.data(1));
     let away = cluster.directory().join("away");
 
@@ -174,7 +174,7 @@ async fn a_directory_to_which_the_path_now_leads_stays_as_it_is() {
 
 #[tokio::test]
 async fn a_directory_in_the_place_of_a_deleted_one_stays_as_it_is_until_it_is_moved_away() {
-    let (mut cluster, other) = beside_another_cluster().await;
+    let (mut cluster, other) = running_and_stopped_clusters().await;
     let client = cluster.client().await.unwrap();
     let before = checksums(&other.data(1));
     let away = cluster.directory().join("away");
@@ -182,7 +182,7 @@ async fn a_directory_in_the_place_of_a_deleted_one_stays_as_it_is_until_it_is_mo
     fs::rename(cluster.data(1), &away).unwrap();
     fs::rename(other.data(1), cluster.data(1)).unwrap();
     until(async || fs::remove_dir_all(&away)).await;
-    finds(&client, "files-lost", "are missing on node 1").await;
+    wait_for_finding(&client, "files-lost", "are missing on node 1").await;
 
     fs::rename(cluster.data(1), other.data(1)).unwrap();
     write_all(&client, 10..20).await;
@@ -209,7 +209,7 @@ async fn link_to_another_disk(cluster: &mut TestCluster) -> Client {
 
 #[tokio::test]
 async fn links_that_are_pointed_at_foreign_data_stay_until_the_operator_removes_them() {
-    let (mut cluster, other) = beside_another_cluster().await;
+    let (mut cluster, other) = running_and_stopped_clusters().await;
     let before = checksums(&other.data(1));
     let data = cluster.data(1);
     let client = link_to_another_disk(&mut cluster).await;
@@ -218,7 +218,7 @@ async fn links_that_are_pointed_at_foreign_data_stay_until_the_operator_removes_
         symlink(other.data(1).join(part), data.join("link")).unwrap();
         fs::rename(data.join("link"), data.join(part)).unwrap();
     }
-    finds(&client, "files-lost", "are missing on node 1").await;
+    wait_for_finding(&client, "files-lost", "are missing on node 1").await;
     client.put("key-0", "other").deadline(Duration::from_millis(500)).await.unwrap_err();
 
     for part in PARTS {
@@ -241,7 +241,7 @@ async fn a_node_waits_for_the_disk_behind_dangling_links() {
     let unmounted = cluster.directory().join("unmounted");
 
     fs::rename(&disk, &unmounted).unwrap();
-    finds(&client, "files-lost", "are missing on node 1").await;
+    wait_for_finding(&client, "files-lost", "are missing on node 1").await;
     fs::rename(&unmounted, &disk).unwrap();
     write_all(&client, 10..20).await;
     assert_eq!(stop(&cluster).await, Ending::Shutdown);
@@ -350,7 +350,7 @@ async fn no_write_is_acknowledged_until_the_repair_succeeds() {
     let obstacle = segment.with_extension("back.new");
     fs::create_dir(&obstacle).unwrap();
     fs::remove_file(&segment).unwrap();
-    assert_eq!(finds(&client, "files-lost", "are missing on node 1").await.severity, Severity::Critical);
+    assert_eq!(wait_for_finding(&client, "files-lost", "are missing on node 1").await.severity, Severity::Critical);
     until(async || cluster.server(1).unwrap().unready()).await;
     for durability in [Durability::Sync, Durability::Async] {
         let put = client.put("key-0", "other").durability(durability);
@@ -372,7 +372,7 @@ async fn a_node_that_lacks_files_leaves_the_writes_to_others_and_must_not_stop()
     let segment = cluster.data(2).join(FIRST_SEGMENT);
     fs::create_dir(segment.with_extension("back.new")).unwrap();
     fs::remove_file(&segment).unwrap();
-    finds(&client, "files-lost", "are missing on node 2").await;
+    wait_for_finding(&client, "files-lost", "are missing on node 2").await;
 
     write_all(&client, 0..20).await;
     let detail = client.detailed_status().await.unwrap();
@@ -427,7 +427,7 @@ async fn a_shortened_checkpoint_is_reported_and_its_replica_serves_again() {
     let client = cluster.client().await.unwrap();
     data_files(&cluster, 2).iter().for_each(|path| fs::write(path, "").unwrap());
 
-    finds(&client, "files-lost", "on node 2: the data file checkpoints/").await;
+    wait_for_finding(&client, "files-lost", "on node 2: the data file checkpoints/").await;
     assert_eq!(until(async || client.get("key").await).await.unwrap().value, value);
 
     // The replica recovered the value from its log or from a peer. Losing the WAL forces it to write the value to a new

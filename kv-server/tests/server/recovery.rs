@@ -28,7 +28,7 @@ pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
 
 /// Asserts that a command exited with `code`, and that its stdout and stderr contain every string in `all`.
 #[track_caller]
-pub(crate) fn says(ran: &Output, code: i32, all: &[&str]) {
+pub(crate) fn assert_output(ran: &Output, code: i32, all: &[&str]) {
     let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
     assert_eq!(ran.status.code(), Some(code), "{said}");
     all.iter().for_each(|part| assert!(said.contains(part), "`{part}` is not in: {said}"));
@@ -61,22 +61,26 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
     }
     drop(client);
     let left = cluster.data(2);
-    says(&recover(&[&left], &[]), 3, &["another process uses"]);
+    assert_output(&recover(&[&left], &[]), 3, &["another process uses"]);
     for node in 1..=3 {
         cluster.kill(node).unwrap();
     }
 
-    says(&recover(&[&left], &[]), 0, &["1 of 3 replicas is left", "nodes 1 and 3", "--apply --lost-nodes 1,3"]);
-    says(&recover(&[&left, &left], &[]), 3, &["another process uses"]);
-    says(&recover(&[&left], &["--apply"]), 2, &["Nothing was changed", "--apply --lost-nodes 1,3"]);
-    says(
+    assert_output(
+        &recover(&[&left], &[]),
+        0,
+        &["1 of 3 replicas is left", "nodes 1 and 3", "--apply --lost-nodes 1,3"],
+    );
+    assert_output(&recover(&[&left, &left], &[]), 3, &["another process uses"]);
+    assert_output(&recover(&[&left], &["--apply"]), 2, &["Nothing was changed", "--apply --lost-nodes 1,3"]);
+    assert_output(
         &recover(&[&left], &["--apply", "--lost-nodes", "1"]),
         2,
         &["names node 1, but the recovery found nodes 1 and 3 lost"],
     );
     let address = cluster.addresses(2).unwrap().peer.to_string();
     let applied = recover(&[&left], &["--apply", "--lost-nodes", "1,3"]);
-    says(&applied, 0, &["The cluster continues with node 2", &format!("--peers {address}")]);
+    assert_output(&applied, 0, &["The cluster continues with node 2", &format!("--peers {address}")]);
 
     cluster.heal();
     cluster.restart(2).unwrap();
@@ -128,13 +132,13 @@ async fn a_damaged_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() 
         fs::write(path, bytes).unwrap();
     }
 
-    says(
+    assert_output(
         &recover(&[&left], &[]),
         0,
         &["Shard 1: node 1 has checkpoints that can't be read", "all acknowledged writes"],
     );
     assert!(damaged.iter().all(|path| path.exists()));
-    says(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
+    assert_output(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
     assert!(damaged.iter().all(|path| !path.exists()));
     cluster.restart(1).unwrap();
     assert_eq!(cluster.client().await.unwrap().get("key").await.unwrap().unwrap().value, value);
@@ -148,14 +152,14 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
     cluster.client().await.unwrap().put("key", random_value("key", 20_000)).await.unwrap();
     until(async || !data_files(&cluster, 1).is_empty()).await;
     put_back(&mut cluster);
-    says(&recover(&[&left], &[]), 0, &["the log of node 1 ends before its checkpoint", "lost everything"]);
+    assert_output(&recover(&[&left], &[]), 0, &["the log of node 1 ends before its checkpoint", "lost everything"]);
     let refused = recover(&[&left], &["--apply"]);
-    says(&refused, 2, &["Nothing was changed", "--empty-shards"]);
+    assert_output(&refused, 2, &["Nothing was changed", "--empty-shards"]);
 
     // The meta shard's checkpoint may also be ahead of the log, so take the shard count from the advice.
     let advice = String::from_utf8(refused.stderr).unwrap();
     let count = advice.split_whitespace().skip_while(|word| *word != "--empty-shards").nth(1).unwrap();
-    says(&recover(&[&left], &["--apply", "--empty-shards", count]), 0, &["The cluster continues with node 1"]);
+    assert_output(&recover(&[&left], &["--apply", "--empty-shards", count]), 0, &["The cluster continues with node 1"]);
     assert!(left.join("set-aside/recovery-1/log/00000000000000000001.log").exists());
     assert!(left.join("set-aside/recovery-1/r2").exists());
     cluster.restart(1).unwrap();
@@ -182,7 +186,7 @@ async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
     client.admin().split(shard).wait(PATIENCE).await.unwrap();
     put_all("lost").await;
     put_back(&mut cluster);
-    says(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
+    assert_output(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
     cluster.restart(1).unwrap();
     for key in &keys {
         assert_eq!(client.get(key).await.unwrap().unwrap().value, "kept");
@@ -244,14 +248,14 @@ async fn nodes_without_their_logs_go_on_from_checkpoints_on_request() {
     fs::remove_file(all[1].join(segment)).unwrap();
     fs::write(all[2].join(segment), "remains").unwrap();
 
-    says(&recover(&all, &["--apply"]), 4, &["Nothing was changed", "--from-checkpoints"]);
+    assert_output(&recover(&all, &["--apply"]), 4, &["Nothing was changed", "--from-checkpoints"]);
     let report = recover(&all, &["--from-checkpoints"]);
-    says(&report, 0, &["its log is missing or corrupt", "lost every write since the last intact checkpoint"]);
+    assert_output(&report, 0, &["its log is missing or corrupt", "lost every write since the last intact checkpoint"]);
     assert!(!all[0].join("log").exists());
 
     let report = String::from_utf8(report.stdout).unwrap();
     let advice: Vec<_> = report.lines().last().unwrap().split_whitespace().skip(2).collect();
-    says(&recover(&[], &advice), 0, &["The cluster continues with nodes 1, 2 and 3"]);
+    assert_output(&recover(&[], &advice), 0, &["The cluster continues with nodes 1, 2 and 3"]);
     assert_eq!(fs::read(all[2].join(format!("{segment}.old"))).unwrap(), b"remains");
 
     (1..=3).for_each(|node| cluster.restart(node).unwrap());
@@ -266,7 +270,7 @@ async fn revisions_rise_over_recoveries_that_follow_each_other_at_once() {
     let left = cluster.data(1);
     let put_back = set_aside(&mut cluster, left.clone()).await;
     let recover_and_put = async |cluster: &mut TestCluster| {
-        says(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
+        assert_output(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
         cluster.restart(1).unwrap();
         cluster.ready().await.unwrap();
         cluster.client().await.unwrap().put("key", "value").await.unwrap().revision

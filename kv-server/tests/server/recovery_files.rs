@@ -12,7 +12,7 @@ use std::{
 use kv_server::testing::{TestCluster, until};
 
 use crate::{
-    recovery::{SERVER, recover, says},
+    recovery::{SERVER, assert_output, recover},
     support::{data_files, files, random_value, start_cluster},
 };
 
@@ -50,7 +50,7 @@ async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
 }
 
 /// Runs the `recover` command that is suggested on the last line of a recovery report.
-fn follow(report: &Output) -> Output {
+fn run_suggested_command(report: &Output) -> Output {
     let report = String::from_utf8_lossy(&report.stdout);
     recover(&[], &Vec::from_iter(report.lines().last().unwrap().split_whitespace().skip(2)))
 }
@@ -81,9 +81,13 @@ async fn a_missing_delta_is_named_and_the_later_one_outlasts_the_next_start() {
         File::open(file).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(86_400)).unwrap();
     }
     let report = recover(&[&data], FROM_CHECKPOINTS);
-    says(&report, 0, &[name(&missing), "which is missing", name(&later), "from 1970-01-02", "set-aside/recovery-2"]);
+    assert_output(
+        &report,
+        0,
+        &[name(&missing), "which is missing", name(&later), "from 1970-01-02", "set-aside/recovery-2"],
+    );
 
-    says(&follow(&report), 0, &["The cluster continues"]);
+    assert_output(&run_suggested_command(&report), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 1);
     assert!(contents.iter().all(|content| is_set_aside(&data, content)));
 }
@@ -93,9 +97,9 @@ async fn each_kind_of_damage_is_named_with_a_log_and_without() {
     let (mut cluster, [first, middle, newest]) = node_with_chain().await;
     let data = cluster.data(1);
     let are_named = |parts: &[&str]| {
-        says(&recover(&[&data], &[]), 0, parts);
+        assert_output(&recover(&[&data], &[]), 0, parts);
         fs::rename(data.join("log"), data.join("away")).unwrap();
-        says(&recover(&[&data], FROM_CHECKPOINTS), 0, parts);
+        assert_output(&recover(&[&data], FROM_CHECKPOINTS), 0, parts);
         fs::rename(data.join("away"), data.join("log")).unwrap();
     };
 
@@ -118,7 +122,7 @@ async fn each_kind_of_damage_is_named_with_a_log_and_without() {
         fs::remove_file(base).unwrap();
     }
     fs::remove_dir_all(data.join("log")).unwrap();
-    says(&follow(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["lost everything"]);
+    assert_output(&run_suggested_command(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["lost everything"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 0);
     assert!(is_set_aside(&data, &rotten));
 }
@@ -130,11 +134,11 @@ async fn a_log_that_links_to_nowhere_is_refused_until_the_link_is_removed() {
     fs::remove_dir_all(data.join("log")).unwrap();
     symlink(data.join("unmounted/log"), data.join("log")).unwrap();
     for flags in [&[], FROM_CHECKPOINTS, &["--from-checkpoints", "--apply"]] {
-        says(&recover(&[&data], flags), 3, &["unmounted/log, which does not exist", "remove the link"]);
+        assert_output(&recover(&[&data], flags), 3, &["unmounted/log, which does not exist", "remove the link"]);
     }
 
     fs::remove_file(data.join("log")).unwrap();
-    says(&follow(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["The cluster continues"]);
+    assert_output(&run_suggested_command(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 3);
 }
 
@@ -142,7 +146,7 @@ async fn a_log_that_links_to_nowhere_is_refused_until_the_link_is_removed() {
 fn a_member_behind_a_dangling_link_is_not_left_out() {
     let host = tempfile::tempdir().unwrap();
     symlink("unmounted/member", host.path().join("member-2")).unwrap();
-    says(&recover(&[host.path()], &[]), 6, &["member-2 is a link to", "Mount that disk"]);
+    assert_output(&recover(&[host.path()], &[]), 6, &["member-2 is a link to", "Mount that disk"]);
 }
 
 #[tokio::test]
@@ -155,11 +159,11 @@ async fn a_checkpoint_that_cannot_be_read_is_not_skipped_as_corrupt() {
     fs::rename(&newest, &saved).unwrap();
     fs::create_dir(&newest).unwrap();
     fs::write(newest.join("a-long-name-gives-the-directory-a-size".repeat(5)), "").unwrap();
-    says(&recover(&[&data], &[]), 6, &[name(&newest), "Nothing was changed", "run this command again"]);
+    assert_output(&recover(&[&data], &[]), 6, &[name(&newest), "Nothing was changed", "run this command again"]);
 
     fs::remove_dir_all(&newest).unwrap();
     fs::rename(&saved, &newest).unwrap();
-    says(&follow(&recover(&[&data], &[])), 0, &["The cluster continues"]);
+    assert_output(&run_suggested_command(&recover(&[&data], &[])), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 3);
 }
 
@@ -179,12 +183,12 @@ async fn root_leaves_its_new_files_to_the_user_of_the_node() {
     let certificates = tempfile::tempdir().unwrap();
     let issue =
         || Command::new(SERVER).arg("certificates").arg(certificates.path()).args(["--host", "a"]).output().unwrap();
-    says(&issue(), 0, &[]);
+    assert_output(&issue(), 0, &[]);
     for path in [owned_by_root(&data), owned_by_root(certificates.path())].concat() {
         chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
     }
 
-    says(&issue(), 0, &[]);
+    assert_output(&issue(), 0, &[]);
     assert_eq!(owned_by_root(certificates.path()), Vec::<PathBuf>::new());
 
     let foreign = [data.join("notes")];
@@ -197,10 +201,10 @@ async fn root_leaves_its_new_files_to_the_user_of_the_node() {
 
     // Make the recovery fail midway: it reads this file only after it has created others.
     fs::create_dir(data.join("users")).unwrap();
-    says(&follow(&report), 6, &["did not finish"]);
+    assert_output(&run_suggested_command(&report), 6, &["did not finish"]);
     assert_eq!(owned_by_root(&data), foreign);
 
     fs::remove_dir(data.join("users")).unwrap();
-    says(&follow(&report), 0, &["The cluster continues"]);
+    assert_output(&run_suggested_command(&report), 0, &["The cluster continues"]);
     assert_eq!(owned_by_root(&data), foreign);
 }

@@ -45,7 +45,7 @@ impl Fault {
     }
 
     /// Returns how long the benchmark keeps sending puts after the fault is injected.
-    pub fn lasts(self) -> Duration {
+    pub fn duration(self) -> Duration {
         match self {
             Self::Kill | Self::Freeze => Duration::from_secs(3),
             Self::SlowDisk => Duration::from_secs(8),
@@ -63,7 +63,7 @@ impl Fault {
     }
 
     /// Returns the name under which the metric `name` is saved for this fault.
-    pub fn figure(self, name: &str) -> String {
+    pub fn metric_name(self, name: &str) -> String {
         format!("{}: {name}", self.name())
     }
 }

@@ -104,7 +104,7 @@ fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 /// Returns lower and upper bounds on how far a node's clock is ahead of the local clock, in seconds.
-fn offset(answer: &NodeResponse) -> Option<(f64, f64)> {
+fn clock_offset(answer: &NodeResponse) -> Option<(f64, f64)> {
     let told = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
     let ahead_of = |time: SystemTime| Some(told - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
     ahead_of(answer.request_span.end).zip(ahead_of(answer.request_span.start))
@@ -113,11 +113,11 @@ fn offset(answer: &NodeResponse) -> Option<(f64, f64)> {
 /// Checks for clock skew. Each node is compared with the median of all nodes, so that neither the local clock nor a
 /// slow response affects the result.
 fn clocks(evidence: &Evidence<'_>) -> Option<Finding> {
-    let mut offsets: Vec<_> = evidence.answers.values().filter_map(|answer| offset(answer)).collect();
+    let mut offsets: Vec<_> = evidence.answers.values().filter_map(|answer| clock_offset(answer)).collect();
     offsets.sort_by(|one, other| one.0.total_cmp(&other.0));
     let median = *offsets.get(offsets.len() / 2)?;
     let (nodes, seconds) = evidence.nodes_with(|node| {
-        let own = offset(evidence.answers.get(&node.node)?)?;
+        let own = clock_offset(evidence.answers.get(&node.node)?)?;
         Some((own.0 - median.1).max(median.0 - own.1)).filter(|gap| *gap > CLOCK_SECONDS_MAX)
     })?;
     let what = format!("The clock is off by up to {} on {nodes}", span(seconds.round() as u64));

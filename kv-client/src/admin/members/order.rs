@@ -157,7 +157,7 @@ impl Wait<'_> {
             match given.await {
                 Ok(given) => break given,
                 Err(error) if error.is_transient() && has_time() && self.order.request.may_retry(&error) => {
-                    on_progress(&Progress::not_taken(&error));
+                    on_progress(&Progress::not_accepted(&error));
                 }
                 Err(error) => return Err(error),
             }

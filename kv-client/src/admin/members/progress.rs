@@ -52,7 +52,7 @@ impl Progress {
     }
 
     /// Returns the progress of an operation that the cluster has not accepted yet because of `error`.
-    pub(crate) fn not_taken(error: &Error) -> Self {
+    pub(crate) fn not_accepted(error: &Error) -> Self {
         let step = Step { shard: None, reason: Reason::NotTaken(error.message().to_owned()) };
         Self { steps: vec![step], ..Self::default() }
     }

@@ -239,7 +239,7 @@ impl Submitter<'_> {
         let known = layout.known_shard(shard)?;
         let standing = layout.member(to)?.standing;
         if !known.nodes().contains(&to) || !known.planned_nodes().contains(&to) {
-            return Err(no_replica(known, to));
+            return Err(no_replica_error(known, to));
         }
         if !standing.takes_replicas() {
             return Err(invalid(format!("node {to} is {}, so it can't become a leader", standing.name())));
@@ -267,7 +267,7 @@ fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeI
     match (nodes.iter().position(|node| *node == from), nodes.contains(&to)) {
         // The same move was already submitted.
         (None, true) => {}
-        (None, false) => return Err(no_replica(shard, from)),
+        (None, false) => return Err(no_replica_error(shard, from)),
         (Some(_), true) => {
             let name = shard_names(&[shard.shard]);
             return Err(invalid(format!(
@@ -280,7 +280,7 @@ fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeI
     Ok(nodes)
 }
 
-fn no_replica(shard: &Shard, node: NodeId) -> Error {
+fn no_replica_error(shard: &Shard, node: NodeId) -> Error {
     let name = shard_names(&[shard.shard]);
     invalid(format!(
         "node {node} has no replica of {name}, or is about to lose it; it has replicas on {}",

@@ -111,7 +111,7 @@ impl Layout {
         };
 
         // The tolerance and the reasons are derived from the rest of the layout, so they come last.
-        layout.tolerance = layout.tolerance_by(map, &answers);
+        layout.tolerance = layout.current_tolerance(map, &answers);
         let reasons: Vec<_> =
             layout.shards.iter().map(|shard| groups.get(&shard.shard)?.reason(shard, &layout)).collect();
         for (shard, reason) in layout.shards.iter_mut().zip(reasons) {
@@ -122,7 +122,7 @@ impl Layout {
 
     /// Computes the cluster's current fault tolerance. A replica counts as live if its node is responsive, reachable
     /// and has a working disk with all its files, and doesn't report an error for that replica.
-    fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Tolerance {
+    fn current_tolerance(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Tolerance {
         let troubled = answers.iter().flat_map(|(node, answer)| {
             let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
             shards.map(|shard| (ShardId(shard.shard), *node))

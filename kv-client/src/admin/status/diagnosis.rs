@@ -108,13 +108,13 @@ fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     // The meta shard's leader only places replicas on nodes that it can reach.
     let planner = layout.shard(META_SHARD).and_then(|meta| meta.leader);
     let reached: Vec<_> =
-        takers.iter().copied().filter(|node| unreachable(layout, planner, &[node.node]).is_none()).collect();
+        takers.iter().copied().filter(|node| unreachable_reason(layout, planner, &[node.node]).is_none()).collect();
 
     let is_dead = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Dead);
     let can_shrink = shard.shard == META_SHARD && nodes.len() > 3 && layout.replication.is_some_and(|most| most <= 3);
     if reached.iter().any(|node| node.has_free_space_for(shard)) {
         Reason::Queued
-    } else if let Some(reason) = unreachable(layout, planner, &ids(&takers)) {
+    } else if let Some(reason) = unreachable_reason(layout, planner, &ids(&takers)) {
         reason
     } else if !takers.is_empty() {
         Reason::DisksFull { nodes: ids(&takers) }
@@ -128,7 +128,7 @@ fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
 }
 
 /// Returns `Reason::Unreachable` if any link between `leader` and one of `nodes` is broken.
-fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Option<Reason> {
+fn unreachable_reason(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Option<Reason> {
     let leader = leader?;
     let is_between = |link: &&BrokenLink| {
         (nodes.contains(&link.to) && link.from.contains(&leader))
@@ -159,7 +159,7 @@ fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatu
                 // A replica can't respond to its leader until it has been created.
                 let is_new = follower.matched == 0 && layout.node(node).is_some_and(|node| node.report.is_ok());
                 let reason = if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
-                return unreachable(layout, shard.leader, &[node]).unwrap_or(reason);
+                return unreachable_reason(layout, shard.leader, &[node]).unwrap_or(reason);
             }
             Some(follower) if follower.matched == 0 => return Reason::Sending { node, percent: None },
             Some(follower) if leader_status.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
@@ -177,7 +177,7 @@ fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatu
     let answering_now = shard.replicas.len() - shard.replicas.iter().filter(is_silent).count();
     let is_smaller = plan.replicas.len() < shard.replicas.len();
     if answering <= silent.len() || (!is_smaller && answering < answering_now) {
-        return unreachable(layout, shard.leader, &silent).unwrap_or(Reason::Silent { nodes: silent });
+        return unreachable_reason(layout, shard.leader, &silent).unwrap_or(Reason::Silent { nodes: silent });
     }
 
     let joining = nodes(&mut new());

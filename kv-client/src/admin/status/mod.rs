@@ -122,7 +122,7 @@ pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTre
         let maps = responses.values().filter_map(|responses| responses.answer.as_ref().ok()?.map.as_ref());
         let newest = maps.filter(|newer| newer.version > map.version.0).max_by_key(|newer| newer.version);
         let Some(newer) = newest.cloned() else { break };
-        if let Err(error) = routing.take(newer.clone()) {
+        if let Err(error) = routing.apply_map(newer.clone()) {
             tracing::warn!(error, "a node sent an invalid shard map");
             break;
         }

@@ -166,7 +166,9 @@ impl Admin {
     /// Fails with `Invalid` if the cluster doesn't require TLS.
     pub async fn users(&self) -> Result<UserList> {
         let list = self
-            .ask(v1::ListUsersRequest {}, false, |mut node, request| async move { node.list_users(request).await })
+            .call_with_failover(v1::ListUsersRequest {}, false, |mut node, request| async move {
+                node.list_users(request).await
+            })
             .await?;
         let users = list.users.into_iter().map(|user| {
             let v1::UserLimits { operations, bytes, connections } = user.limits.unwrap_or_default();
@@ -187,7 +189,9 @@ impl Admin {
     /// Fails with `Invalid` if the cluster doesn't require TLS.
     pub async fn acts(&self) -> Result<Vec<Act>> {
         let list = self
-            .ask(v1::ListActsRequest {}, false, |mut node, request| async move { node.list_acts(request).await })
+            .call_with_failover(v1::ListActsRequest {}, false, |mut node, request| async move {
+                node.list_acts(request).await
+            })
             .await?;
         let act = |v1::Act { number, seconds, node, user, address, what }| Act {
             number,
@@ -203,14 +207,16 @@ impl Admin {
     /// Applies a change to the user `name`. The returned token is empty if the change doesn't issue one.
     pub(crate) async fn change(&self, name: &str, change: Change) -> Result<NewToken> {
         let message = v1::ChangeUserRequest { name: name.to_owned(), change: Some(change) };
-        let made = self.ask(message, true, |mut node, request| async move { node.change_user(request).await }).await?;
+        let made = self
+            .call_with_failover(message, true, |mut node, request| async move { node.change_user(request).await })
+            .await?;
         let unconfirmed = made.unconfirmed.into_iter().map(NodeId).collect();
         Ok(NewToken { token: Secret(made.token), changed: Changed { unconfirmed, is_enabled: made.enabled } })
     }
 
     /// Sends a request to each node in turn, until it succeeds, fails with a non-retryable error, or the deadline
     /// expires. `changes` says whether the request modifies the users.
-    async fn ask<M: Clone, A, F: Future<Output = std::result::Result<Response<A>, Status>>>(
+    async fn call_with_failover<M: Clone, A, F: Future<Output = std::result::Result<Response<A>, Status>>>(
         &self,
         message: M,
         changes: bool,

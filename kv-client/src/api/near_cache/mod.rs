@@ -153,7 +153,7 @@ impl NearCache {
         let now = clock.now();
         if let Some(first) = state.record_demand(key, bound_micros, now) {
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(follow(self.clone(), first, *gaps), &self.cluster.runtime());
+            tasks.spawn_on(poll_arc(self.clone(), first, *gaps), &self.cluster.runtime());
         }
         state.read(key, bound_micros, now)
     }
@@ -208,7 +208,7 @@ impl fmt::Debug for NearCache {
 
 /// Polls for changes to the hash ring arc that starts at `first`. Runs until the arc's keys are no longer being read,
 /// or the cache is cleared because the cluster may have been restored.
-async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
+async fn poll_arc(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
         let step = {
             let Inner { state, clock, gaps, .. } = &mut *near.lock_and_validate();

@@ -144,7 +144,7 @@ impl Scan {
         let ask = |request| read_page(&this.backend, request, this.consistency, this.deadline);
         let mut answers = stream::iter(requests).map(ask).buffer_unordered(CONCURRENT_REQUESTS_MAX);
         while let Some(page) = answers.try_next().await? {
-            merge.take(page)?;
+            merge.handle_page(page)?;
         }
         drop(answers);
         let page = merge.next_page();

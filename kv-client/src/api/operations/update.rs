@@ -154,9 +154,9 @@ async fn write(
     match next {
         Next::Keep => Ok(held),
         Next::Delete if held.is_none() => Ok(None),
-        Next::Delete => {
-            settle(Delete::new(backend.clone(), key), revision, is_contended, deadline).await.map(|_receipt| None)
-        }
+        Next::Delete => write_if_revision(Delete::new(backend.clone(), key), revision, is_contended, deadline)
+            .await
+            .map(|_receipt| None),
         Next::Put(value) => {
             let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
                 (put, _) if expiry.keep_ttl && held.is_some() => put.keep_ttl(),
@@ -164,7 +164,7 @@ async fn write(
                 (put, None) => put,
             };
 
-            let receipt = settle(put, revision, is_contended, deadline).await?;
+            let receipt = write_if_revision(put, revision, is_contended, deadline).await?;
             let revision = receipt.revision.ok_or_else(|| {
                 Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
                     .with_outcome(Outcome::Unknown)
@@ -174,7 +174,7 @@ async fn write(
     }
 }
 
-async fn settle<What>(
+async fn write_if_revision<What>(
     change: Change<What>,
     revision: Revision,
     is_contended: bool,

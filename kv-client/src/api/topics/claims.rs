@@ -32,7 +32,7 @@ use super::{
     BATCH_MAX, CONCURRENT_READS_MAX, Consume, Delivery, DeliveryId, Group, Message, Verdict, invalid,
     lifecycle::Layout,
     name_of,
-    scheduler::{BatchReader, PartitionScheduler, ended},
+    scheduler::{BatchReader, PartitionScheduler, runtime_stopped_error},
     time_of, unexpected_result,
 };
 use crate::model::error::{Outcome, Result};
@@ -236,7 +236,8 @@ impl Claims {
         // Run the claim in a task. If the caller cancels, the task finishes and drops the batch, which releases the
         // messages.
         let releases = self.claimer.group.topic.client().backend.releases();
-        let claimed = releases.shield(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
+        let claimed =
+            releases.shield(self.claimer.clone().claim(number, count)).await.map_err(|_| runtime_stopped_error())?;
         let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
         self.consecutive_empty_claims = if is_futile { self.consecutive_empty_claims + 1 } else { 0 };
 

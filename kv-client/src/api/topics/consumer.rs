@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{
     Delivery, Group, Topic, Verdict,
     claims::{Batch, Claims, until},
-    scheduler::{BatchReader, RETRY_DELAY, ended},
+    scheduler::{BatchReader, RETRY_DELAY, runtime_stopped_error},
 };
 use crate::{api::operations::Call, model::error::Result};
 
@@ -159,7 +159,8 @@ impl Consumer {
             let extended = batch.settle(verdict).await.inspect(|()| batch.since = sent);
             (batch, extended.map(|()| Instant::now()))
         });
-        self.extension = Some(task.map(|joined| joined.unwrap_or_else(|_| (Batch::empty(), Err(ended())))).boxed());
+        self.extension =
+            Some(task.map(|joined| joined.unwrap_or_else(|_| (Batch::empty(), Err(runtime_stopped_error())))).boxed());
     }
 }
 

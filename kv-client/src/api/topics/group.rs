@@ -267,8 +267,8 @@ impl Group {
         // The shard rejects the whole batch if any delivery in it is late, so then settle its deliveries individually.
         let mut late = Vec::new();
         for (done, batch) in batches.into_iter().enumerate() {
-            if self.is_late(batch, disposition).await.map_err(|error| partial_failure(error, done > 0))? {
-                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, disposition)))
+            if self.settle_and_check_late(batch, disposition).await.map_err(|error| partial_failure(error, done > 0))? {
+                let each = try_join_all(batch.chunks(1).map(|one| self.settle_and_check_late(one, disposition)))
                     .await
                     .map_err(|error| partial_failure(error, true))?;
                 late.extend(batch.iter().zip(each).filter(|(_, is_late)| *is_late).map(|(id, _)| *id));
@@ -277,7 +277,7 @@ impl Group {
         Ok(late)
     }
 
-    async fn is_late(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<bool> {
+    async fn settle_and_check_late(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<bool> {
         Ok(ignore_error(ErrorKind::Conflict, self.settle_batch(ids, disposition).await)?.is_none())
     }
 

@@ -326,7 +326,7 @@ impl TopicImport {
     }
 
     async fn own_claim(&self, partition: &Partition) -> Result<Option<Revision>> {
-        if !*self.is_free.get_or_try_init(|| self.free_the_name()).await? {
+        if !*self.is_free.get_or_try_init(|| self.clear_leftover_partitions()).await? {
             return Ok(None);
         }
         let claim = Arc::clone(lock(&self.claims).entry(partition.clone()).or_default());
@@ -335,7 +335,7 @@ impl TopicImport {
 
     /// Deletes the keys left under this topic name by an interrupted import, which may have had more partitions than
     /// this one. Returns `false` if the name is taken by an existing topic.
-    async fn free_the_name(&self) -> Result<bool> {
+    async fn clear_leftover_partitions(&self) -> Result<bool> {
         if self.exists().await? {
             return Ok(false);
         }
@@ -359,18 +359,18 @@ impl TopicImport {
         let unchanged = present.map_or(Revision(0), |present| present.revision);
         let claiming = Transaction::new().require(key, unchanged).put(key, Head::default().encode());
         let Some(claim) = self.commit(claiming).await? else { return Ok(None) };
-        self.empty(partition, claim).await.map(|()| Some(claim))
+        self.clear_partition(partition, claim).await.map(|()| Some(claim))
     }
 
     async fn release_claim(&self, partition: &Partition, claim: Revision) -> Result<()> {
-        self.empty(partition, claim).await?;
+        self.clear_partition(partition, claim).await?;
         let key = partition.head().as_bytes();
         self.commit(Transaction::new().require(key, claim).delete(key)).await.map(drop)
     }
 
     /// Deletes all of a partition's keys except its head record. Stops early if this import loses its claim on the
     /// partition.
-    async fn empty(&self, partition: &Partition, claim: Revision) -> Result<()> {
+    async fn clear_partition(&self, partition: &Partition, claim: Revision) -> Result<()> {
         let head = partition.head().as_bytes();
         let mut batches =
             self.topic.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);

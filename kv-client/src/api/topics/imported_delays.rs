@@ -85,7 +85,7 @@ impl Topic {
                 bytes <= VALUE_BYTES_MAX
             });
             let (batch, later) = rest.split_at(fitting.count().max(1));
-            self.start_batch(partition, batch).await.map_err(|error| self.delays_are_late(&error))?;
+            self.start_batch(partition, batch).await.map_err(|error| self.late_delays_error(&error))?;
             rest = later;
         }
         Ok(())
@@ -115,7 +115,7 @@ impl Topic {
         }
     }
 
-    fn delays_are_late(&self, error: &Error) -> Error {
+    fn late_delays_error(&self, error: &Error) -> Error {
         let message = format!(
             "{}. The topic {} is written, but its delayed messages may be delivered up to an hour late; to avoid that, \
              delete the topic and write it again",

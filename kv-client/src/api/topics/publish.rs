@@ -209,7 +209,7 @@ impl Publish {
         let mut chosen = keys.map(|key| at(ring::position(key).0));
 
         match (chosen.next(), &self.id) {
-            (Some(first), _) if chosen.any(|other| other != first) => Err(one_partition()),
+            (Some(first), _) if chosen.any(|other| other != first) => Err(multiple_partitions_error()),
             (Some(first), _) => Ok(first),
             (None, Some(id)) => Ok(at(ring::position(id).0)),
             (None, None) => {
@@ -244,7 +244,7 @@ pub(super) enum TopicPart {
 impl TopicStep for TopicPart {
     fn combine_after(self, earlier: Arc<dyn TopicStep>) -> Result<Self> {
         let earlier: Arc<dyn Any + Send + Sync> = earlier;
-        let mut both = Arc::unwrap_or_clone(earlier.downcast::<Self>().map_err(|_| one_partition())?);
+        let mut both = Arc::unwrap_or_clone(earlier.downcast::<Self>().map_err(|_| multiple_partitions_error())?);
 
         match (&mut both, self) {
             (Self::Publish(all), Self::Publish(more)) if all.topic.name() == more.topic.name() => {
@@ -254,10 +254,10 @@ impl TopicStep for TopicPart {
             (Self::Command(_, all), Self::Command(_, more)) if all.partition == more.partition => {
                 match (&mut all.action, more.action) {
                     (TopicAction::Ack(group, all), TopicAction::Ack(same, more)) if *group == same => all.extend(more),
-                    _ => return Err(one_partition()),
+                    _ => return Err(multiple_partitions_error()),
                 }
             }
-            _ => return Err(one_partition()),
+            _ => return Err(multiple_partitions_error()),
         }
         Ok(both)
     }
@@ -291,7 +291,7 @@ impl TopicStep for TopicPart {
                 // If the topic was recreated, retry the publish on the new topic.
                 Refusal::NoTopic if self.command(full, deadline).await?.topic_id != command.topic_id => Ok(()),
                 Refusal::NoTopic if matches!(command.action, TopicAction::Ack(..) | TopicAction::Fail(..)) => {
-                    Err(topic.foreign_delivery())
+                    Err(topic.foreign_delivery_error())
                 }
                 Refusal::Full => {
                     full.push(command.partition.clone());
@@ -307,6 +307,6 @@ impl TopicStep for TopicPart {
     }
 }
 
-fn one_partition() -> Error {
+fn multiple_partitions_error() -> Error {
     invalid("a transaction either publishes to one partition, or acknowledges in one partition for one group; split it")
 }

@@ -17,7 +17,7 @@ impl Topic {
     }
 
     /// Builds the error for an attempt to settle a delivery whose topic id doesn't match this topic.
-    pub(super) fn foreign_delivery(&self) -> Error {
+    pub(super) fn foreign_delivery_error(&self) -> Error {
         let name = self.name();
         let message =
             format!("this delivery belongs to another topic, or the topic {name} was deleted since; check the name");

@@ -72,7 +72,7 @@ impl PartitionScheduler {
 
         match refusal {
             Some(error) if was_idle => Err(error),
-            _ => self.ready.pop_front().ok_or_else(ended),
+            _ => self.ready.pop_front().ok_or_else(runtime_stopped_error),
         }
     }
 
@@ -143,7 +143,7 @@ async fn await_messages(backend: Backend, wait: Wait) -> Result<Option<Vec<Entry
     }
 }
 
-pub(super) fn ended() -> Error {
+pub(super) fn runtime_stopped_error() -> Error {
     Error::not_applied(ErrorKind::Internal, "the client's runtime has shut down")
 }
 

@@ -81,7 +81,7 @@ impl Failure {
     }
 
     /// Returns whether the request or its response was lost, through a timeout or a broken connection.
-    pub(crate) fn is_loss(&self) -> bool {
+    pub(crate) fn is_lost_in_transit(&self) -> bool {
         matches!(self.cause, Cause::TimedOut | Cause::Broken)
     }
 

@@ -58,7 +58,7 @@ impl Store {
     /// of listing all files in the store.
     pub(super) async fn all_seem_intact(&self, files: &[&File]) -> Result<bool> {
         for some in files.chunks(CONCURRENT_LOOKUPS_MAX) {
-            let lookups: Vec<_> = some.iter().map(|file| self.has_with_its_size(file)).collect();
+            let lookups: Vec<_> = some.iter().map(|file| self.exists_with_expected_size(file)).collect();
             if try_join_all(lookups).await?.contains(&false) {
                 return Ok(false);
             }
@@ -67,7 +67,7 @@ impl Store {
         Ok(files.iter().all(|file| !damaged.contains_key(&file.name)))
     }
 
-    async fn has_with_its_size(&self, file: &File) -> Result<bool> {
+    async fn exists_with_expected_size(&self, file: &File) -> Result<bool> {
         let found = self.head(&path(BACKUP_DIRECTORY, &file.name)).await?;
         Ok(found.is_some_and(|object| object.size == file.stored_bytes))
     }

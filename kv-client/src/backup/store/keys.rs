@@ -13,16 +13,14 @@ pub(super) fn identities(text: &str) -> Result<Identities> {
     let mut identities = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(trimmed)) {
         let read = age::IdentityFile::from_buffer(line.as_bytes()).ok().and_then(|file| file.into_identities().ok());
-        identities.extend(
-            read.ok_or_else(|| {
-                Error::Invalid(format!("line {number} of the identity file {}", why_no_identity(line)))
-            })?,
-        );
+        identities.extend(read.ok_or_else(|| {
+            Error::Invalid(format!("line {number} of the identity file {}", invalid_identity_reason(line)))
+        })?);
     }
     Ok(identities.into())
 }
 
-fn why_no_identity(line: &str) -> &'static str {
+fn invalid_identity_reason(line: &str) -> &'static str {
     let begins = |start: &str| line.to_ascii_uppercase().starts_with(start);
     match () {
         () if begins("AGE1") || begins("PUBLIC KEY:") => {

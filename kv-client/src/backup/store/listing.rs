@@ -97,7 +97,7 @@ impl Store {
                 doubtful = None;
             } else if follows_later_one && chosen.is_some_and(|chosen| listed.time < chosen.time) {
                 // Neither this backup's date nor its position in the order suggests that it is the right one.
-                self.tracker.warn(format!("{}, so it is passed over", listed.dated_back()));
+                self.tracker.warn(format!("{}, so it is passed over", listed.out_of_order_message()));
             } else {
                 doubtful = Some(listed);
             }
@@ -105,7 +105,7 @@ impl Store {
 
         let Some(doubtful) = doubtful else { return Ok(chosen) };
         let advice = "choose one with --at ID; `kv backup list` shows them in the order in which they were taken";
-        Err(Error::Invalid(format!("{}, so a clock was wrong; {advice}", doubtful.dated_back())))
+        Err(Error::Invalid(format!("{}, so a clock was wrong; {advice}", doubtful.out_of_order_message())))
     }
 
     /// Lists all manifests in the order in which the backups were taken, oldest first.
@@ -156,7 +156,7 @@ pub(super) fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
 }
 
 impl ListedManifest {
-    fn dated_back(&self) -> String {
+    fn out_of_order_message(&self) -> String {
         let time = humantime::format_rfc3339_seconds(self.time);
         format!("backup {} is dated {time}, but was taken after one with a later date", self.id)
     }

@@ -116,7 +116,7 @@ impl Store {
             Err(failure) if failure.cause == Cause::Archived => {
                 Ok(Err(Error::Damaged(format!("the manifest of backup {} is archived: {}", listed.id, failure.text))))
             }
-            bytes => Ok(listed.decode(&bytes?.ok_or_else(|| removed_meanwhile(&listed.id))?)),
+            bytes => Ok(listed.decode(&bytes?.ok_or_else(|| concurrently_removed_error(&listed.id))?)),
         }
     }
 
@@ -135,7 +135,7 @@ impl Store {
     pub(crate) async fn check_not_removed(&self, backup: &Backup) -> Result<()> {
         match self.head(&backup.object).await? {
             Some(_) => Ok(()),
-            None => Err(removed_meanwhile(&backup.id)),
+            None => Err(concurrently_removed_error(&backup.id)),
         }
     }
 
@@ -175,7 +175,7 @@ impl Store {
             return Ok(None);
         }
 
-        self.expect_manifest().await?;
+        self.clear_first_backup_marker().await?;
         self.rank_above(rank, &id, time).await?;
         self.put(MANIFESTS, &name, bytes).await?;
 
@@ -200,7 +200,7 @@ impl Store {
     }
 }
 
-fn removed_meanwhile(id: &str) -> Error {
+fn concurrently_removed_error(id: &str) -> Error {
     Error::Store(format!("backup {id} was removed meanwhile; `kv backup list` shows those that are left"))
 }
 
@@ -218,7 +218,7 @@ impl ListedManifest {
             return Err(Error::Invalid(format!("a later version of kv wrote {name}; use that version")));
         }
         let manifest = serde_json::from_slice(bytes).ok().filter(|manifest: &Manifest| {
-            cover_the_ring(manifest.shards.iter().filter_map(|shard| shard.to_read().arc))
+            cover_the_ring(manifest.shards.iter().filter_map(|shard| shard.to_backup_shard().arc))
                 && manifest.shards.iter().all(|shard| shard.files.len() <= MANIFEST_FILES_MAX)
                 && manifest.files().all(|file| is_file_name(&file.name))
         });
@@ -277,7 +277,7 @@ impl Shard {
     }
 
     /// Converts the manifest's shard entry into the form that the core's backup reader takes.
-    pub(crate) fn to_read(&self) -> BackupShard {
+    pub(crate) fn to_backup_shard(&self) -> BackupShard {
         BackupShard {
             arc: self.arc.map(|[first, last]| shard_map::Arc { first: Position(first), last: Position(last) }),
             time: LogTime(self.time),

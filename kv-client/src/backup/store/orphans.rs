@@ -55,12 +55,12 @@ impl Store {
             return Ok(self.put(ORPHANS, NO_ORPHANS, "").await?);
         }
 
-        self.tracker.warn(self.manifests_are_missing());
+        self.tracker.warn(self.missing_manifests_message());
         Ok(self.put(ORPHANS, &sha256(list.as_bytes())[..LIST_NAME_DIGITS], list).await?)
     }
 
     /// Clears the first-backup marker. This must happen before a manifest is written, so that a crash can't leave both.
-    pub(super) async fn expect_manifest(&self) -> Result<()> {
+    pub(super) async fn clear_first_backup_marker(&self) -> Result<()> {
         if !self.awaits_first_backup().await? {
             return Ok(());
         }
@@ -77,7 +77,7 @@ impl Store {
         if !files.files.keys().any(|name| is_file_name(name)) || self.awaits_first_backup().await? {
             return Ok(());
         }
-        Err(Error::Store(format!("nothing was removed: {}", self.manifests_are_missing())))
+        Err(Error::Store(format!("nothing was removed: {}", self.missing_manifests_message())))
     }
 
     /// Reads the lists of orphaned files. `now` is the time on the store's clock. If `ends_all` is set, all lists are
@@ -101,7 +101,7 @@ impl Store {
         format!("put the manifests back, or delete the files with `kv backup prune {} --orphans`", self.url)
     }
 
-    fn manifests_are_missing(&self) -> String {
+    fn missing_manifests_message(&self) -> String {
         format!("the store has backup files, but no manifest in {MANIFESTS}/; {}", self.advice_on_orphans())
     }
 

@@ -346,11 +346,11 @@ impl Store {
         plan.old = all;
 
         let now = lock.now(&self.objects_in(RUNNING).await?);
-        self.spare(self.orphans(now, pruning.removes_orphans).await?, files, &mut plan);
+        self.keep_orphans(self.orphans(now, pruning.removes_orphans).await?, files, &mut plan);
         Ok(plan)
     }
 
-    fn spare(&self, orphans: Orphans, files: &Files, plan: &mut PrunePlan) {
+    fn keep_orphans(&self, orphans: Orphans, files: &Files, plan: &mut PrunePlan) {
         let unneeded_bytes = plan.unneeded_bytes(files);
         plan.needed.extend(orphans.files);
         plan.ended_orphan_lists = orphans.ended_lists;

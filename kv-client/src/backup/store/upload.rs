@@ -233,7 +233,7 @@ impl Upload<'_> {
         let mut writer = self.writer.take().expect("it is finished once");
         // Allow for two requests: finishing the last parts, and then completing the upload.
         if let Err(failure) = store.wait_for("write to", 2, writer.shutdown()).await
-            && !self.has_arrived().await
+            && !self.is_stored_despite_error().await
         {
             return Err(failure);
         }
@@ -251,7 +251,7 @@ impl Upload<'_> {
     ///
     /// This takes `&mut self` because the writer isn't `Sync`, so a shared borrow would prevent running a backup in a
     /// spawned task.
-    async fn has_arrived(&mut self) -> bool {
+    async fn is_stored_despite_error(&mut self) -> bool {
         let store = self.uploads.store;
         // In a directory store, a file can exist without being durable.
         if store.backend.cloud.is_none() {

@@ -147,10 +147,10 @@ impl Window {
     /// of manifest indexes, `(earlier, later)`. Fails if the backups are from different histories.
     pub(crate) fn pairs(&self) -> Result<Vec<(usize, usize)>> {
         let Self { earlier, later } = self;
-        let parents: Vec<_> = earlier.manifest.shards.iter().map(|shard| shard.to_read()).collect();
+        let parents: Vec<_> = earlier.manifest.shards.iter().map(|shard| shard.to_backup_shard()).collect();
 
         let pairs = later.manifest.shards.iter().enumerate().map(|(at, shard)| {
-            let child = shard.to_read();
+            let child = shard.to_backup_shard();
             let parent = parents.iter().position(|parent| parent.contains(&child))?;
             let first = earlier.manifest.shards[parent].revision;
             (shard.arc.is_none() || is_one_history(earlier.time, first, later.time, shard.revision))

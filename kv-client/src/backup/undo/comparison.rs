@@ -71,9 +71,9 @@ impl Comparison {
             later_read = later.read(self.window.later.is_encrypted, |later_files| {
                 compared = Some(self.diff.compare(
                     &mut *earlier_files,
-                    &earlier_shard.to_read(),
+                    &earlier_shard.to_backup_shard(),
                     later_files,
-                    &later_shard.to_read(),
+                    &later_shard.to_backup_shard(),
                     &mut give,
                 ));
                 Ok(())

@@ -96,7 +96,7 @@ impl Store {
 
         // Which locks belong to committed transactions is known only after all shards are read. Shards with such locks
         // were compared without those writes, so compare them again.
-        let is_outdated = |pair: Pair| diff.has_committed_locks(&comparison.shards(pair)[1].to_read());
+        let is_outdated = |pair: Pair| diff.has_committed_locks(&comparison.shards(pair)[1].to_backup_shard());
         let mut outdated = Vec::new();
         for (pair, kept) in pairs.extract_if(.., |(pair, kept)| kept.is_some() && is_outdated(*pair)) {
             budget_bytes.fetch_add(bytes_of(&kept.unwrap_or_default()), Ordering::Relaxed);

@@ -245,7 +245,7 @@ impl Execution {
         // Silence is expected while a consumer long-polls for messages or a snapshot waits for its cut.
         self.expects_answer = wait.is_zero();
         let until = (now + (planned.response_timeout + wait)).min(self.deadline);
-        ResponseTimeout::new(now, until, self.expects_answer && self.attempt.ends_at_silence())
+        ResponseTimeout::new(now, until, self.expects_answer && self.attempt.aborts_on_silence())
             .extend_during_transfers(self.deadline)
     }
 
@@ -336,7 +336,7 @@ impl Execution {
     }
 
     /// Returns the error for a write whose deadline expired before a session could be opened.
-    fn no_session(&self, last_error: &LastError) -> Error {
+    fn no_session_error(&self, last_error: &LastError) -> Error {
         let message = "no session could be opened before the deadline";
         match last_error.get() {
             None => self.failure(ErrorKind::Timeout, message),

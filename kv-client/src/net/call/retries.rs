@@ -76,7 +76,7 @@ impl Call {
                 next = self.execution.leave_session()?;
             }
             let Next::Send(sending) = next else {
-                self.forget_session();
+                self.discard_session();
                 self.stamped = None;
                 continue;
             };
@@ -141,7 +141,7 @@ impl Call {
             Err(error) => {
                 // Discard the session immediately so that other writes don't use it, even if this write isn't retried.
                 if error.kind() == CoreKind::SessionExpired {
-                    self.forget_session();
+                    self.discard_session();
                 }
                 self.execution.current_entry = error.current_entry().cloned().map(Entry::of).map(Box::new);
                 self.execution.record_rejection(error);
@@ -159,7 +159,7 @@ impl Call {
         self.execution.cluster.routing.router().route(key).map(|target| target.shard)
     }
 
-    fn forget_session(&self) {
+    fn discard_session(&self) {
         if let Some((shard, stamp)) = &self.stamped {
             self.execution.cluster.sessions.of(*shard).expired(stamp.session());
         }
@@ -220,7 +220,7 @@ impl Cluster {
                     yield_now().await;
                     continue;
                 }
-                Err(_) => Err(execution.no_session(&opening.last_error)),
+                Err(_) => Err(execution.no_session_error(&opening.last_error)),
             };
 
             match opened {

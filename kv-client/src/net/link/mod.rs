@@ -95,9 +95,9 @@ impl ResponseTimeout {
 pub(crate) trait Host: Send + Sync + 'static {
     /// Returns the id of the cluster that the remote node must belong to, and the version of the shard map that the
     /// link's owner currently has.
-    fn known(&self) -> (ClusterId, u64);
+    fn cluster_and_map_version(&self) -> (ClusterId, u64);
     /// Called when a node sends its shard map.
-    fn take_map(&self, map: v1::ShardMap);
+    fn on_map(&self, map: v1::ShardMap);
     /// Called for every message received from the node, even if no caller is waiting for it any more.
     fn on_message(&self, _node: NodeId) {}
     /// Called before the first operation is sent on a stream.

@@ -76,7 +76,7 @@ mod tests {
     };
 
     /// Creates a stream that has completed its handshake, with the `Hello` message already consumed.
-    async fn welcomed() -> (Arc<Shared>, Outgoing) {
+    async fn open_stream() -> (Arc<Shared>, Outgoing) {
         let shared = Arc::new(Shared::new(String::new(), RuntimeFlavor::CurrentThread));
         shared.begin(1);
         let mut outgoing = Outgoing::new(v1::Hello::default(), 1, Arc::clone(&shared));
@@ -118,7 +118,7 @@ mod tests {
 
     #[tokio::test]
     async fn operations_that_are_held_for_an_answer_leave_together_when_it_comes() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let (mut callers, first) = fill_pipeline(&shared, &mut outgoing).await;
         assert_eq!(first.len(), callers.len(), "nothing was outstanding: nothing waited");
         callers.push(ask(&shared, 13));
@@ -132,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_repeated_answer_completes_no_later_caller() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let mut first = ask(&shared, 1);
         let answer = v1::Result { id: ops(outgoing.next().await)[0].id, result: None, denied: false };
         shared.complete(vec![answer.clone()]);
@@ -147,7 +147,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_completes_no_operation_that_is_still_queued() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let (key, mut caller) = put(&shared, 1, false);
         shared.complete(vec![v1::Result { id: key.data().as_ffi(), result: None, denied: false }]);
         assert!(caller.try_recv().is_err());
@@ -156,7 +156,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_withdrawn_operations_are_left_out_also_after_the_queue_was_compacted() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let callers: Vec<_> = (0..8).map(|shard| put(&shared, shard, false)).collect();
         for at in [7, 0, 2, 6, 4] {
             shared.withdraw(callers[at].0);
@@ -168,7 +168,7 @@ mod tests {
 
     #[tokio::test]
     async fn operations_of_a_few_callers_are_not_held() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         for shard in 0..OUTSTANDING_HELD_MIN as u64 {
             let _caller = ask(&shared, shard);
             assert_eq!(shards(&ops(outgoing.next().now_or_never().unwrap())), [shard]);
@@ -179,7 +179,7 @@ mod tests {
 
     #[tokio::test]
     async fn held_operations_leave_after_a_short_time_without_an_answer() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let _asked = fill_pipeline(&shared, &mut outgoing).await;
         for shard in 2..5 {
             let _caller = ask(&shared, shard);
@@ -189,7 +189,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_urgent_operation_takes_held_ones_along() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let _asked = fill_pipeline(&shared, &mut outgoing).await;
         let _held = ask(&shared, 13);
         assert!(outgoing.next().now_or_never().is_none());
@@ -208,7 +208,7 @@ mod tests {
 
     #[tokio::test]
     async fn held_operations_of_callers_that_gave_up_do_not_delay_others() {
-        let (shared, mut outgoing) = welcomed().await;
+        let (shared, mut outgoing) = open_stream().await;
         let _asked = fill_pipeline(&shared, &mut outgoing).await;
         let woken = Arc::new(Woken::default());
         let waker = Arc::clone(&woken).into();

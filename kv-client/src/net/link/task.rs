@@ -102,7 +102,7 @@ impl Task {
     /// Connects, opens the batch stream, and waits for the node's `Welcome` message.
     async fn open(&self, stream: u64) -> Result<OpenStream<'_>, String> {
         let channel = self.connect().await?;
-        let (cluster, map_version) = self.host.known();
+        let (cluster, map_version) = self.host.cluster_and_map_version();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
         let hello =
             v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true, takes_progress: true };
@@ -127,7 +127,7 @@ impl Task {
 
         self.host.on_message(self.node);
         if let Some(map) = welcome.map {
-            self.host.take_map(map);
+            self.host.on_map(map);
         }
 
         let allowed = welcome.limits.map_or(OUTSTANDING_MAX, |limits| limits.outstanding_max as usize);
@@ -150,7 +150,7 @@ impl Task {
                     }
                     // Apply the shard map first, so that redirected callers already see the newer map.
                     if let Some(map) = batch.map {
-                        self.host.take_map(map);
+                        self.host.on_map(map);
                     }
                     self.shared.complete(batch.results);
                 }

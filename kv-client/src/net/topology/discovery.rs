@@ -70,7 +70,7 @@ pub(crate) async fn discover(
                     return Err(wrong_cluster_error(found.cluster, expected));
                 }
                 let routing = Routing::new(found.cluster);
-                routing.take(found.map).map_err(NotConnected::Unreachable)?;
+                routing.apply_map(found.map).map_err(NotConnected::Unreachable)?;
                 Ok((node_answered(&routing, found.node, endpoint), routing))
             });
             match routing {
@@ -142,7 +142,7 @@ impl<'a> PendingEndpoints<'a> {
                     agreeing += 1;
                     node_answered(&routing, found.node, endpoint);
                     // The first response already provided a usable map, so an error for this one can be ignored.
-                    let _ = routing.take(found.map);
+                    let _ = routing.apply_map(found.map);
                 }
                 Ok(found) if !self.is_expected => {
                     let first = self.first;

@@ -138,7 +138,7 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
         let map =
             told.filter(|told| convert::cluster(&told.cluster) == Some(routing.cluster())).and_then(|told| told.map);
         let map = map.ok_or_else(|| "the node closed the stream".to_owned());
-        map.and_then(|map| routing.take(map)).map_err(NotConnected::Unreachable)?;
+        map.and_then(|map| routing.apply_map(map)).map_err(NotConnected::Unreachable)?;
         // The stream would deliver a full map for every change. Closing it after one map skips the maps published
         // during the following delay.
         drop(maps);

@@ -123,7 +123,7 @@ impl Routing {
     }
 
     /// Removes the recorded addresses of all nodes that are not in `members`.
-    pub(crate) fn forget_addresses(&self, members: &BTreeSet<NodeId>) {
+    pub(crate) fn retain_addresses(&self, members: &BTreeSet<NodeId>) {
         self.addresses().retain(members);
     }
 
@@ -183,7 +183,7 @@ impl Routing {
     /// indicate a restore.
     ///
     /// # Errors
-    /// Fails like [`take`](Self::take).
+    /// Fails like [`apply_map`](Self::apply_map).
     pub(crate) fn handle_map_response(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
         if let Some(base) = &map.base {
             // The node's map is older than the client's. The node is either lagging or was restored, and only full maps
@@ -191,7 +191,7 @@ impl Routing {
             if map.version < base.since {
                 self.want_whole_map();
             }
-            return self.take(map);
+            return self.apply_map(map);
         }
 
         // Publish the restore count while holding the router's lock, so that no call combines the new map with an old
@@ -214,7 +214,7 @@ impl Routing {
     ///
     /// # Errors
     /// Returns a human-readable reason if the map is invalid, in which case none of it is applied.
-    pub(crate) fn take(&self, map: v1::ShardMap) -> Result<(), String> {
+    pub(crate) fn apply_map(&self, map: v1::ShardMap) -> Result<(), String> {
         let taken = match (map.base, map_from_wire(map)) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
                 let changes = MapChanges { since: MapVersion(since), changed, nodes_hash };
@@ -242,12 +242,12 @@ impl Routing {
 }
 
 impl Host for Routing {
-    fn known(&self) -> (ClusterId, u64) {
+    fn cluster_and_map_version(&self) -> (ClusterId, u64) {
         (self.cluster, self.router().map_version().0)
     }
 
-    fn take_map(&self, map: v1::ShardMap) {
-        if let Err(error) = self.take(map) {
+    fn on_map(&self, map: v1::ShardMap) {
+        if let Err(error) = self.apply_map(map) {
             tracing::warn!(error, "a node sent an invalid shard map");
         }
     }

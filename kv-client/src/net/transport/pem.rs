@@ -67,7 +67,7 @@ impl Pem {
         match CertificateDer::pem_slice_iter(self.text()?.as_bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(all) if all.is_empty() => Err(format!("{self:?} has no line -----BEGIN CERTIFICATE-----")),
             Ok(all) => Ok(all),
-            Err(_) => Err(self.damaged()),
+            Err(_) => Err(self.corrupt_message()),
         }
     }
 
@@ -78,7 +78,7 @@ impl Pem {
     pub fn authorities(&self) -> Result<Arc<RootCertStore>, String> {
         let mut authorities = RootCertStore::empty();
         for certificate in self.certificates()? {
-            authorities.add(certificate).map_err(|_| self.damaged())?;
+            authorities.add(certificate).map_err(|_| self.corrupt_message())?;
         }
         Ok(Arc::new(authorities))
     }
@@ -92,7 +92,7 @@ impl Pem {
         PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
             _ if text.contains("ENCRYPTED") => format!("{self:?} needs a password; remove that with `openssl pkey`"),
             Error::NoItemsFound => format!("{self:?} has no line -----BEGIN PRIVATE KEY-----"),
-            _ => self.damaged(),
+            _ => self.corrupt_message(),
         })
     }
 
@@ -121,7 +121,7 @@ impl Pem {
         Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
     }
 
-    fn damaged(&self) -> String {
+    fn corrupt_message(&self) -> String {
         format!("{self:?} is truncated or corrupt; copy it again")
     }
 }

@@ -164,7 +164,7 @@ impl Resolver {
     /// Starts a lookup for `host`, unless one is already running or the cached addresses are still fresh. Returns a
     /// receiver for the host's cache entry.
     fn look_up(&self, host: &str) -> watch::Receiver<CacheEntry> {
-        let name = self.name(host);
+        let name = self.cache_entry(host);
         let is_due = name.send_if_modified(|name| {
             let is_fresh = matches!(name.last, Some((Ok(_), at)) if at.elapsed() < CACHE_TTL);
             !is_fresh && !std::mem::replace(&mut name.is_looked_up, true)
@@ -186,7 +186,7 @@ impl Resolver {
         name.subscribe()
     }
 
-    fn name(&self, host: &str) -> watch::Sender<CacheEntry> {
+    fn cache_entry(&self, host: &str) -> watch::Sender<CacheEntry> {
         let mut names = lock(&self.names);
         if names.len() >= NAMES_MAX && !names.contains_key(host) {
             let oldest = names.iter().min_by_key(|(_, (_, used))| *used).map(|(host, _)| host.clone());
@@ -220,7 +220,7 @@ mod tests {
     }
 
     fn age(resolver: &Resolver) {
-        resolver.name("a").send_modify(|name| name.last.as_mut().unwrap().1 -= CACHE_TTL);
+        resolver.cache_entry("a").send_modify(|name| name.last.as_mut().unwrap().1 -= CACHE_TTL);
     }
 
     #[tokio::test]
@@ -273,7 +273,7 @@ mod tests {
     async fn a_child_of_a_fork_inherits_no_lookup_and_no_lock() {
         let first = OnceBox::new();
         let parent = resolver_of(&first, 1);
-        parent.name("127.0.0.1").send_modify(|name| name.is_looked_up = true);
+        parent.cache_entry("127.0.0.1").send_modify(|name| name.is_looked_up = true);
         std::mem::forget(parent.names.lock().unwrap());
 
         let child = resolver_of(&first, 2);
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn the_names_are_bounded() {
         let (resolver, _) = resolver();
-        (0..2 * NAMES_MAX).for_each(|number| drop(resolver.name(&number.to_string())));
+        (0..2 * NAMES_MAX).for_each(|number| drop(resolver.cache_entry(&number.to_string())));
         assert_eq!(resolver.names.lock().unwrap().len(), NAMES_MAX);
     }
 }

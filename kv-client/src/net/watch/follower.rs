@@ -77,20 +77,20 @@ pub(crate) async fn follow(
     let feed = stream::unfold(Some(follower), |follower| async {
         let mut follower = follower?;
         let news = follower.next().await;
-        let goes_on = !news.as_ref().is_err_and(ends_the_watch);
+        let goes_on = !news.as_ref().is_err_and(is_fatal);
         Some((news, goes_on.then_some(follower)))
     });
     Ok((token, feed.fuse().boxed()))
 }
 
-fn ends_the_watch(error: &Error) -> bool {
+fn is_fatal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied)
 }
 
 /// Returns an error that summarizes repeated failures. It has the kind of the `last` failure, unless that kind would
 /// terminate the watch, in which case it is `Unavailable`.
 fn summary_error(message: &str, last: &Error) -> Error {
-    let kind = if ends_the_watch(last) { ErrorKind::Unavailable } else { last.kind() };
+    let kind = if is_fatal(last) { ErrorKind::Unavailable } else { last.kind() };
     Error::not_applied(kind, format!("{message} ({})", last.message()))
 }
 

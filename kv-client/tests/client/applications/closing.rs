@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_client::{ErrorKind, testing::MemoryKv, topics::TopicOptions};
 use kv_server::testing::TestCluster;
 
-use super::{park, patient};
+use super::{builder_with_long_deadline, park};
 
 #[tokio::test]
 async fn close_waits_for_dropped_guards_and_leaves_the_others() {
@@ -50,7 +50,7 @@ async fn close_waits_for_the_jobs_of_a_dropped_consumer() {
 #[tokio::test]
 async fn close_reports_a_release_that_fails() {
     let mut cluster = TestCluster::start_with(1, None, |config| config.shards = 1).await.unwrap();
-    let client = patient(&cluster.url()).deadline(Duration::from_secs(1)).connect_lazy().unwrap();
+    let client = builder_with_long_deadline(&cluster.url()).deadline(Duration::from_secs(1)).connect_lazy().unwrap();
     let guard = client.lock("lock").await.unwrap();
     cluster.kill(1).unwrap();
     drop(guard);

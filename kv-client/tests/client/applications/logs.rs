@@ -6,11 +6,11 @@ use kv_client::{Transaction, testing::MemoryKv};
 use tracing::{Dispatch, Level, subscriber::NoSubscriber};
 use tracing_subscriber::fmt::format::FmtSpan;
 
-use super::{park, patient};
+use super::{builder_with_long_deadline, park};
 use crate::fake::Cluster;
 
 #[track_caller]
-fn assert_discreet(handle: &dyn Debug) {
+fn assert_no_secrets(handle: &dyn Debug) {
     let shown = format!("{handle:?}");
     assert!(!shown.contains("hidden"), "{shown}");
     assert!(shown.len() < 500, "{shown}");
@@ -19,16 +19,16 @@ fn assert_discreet(handle: &dyn Debug) {
 #[tokio::test]
 async fn a_client_shows_neither_its_token_nor_the_calls_under_way() {
     let cluster = Cluster::start(1);
-    let builder = patient(&cluster.url()).token("kv_hidden");
-    assert_discreet(&builder);
+    let builder = builder_with_long_deadline(&cluster.url()).token("kv_hidden");
+    assert_no_secrets(&builder);
     let client = builder.connect().await.unwrap();
     client.put("a", "hidden").await.unwrap();
 
     let _queued = park(client.put("a", "hidden"));
-    assert_discreet(&client);
-    assert_discreet(&client.admin());
-    assert_discreet(&client.topic("topic").publish("hidden"));
-    assert_discreet(&client.put("a", "v").if_absent().return_previous().await.unwrap_err());
+    assert_no_secrets(&client);
+    assert_no_secrets(&client.admin());
+    assert_no_secrets(&client.topic("topic").publish("hidden"));
+    assert_no_secrets(&client.put("a", "v").if_absent().return_previous().await.unwrap_err());
 }
 
 #[tokio::test]
@@ -36,24 +36,24 @@ async fn handles_show_no_values() {
     let kv = MemoryKv::new();
     let client = kv.client();
     let lock = client.lock("lock").value("hidden");
-    assert_discreet(&lock);
+    assert_no_secrets(&lock);
     let guard = lock.await.unwrap();
-    assert_discreet(&guard);
+    assert_no_secrets(&guard);
 
-    assert_discreet(&kv);
-    assert_discreet(&client);
-    assert_discreet(&client.put("a", "hidden"));
-    assert_discreet(&client.transact(Transaction::new().fence(&guard).put("a", "hidden")));
-    assert_discreet(&client.watched_map("lock").await.unwrap());
-    assert_discreet(&client.snapshot(..).await.unwrap());
+    assert_no_secrets(&kv);
+    assert_no_secrets(&client);
+    assert_no_secrets(&client.put("a", "hidden"));
+    assert_no_secrets(&client.transact(Transaction::new().fence(&guard).put("a", "hidden")));
+    assert_no_secrets(&client.watched_map("lock").await.unwrap());
+    assert_no_secrets(&client.snapshot(..).await.unwrap());
 
     let mut leaders = client.election("lock").observe().await.unwrap();
     leaders.next().await.unwrap().unwrap();
-    assert_discreet(&leaders);
+    assert_no_secrets(&leaders);
 
     let transaction = client.transaction(async |txn| {
         txn.get("lock").await?;
-        assert_discreet(&txn);
+        assert_no_secrets(&txn);
         Ok(())
     });
     transaction.await.unwrap();

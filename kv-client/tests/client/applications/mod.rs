@@ -17,7 +17,7 @@ use kv_core::router::WINDOW_MAX;
 /// Timeout for calls and waits. Only a failing test should reach it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn patient(url: &str) -> ClientBuilder {
+fn builder_with_long_deadline(url: &str) -> ClientBuilder {
     Client::builder().url(url).unwrap().deadline(PATIENCE)
 }
 
@@ -30,6 +30,6 @@ fn park<T>(call: impl IntoFuture<IntoFuture = Call<T>>) -> Call<T> {
 
 /// Makes more concurrent writes to `key` than fit into a session's window of sequence numbers. This blocks if an
 /// earlier write in the session never releases its sequence number.
-async fn outrun_the_window(client: &Client, key: &str) {
+async fn write_past_session_window(client: &Client, key: &str) {
     try_join_all((0..=WINDOW_MAX).map(|_| client.put(key, "v").into_future())).await.unwrap();
 }

@@ -8,12 +8,12 @@ use kv_proto::v1;
 use kv_server::testing::until;
 use tokio::time::{sleep, timeout};
 
-use super::{outrun_the_window, park, patient};
+use super::{builder_with_long_deadline, park, write_past_session_window};
 use crate::fake::{Cluster, WriteFault};
 
 /// Returns a client that already has an open stream to node 1 and a session for the hash tag `{a}`.
-async fn warm(cluster: &Cluster) -> Client {
-    let client = patient(&cluster.url()).connect().await.unwrap();
+async fn warmed_up_client(cluster: &Cluster) -> Client {
+    let client = builder_with_long_deadline(&cluster.url()).connect().await.unwrap();
     client.put("{a}", "v").await.unwrap();
     client
 }
@@ -23,11 +23,11 @@ async fn an_unpolled_write_runs_once_and_blocks_no_other() {
     let refusal = v1::ErrorDetail { kind: v1::ErrorKind::NoQuorum.into(), ..Default::default() };
     for plan in [None, Some(WriteFault::ApplyThenBreak), Some(WriteFault::Refuse(refusal)), Some(WriteFault::Silence)] {
         let cluster = Cluster::start(1);
-        let client = warm(&cluster).await;
+        let client = warmed_up_client(&cluster).await;
         cluster.store.lock().plans.extend(plan);
 
         let parked = park(client.put("{a}parked", "v").if_absent());
-        outrun_the_window(&client, "{a}").await;
+        write_past_session_window(&client, "{a}").await;
         let entry = client.get("{a}parked").await.unwrap().unwrap();
         assert_eq!(parked.await.unwrap().revision, Some(entry.revision));
     }
@@ -36,12 +36,12 @@ async fn an_unpolled_write_runs_once_and_blocks_no_other() {
 #[tokio::test]
 async fn an_unpolled_write_ends_at_its_deadline() {
     let cluster = Cluster::start(1);
-    let client = warm(&cluster).await;
+    let client = warmed_up_client(&cluster).await;
     cluster.store.lock().plans.push_back(WriteFault::Silence);
 
     let parked = park(client.put("{a}parked", "v").deadline(Duration::from_millis(400)));
     until(async || cluster.store.lock().plans.is_empty()).await;
-    outrun_the_window(&client, "{a}").await;
+    write_past_session_window(&client, "{a}").await;
     let error = parked.await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
 }
@@ -49,7 +49,7 @@ async fn an_unpolled_write_ends_at_its_deadline() {
 #[tokio::test]
 async fn the_unpolled_first_call_of_a_lazy_client_goes_on() {
     let cluster = Cluster::start(1);
-    let client = patient(&cluster.url()).connect_lazy().unwrap();
+    let client = builder_with_long_deadline(&cluster.url()).connect_lazy().unwrap();
     let _parked = park(client.put("a", "v"));
     until(async || client.get("a").await.unwrap()).await;
 }
@@ -57,7 +57,7 @@ async fn the_unpolled_first_call_of_a_lazy_client_goes_on() {
 #[tokio::test]
 async fn calls_inside_a_short_timeout_leave_a_frozen_node() {
     let cluster = Cluster::start(3);
-    let client = warm(&cluster).await;
+    let client = warmed_up_client(&cluster).await;
     cluster.store.lock().frozen.insert(1);
     cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
 
@@ -74,7 +74,7 @@ async fn calls_inside_a_short_timeout_leave_a_frozen_node() {
 #[tokio::test]
 async fn rare_calls_with_little_time_leave_a_frozen_node() {
     let cluster = Cluster::start(3);
-    let client = warm(&cluster).await;
+    let client = warmed_up_client(&cluster).await;
     cluster.store.lock().frozen.insert(1);
     cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
 
@@ -92,7 +92,7 @@ async fn rare_calls_with_little_time_leave_a_frozen_node() {
 async fn a_dropped_write_frees_its_value_and_is_never_sent() {
     let cluster = Cluster::start(1);
     cluster.store.lock().outstanding_max = 1;
-    let client = warm(&cluster).await;
+    let client = warmed_up_client(&cluster).await;
     cluster.store.lock().frozen.insert(1);
     let _fills_the_stream = park(client.get("a"));
 

@@ -13,26 +13,26 @@ use kv_client::Outcome;
 use kv_server::testing::TestCluster;
 use tokio::time::sleep;
 
-use super::{PATIENCE, outrun_the_window, patient};
+use super::{PATIENCE, builder_with_long_deadline, write_past_session_window};
 
 #[tokio::test]
 async fn dropped_and_parked_writes_run_at_most_once_and_block_no_other() {
-    play(0, 3).await;
+    run_seed(0, 3).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn dropped_and_parked_writes_with_more_seeds() {
     for seed in 1..=4 {
-        play(seed, 9).await;
+        run_seed(seed, 9).await;
     }
 }
 
-async fn play(seed: u64, rounds: u64) {
+async fn run_seed(seed: u64, rounds: u64) {
     println!("seed {seed}");
     let mut random = Rng::with_seed(seed);
     let mut cluster = TestCluster::start_with(3, None, |config| config.shards = 1).await.unwrap();
-    let client = patient(&cluster.url()).connect().await.unwrap();
+    let client = builder_with_long_deadline(&cluster.url()).connect().await.unwrap();
     let key = |number: usize| format!("count/{number}");
 
     // A dropped call is replaced by `None`.
@@ -54,14 +54,14 @@ async fn play(seed: u64, rounds: u64) {
             }
 
             if step == 20 {
-                strike(&mut cluster, victim, &mut random);
+                inject_fault(&mut cluster, victim, &mut random);
             }
             sleep(Duration::from_millis(random.u64(..25))).await;
         }
         cluster.relieve().unwrap();
     }
 
-    outrun_the_window(&client, "other").await;
+    write_past_session_window(&client, "other").await;
     join_all(calls.iter_mut().flatten().map(|(call, _)| call)).await;
     let entries = client.get_many((0..calls.len()).map(key)).await;
     for (number, (call, entry)) in calls.into_iter().zip(entries).enumerate() {
@@ -78,7 +78,7 @@ async fn play(seed: u64, rounds: u64) {
     }
 }
 
-fn strike(cluster: &mut TestCluster, victim: u64, random: &mut Rng) {
+fn inject_fault(cluster: &mut TestCluster, victim: u64, random: &mut Rng) {
     let others: Vec<_> = cluster.nodes().filter(|node| *node != victim).collect();
     match random.u8(..4) {
         0 => cluster.kill(victim).unwrap(),

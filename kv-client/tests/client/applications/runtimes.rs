@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{PATIENCE, park, patient};
+use super::{PATIENCE, builder_with_long_deadline, park};
 use crate::fake::{Cluster, WriteFault};
 
 fn runtime() -> Runtime {
@@ -20,7 +20,7 @@ fn runtime() -> Runtime {
 #[test]
 fn all_parts_of_a_client_go_on_in_the_next_runtime() {
     let cluster = runtime().block_on(TestCluster::start_with(1, None, |config| config.shards = 1)).unwrap();
-    let client = patient(&cluster.url()).near_cache("cached", 1 << 20).connect_lazy().unwrap();
+    let client = builder_with_long_deadline(&cluster.url()).near_cache("cached", 1 << 20).connect_lazy().unwrap();
     for round in 1..=3 {
         runtime().block_on(async {
             let mut map = client.watched_map("count").await.unwrap();
@@ -44,7 +44,7 @@ fn a_write_keeps_its_stamp_when_the_runtime_of_its_link_ends() {
     let cluster = Cluster::start(1);
     let first = runtime();
     let second = runtime();
-    let client = first.block_on(patient(&cluster.url()).connect()).unwrap();
+    let client = first.block_on(builder_with_long_deadline(&cluster.url()).connect()).unwrap();
     first.block_on(client.put("a", "1").into_future()).unwrap();
 
     cluster.store.lock().plans.push_back(WriteFault::Silence);
@@ -65,7 +65,7 @@ fn a_write_keeps_its_stamp_when_the_runtime_of_its_link_ends() {
 fn a_client_leaves_a_runtime_that_nobody_runs() {
     let cluster = Cluster::start(1);
     let idle = runtime();
-    let client = idle.block_on(patient(&cluster.url()).connect()).unwrap();
+    let client = idle.block_on(builder_with_long_deadline(&cluster.url()).connect()).unwrap();
     idle.block_on(client.put("a", "1").into_future()).unwrap();
     assert_eq!(runtime().block_on(client.put("a", "2").into_future()).unwrap().revision, Some(Revision(2)));
 }
@@ -73,7 +73,7 @@ fn a_client_leaves_a_runtime_that_nobody_runs() {
 #[test]
 fn a_call_that_outlives_its_own_runtime_names_the_cause() {
     let cluster = Cluster::start(1);
-    let client = patient(&cluster.url()).connect_lazy().unwrap();
+    let client = builder_with_long_deadline(&cluster.url()).connect_lazy().unwrap();
     let put = {
         let first = runtime();
         let _within = first.enter();
@@ -94,7 +94,7 @@ fn a_search_or_a_session_that_an_idle_runtime_has_begun_blocks_no_other() {
         idle
     };
 
-    let client = patient(&cluster.url()).connect_lazy().unwrap();
+    let client = builder_with_long_deadline(&cluster.url()).connect_lazy().unwrap();
     let map = std::mem::take(&mut cluster.store.lock().map);
     let _searches = abandon_a_put(&client);
     cluster.store.lock().map = map;
@@ -109,7 +109,7 @@ fn a_search_or_a_session_that_an_idle_runtime_has_begun_blocks_no_other() {
 fn a_snapshot_does_not_need_the_runtime_that_has_connected() {
     let cluster = runtime().block_on(TestCluster::start_with(1, None, |config| config.shards = 1)).unwrap();
     let idle = runtime();
-    let client = idle.block_on(patient(&cluster.url()).connect()).unwrap();
+    let client = idle.block_on(builder_with_long_deadline(&cluster.url()).connect()).unwrap();
     runtime().block_on(async {
         let snapshot = timeout(PATIENCE, client.snapshot(..)).await.unwrap().unwrap();
         assert_eq!(snapshot.get("a").await.unwrap(), None);

@@ -29,7 +29,7 @@ fn new() -> Bytes {
 }
 
 /// Returns a store and a bucket that holds the blob `old()`, plus garbage that is due for collection.
-async fn used() -> (MemoryKv, Bucket) {
+async fn bucket_with_garbage() -> (MemoryKv, Bucket) {
     let (kv, bucket) = start();
     bucket.put("x", content(3, PIECE_BYTES + 1)).await.unwrap();
     bucket.put("x", old()).await.unwrap();
@@ -77,7 +77,7 @@ pub(super) fn kills() -> impl Iterator<Item = (usize, Fault)> {
 async fn a_killed_writer_leaves_the_old_blob_until_its_commit_and_no_other_key() {
     let mut outcomes = Vec::new();
     for (steps, last) in kills() {
-        let (kv, bucket) = used().await;
+        let (kv, bucket) = bucket_with_garbage().await;
         let (put, _) = interrupted(&kv, steps, bucket.put("x", new()), kill(kv.clone(), last)).await;
         let outcome = put.err().map(|error| error.outcome());
         let blob = if matches!((outcome, last), (None, _) | (Some(Outcome::Unknown), Fault::LoseAnswer)) {
@@ -96,7 +96,7 @@ async fn a_killed_writer_leaves_the_old_blob_until_its_commit_and_no_other_key()
 #[tokio::test(start_paused = true)]
 async fn the_next_collector_finishes_the_work_of_a_killed_one() {
     for (steps, last) in kills() {
-        let (kv, bucket) = used().await;
+        let (kv, bucket) = bucket_with_garbage().await;
         interrupted(&kv, 3, bucket.put("x", new()), kill(kv.clone(), last)).await.0.unwrap_err();
         kv.advance(HOUR);
         let (collected, killed) =
@@ -110,7 +110,7 @@ async fn the_next_collector_finishes_the_work_of_a_killed_one() {
 async fn a_writer_that_was_paused_during_a_collection_commits_all_or_nothing() {
     let mut refused = 0;
     for steps in 0..STEPS {
-        let (kv, bucket) = used().await;
+        let (kv, bucket) = bucket_with_garbage().await;
         let (put, _) = interrupted(&kv, steps, bucket.put("x", new()), collect_all(kv.clone())).await;
         assert_only(&kv, Some(&if put.is_ok() { new() } else { old() })).await;
         refused += usize::from(put.is_err_and(|error| error.is_retryable()));
@@ -144,7 +144,7 @@ async fn a_late_commit_at_any_step_of_a_collector_wins_whole_or_not_at_all() {
 #[tokio::test(start_paused = true)]
 async fn of_two_writers_the_last_wins_or_with_conditions_the_first() {
     for (steps, has_condition) in (0..STEPS).flat_map(|steps| [(steps, false), (steps, true)]) {
-        let (kv, bucket) = used().await;
+        let (kv, bucket) = bucket_with_garbage().await;
         let revision = bucket.head("x").await.unwrap().unwrap().revision;
         let puts = [bucket.put("x", "main"), bucket.put("x", "rival")];
         let [main, rival] = puts.map(|put| if has_condition { put.if_revision(revision) } else { put });

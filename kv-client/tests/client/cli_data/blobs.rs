@@ -17,7 +17,7 @@ use super::{Cluster, json, until, words};
 use crate::fake;
 
 /// Returns a file's mode, uid and gid.
-fn rights(path: &Path) -> [u32; 3] {
+fn mode_and_owner(path: &Path) -> [u32; 3] {
     let metadata = fs::metadata(path).unwrap();
     [metadata.mode(), metadata.uid(), metadata.gid()]
 }
@@ -103,9 +103,9 @@ fn a_replaced_file_keeps_its_mode_and_owner() {
 
     for mode in [0o666, 0o440, 0o1750] {
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-        let before = rights(&path);
+        let before = mode_and_owner(&path);
         cluster.ok(&format!("blob get b/x {}", path.display()));
-        assert_eq!(rights(&path), before);
+        assert_eq!(mode_and_owner(&path), before);
         assert_eq!(fs::read(&path).unwrap(), b"new");
     }
 }
@@ -140,11 +140,11 @@ fn the_file_of_contexts_keeps_its_owner() {
     cluster.variables.push(("KV_CONTEXTS", path.display().to_string()));
     cluster.ok(&format!("context add one {}", cluster.nodes.url()));
     let _only_root_may = chown(&path, Some(1234), Some(1234));
-    let before = rights(&path);
+    let before = mode_and_owner(&path);
 
     cluster.ok("context use one");
-    assert_eq!(rights(&path), before);
-    assert_eq!(rights(&path.with_extension("toml.clusters")), before);
+    assert_eq!(mode_and_owner(&path), before);
+    assert_eq!(mode_and_owner(&path.with_extension("toml.clusters")), before);
 }
 
 #[test]

@@ -95,7 +95,7 @@ fn an_import_that_is_stopped_names_its_next_line() {
     };
     let import = begin(&cluster, "a");
     import.signal(Signal::SIGTERM);
-    let (code, err) = import.end();
+    let (code, err) = import.wait_for_exit();
     assert_eq!(code, 1, "{code} {err}");
     assert!(err.ends_with("--from-line 4\n"), "{code} {err}");
 
@@ -103,7 +103,7 @@ fn an_import_that_is_stopped_names_its_next_line() {
     cluster.nodes.kill(1).unwrap();
     import.child.stdin.as_mut().unwrap().write_all(line("c", 1).as_bytes()).unwrap();
     // The response for line 3 may have been lost when the node was killed.
-    let (code, err) = import.end();
+    let (code, err) = import.wait_for_exit();
     assert!([5, 6, 8].contains(&code), "{code} {err}");
     assert!(["line 3\n", "line 4\n"].iter().any(|end| err.ends_with(end)), "{code} {err}");
 }

@@ -143,7 +143,7 @@ impl Running {
 
     /// Waits until every process that shares the command's stdout has exited, then returns the exit code and stderr.
     #[track_caller]
-    fn end(mut self) -> (i32, String) {
+    fn wait_for_exit(mut self) -> (i32, String) {
         loop {
             match self.lines.recv_timeout(PATIENCE) {
                 Ok(_) => {}

@@ -15,7 +15,7 @@ fn a_watch_goes_on_after_its_token() {
     }
     assert_eq!([(); 4].map(|()| watch.line()), ["put\tw/a\t2", "delete\tw/a", "put\tw/a\t3", "expired\tw/a"]);
     watch.signal(Signal::SIGTERM);
-    let (code, err) = watch.end();
+    let (code, err) = watch.wait_for_exit();
     let token = err.trim().rsplit_once("--after ").unwrap().1;
     assert_eq!(code, 0);
 
@@ -50,13 +50,17 @@ fn a_lock_keeps_others_out_and_passes_on_signals_and_the_status() {
 
     let next = cluster.spawn("lock job -- printenv KV_LOCK_TOKEN", None);
     holder.signal(Signal::SIGTERM);
-    assert_eq!(holder.end(), (42, String::new()));
+    assert_eq!(holder.wait_for_exit(), (42, String::new()));
     assert!(next.line().parse::<u64>().unwrap() > first);
-    assert_eq!(next.end().0, 0);
+    assert_eq!(next.wait_for_exit().0, 0);
 
-    assert_eq!(cluster.spawn("lock job -- sh -c", Some("kill -KILL $$")).end().0, 128 + 9);
+    assert_eq!(cluster.spawn("lock job -- sh -c", Some("kill -KILL $$")).wait_for_exit().0, 128 + 9);
     if cfg!(target_os = "linux") {
-        assert_eq!(cluster.spawn("lock job -- sh -c", Some("kill -40 $$")).end().0, 128 + 40, "a real-time signal");
+        assert_eq!(
+            cluster.spawn("lock job -- sh -c", Some("kill -40 $$")).wait_for_exit().0,
+            128 + 40,
+            "a real-time signal"
+        );
     }
     cluster.kv("lock job --wait 0 -- /no/such/program").fails(127, "/no/such/program");
     assert_eq!(cluster.kv("get job").code, 3, "it is released");
@@ -71,7 +75,7 @@ fn a_lost_lock_ends_the_command_and_its_children() {
     let holder = cluster.spawn("lock job --ttl 3s -- sh -c", Some("(trap '' TERM; echo held; sleep 100); echo late"));
     assert_eq!(holder.line(), "held");
     cluster.ok("put job another");
-    let (code, err) = holder.end();
+    let (code, err) = holder.wait_for_exit();
     assert_eq!(code, 8, "{code} {err}");
     assert!(err.contains("was lost"), "{code} {err}");
     assert_eq!(cluster.ok("get job"), "another");
@@ -88,6 +92,6 @@ fn a_command_that_is_stopped_keeps_the_lock_until_its_children_have_ended() {
     assert_eq!(holder.line(), "begun");
     holder.signal(Signal::SIGTERM);
     assert!(holder.line().starts_with(&format!("process {}", holder.child.id())));
-    assert_eq!(holder.end().0, 128 + 15);
+    assert_eq!(holder.wait_for_exit().0, 128 + 15);
     assert_eq!(cluster.kv("get job").code, 3, "it is released");
 }

@@ -58,16 +58,16 @@ fn commands_read_one_moment_and_close_their_snapshots_however_they_end() {
     cluster.ok("del {big}/7");
     until_open(&cluster, 1);
     assert_eq!(read_to_string(out).unwrap().lines().count(), 10);
-    assert_eq!(export.end().0, 0);
+    assert_eq!(export.wait_for_exit().0, 0);
 
     let (export, out) = stalled_export(&cluster);
     drop(out);
-    assert_eq!(export.end(), (1, String::new()));
+    assert_eq!(export.wait_for_exit(), (1, String::new()));
 
     for (signal, code) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143)] {
         let (export, _unread) = stalled_export(&cluster);
         export.signal(signal);
-        assert_eq!(export.end().0, code);
+        assert_eq!(export.wait_for_exit().0, code);
     }
     until_open(&cluster, 0);
 }
@@ -80,7 +80,7 @@ fn an_export_that_loses_its_snapshot_cannot_pass_for_complete() {
     cluster.nodes.restart(1).unwrap();
 
     let text = read_to_string(out).unwrap();
-    let (code, err) = export.end();
+    let (code, err) = export.wait_for_exit();
     assert_eq!(code, 4, "{err}");
     assert!(err.contains("Run the command again.\n    The export is incomplete"), "{err}");
 
@@ -103,7 +103,7 @@ fn the_check_before_a_stop_names_an_export_and_the_export_names_the_stop() {
 
     cluster.nodes.kill(1).unwrap();
     read_to_string(out).unwrap();
-    let (_, err) = export.end();
+    let (_, err) = export.wait_for_exit();
     assert!(err.contains("A snapshot ends when one of its nodes stops"), "{err}");
     assert!(!err.contains("--endpoints"), "{err}");
 }

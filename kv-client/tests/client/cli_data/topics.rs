@@ -126,7 +126,7 @@ fn a_subscriber_goes_on_from_its_position_and_hears_of_gaps() {
     let position = event["position"].as_str().unwrap();
     for (running, code, says) in [(publisher, 1, "--from-line 2 "), (subscriber, 0, position)] {
         running.signal(Signal::SIGTERM);
-        let ended = running.end();
+        let ended = running.wait_for_exit();
         assert_eq!(ended.0, code, "{ended:?}");
         assert!(ended.1.contains(says), "{ended:?}");
     }
@@ -148,7 +148,7 @@ fn a_failing_command_gets_its_attempts_and_its_message_stays_as_dead() {
         "value=$(cat); echo $value $KV_MESSAGE_KEY $KV_MESSAGE_OFFSET $KV_MESSAGE_ATTEMPTS; test $value = good";
     let consumer = cluster.spawn("consume t --group g --retry-after 0 --limit 3 -- sh -c", Some(script));
     assert_eq!([(); 3].map(|()| consumer.line()), ["good k 0 1", "bad k 1 1", "bad k 1 2"]);
-    let (code, err) = consumer.end();
+    let (code, err) = consumer.wait_for_exit();
     assert_eq!(code, 1, "{code} {err}");
     assert!(err.contains("offset 1, attempt 2: the command ended with status 1"), "{code} {err}");
     assert_eq!([cluster.ok("topic dead t"), cluster.ok("topic retry t")], ["bad\n", "1\n"]);
@@ -168,7 +168,7 @@ fn a_hanging_command_ends_with_its_children() {
     cluster.ok("publish t job");
     // The child process keeps stdout open and ignores SIGTERM.
     let line = "consume t --group g --command-timeout 300ms --retry-after 0 --limit 1 -- sh -c";
-    let (code, err) = cluster.spawn(line, Some("(trap '' TERM; exec sleep 100); echo late")).end();
+    let (code, err) = cluster.spawn(line, Some("(trap '' TERM; exec sleep 100); echo late")).wait_for_exit();
     assert_eq!(code, 1, "{code} {err}");
     assert!(err.contains("--command-timeout"), "{code} {err}");
     assert_eq!(cluster.spawn("consume t --group g", None).line(), "job");
@@ -184,7 +184,7 @@ fn a_consumer_that_stops_gives_its_message_back_and_costs_it_no_attempt() {
     let stopped = cluster.spawn(&format!("{consume} --drain 10ms -- sh -c"), Some("cat; echo; exec sleep 100"));
     assert_eq!(stopped.line(), "a");
     stopped.signal(Signal::SIGTERM);
-    assert_eq!(stopped.end(), (0, String::new()));
+    assert_eq!(stopped.wait_for_exit(), (0, String::new()));
 
     // The reader closes the pipe in the middle of the second line.
     let mut piped = cluster.command(&words(consume)).spawn().unwrap();
@@ -211,7 +211,7 @@ fn a_running_command_extends_its_time_and_a_deleted_topic_ends_all_readers() {
     let before = record();
     until(|| record() != before);
     cluster.ok("topic delete t --yes");
-    for (code, err) in readers.map(|reader| reader.end()) {
+    for (code, err) in readers.map(|reader| reader.wait_for_exit()) {
         assert_eq!(code, 3, "{code} {err}");
         assert!(err.contains("the topic t was deleted"), "{code} {err}");
     }
@@ -344,7 +344,7 @@ fn jobs_run_side_by_side_and_a_failed_one_takes_only_its_own_processes_along() {
     );
     let consumer = cluster.spawn("consume t --group g --jobs 2 --limit 2 -- sh -c", Some(&script));
     assert_eq!(consumer.line(), "survived");
-    assert_eq!(consumer.end().0, 1);
+    assert_eq!(consumer.wait_for_exit().0, 1);
     assert_eq!(progress(&cluster), [0, 0, 1]);
 }
 
@@ -360,6 +360,6 @@ fn sigterm_lets_a_running_command_finish() {
     assert_eq!(consumer.line(), "a");
     assert_eq!(progress(&cluster), [1, 1, 0]);
     std::fs::write(go, "").unwrap();
-    assert_eq!(consumer.end(), (0, String::new()));
+    assert_eq!(consumer.wait_for_exit(), (0, String::new()));
     assert_eq!(progress(&cluster), [1, 0, 0]);
 }

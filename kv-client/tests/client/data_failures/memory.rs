@@ -11,7 +11,7 @@ use kv_client::{
     testing::{Failure, Fault, MemoryKv},
 };
 
-use crate::data_failures::{HOUR, soon};
+use crate::data_failures::{HOUR, with_timeout};
 
 #[tokio::test]
 async fn failures_choose_their_operations() {
@@ -132,7 +132,7 @@ async fn a_watch_that_falls_behind_the_history_lists_all_keys_again() {
     assert_eq!(next().await, Event::HistoryLost);
     assert!(matches!(next().await, Event::Exists(entry) if entry.key == "large"));
     assert_eq!(next().await, Event::Synced);
-    assert_eq!(soon(leaders.next()).await.unwrap().unwrap(), None, "the leader has gone during the gap");
+    assert_eq!(with_timeout(leaders.next()).await.unwrap().unwrap(), None, "the leader has gone during the gap");
 
     client.put("brief", "v").ttl(HOUR).await.unwrap();
     assert!(matches!(next().await, Event::Put(_)));
@@ -154,7 +154,7 @@ async fn a_contender_recognizes_its_own_put_or_waits_it_out() {
     // The follow-up read that would reveal the put's outcome fails too.
     kv.fail_next(Fault::LoseAnswer);
     kv.fail_next(Fault::LoseRequest);
-    drop(soon(client.lock("b").ttl(HOUR)).await.unwrap());
+    drop(with_timeout(client.lock("b").ttl(HOUR)).await.unwrap());
 
     // A contender never mistakes someone else's lock for its own, even if the values are equal.
     let _held = client.lock("c").value("same").await.unwrap();
@@ -163,7 +163,7 @@ async fn a_contender_recognizes_its_own_put_or_waits_it_out() {
         assert_eq!(contender.wait(Duration::ZERO).await.unwrap_err().outcome(), Outcome::Unknown);
     }
     kv.fail_next(Fault::LoseAnswer);
-    drop(soon(client.lock("d").value("me").ttl(Duration::from_millis(300))).await.unwrap());
+    drop(with_timeout(client.lock("d").value("me").ttl(Duration::from_millis(300))).await.unwrap());
 }
 
 #[tokio::test]
@@ -203,11 +203,11 @@ async fn a_waiter_does_not_poll_and_one_that_gives_up_leaves_no_lock() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     kv.heal();
     guard.release().await.unwrap();
-    soon(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 
     let mut watching = client.watch_prefix("b").await.unwrap();
     assert!(client.lock("b").ttl(HOUR).into_future().now_or_never().is_none());
-    while !matches!(soon(watching.next()).await.unwrap().unwrap(), Event::Delete { .. }) {}
+    while !matches!(with_timeout(watching.next()).await.unwrap().unwrap(), Event::Delete { .. }) {}
 }
 
 #[tokio::test]
@@ -224,9 +224,9 @@ async fn a_lock_is_renewed_until_renewals_fail_or_conflict() {
     kv.fail(Failure::new(ErrorKind::Unavailable).renewals().key("renewed").times(2));
     kv.fail(Failure::new(ErrorKind::Unavailable).renewals().key("cut off").always());
     client.put("broken", "another's").await.unwrap();
-    soon(broken.lost()).await;
+    with_timeout(broken.lost()).await;
     assert_eq!(client.ttl("broken").await.unwrap().unwrap().ttl, None);
-    let next = soon(client.lock("cut off")).await.unwrap();
+    let next = with_timeout(client.lock("cut off")).await.unwrap();
     assert!(cut_off.is_lost());
     assert!(next.token() > cut_off.token());
     assert!(!renewed.is_lost());

@@ -11,6 +11,6 @@ use std::time::Duration;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Awaits `future` with a generous timeout that only a failing test should hit.
-async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
+async fn with_timeout<T>(future: impl IntoFuture<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(90), future).await.expect("it happens in time")
 }

@@ -5,7 +5,7 @@ use kv_client::{ClusterId, ErrorKind, Event, Outcome, Revision, Transaction};
 use kv_core::{range::KeyRange, watch::WatchToken};
 use kv_proto::v1;
 
-use crate::data_failures::{HOUR, fake::Cluster, soon};
+use crate::data_failures::{HOUR, fake::Cluster, with_timeout};
 
 fn token(after: u64) -> Bytes {
     WatchToken::at(ClusterId(u128::from_be_bytes([7; 16])), &KeyRange::default(), Revision(after), None).encode()
@@ -42,8 +42,8 @@ async fn nodes_of_the_first_release_are_unsupported() {
         client.increment("a", 1).await.err(),
         client.transact(Transaction::new().delete("a")).await.err(),
         client.scan(..).await.err(),
-        soon(client.watch(..).deadline(HOUR)).await.err(),
-        soon(client.lock("a")).await.err(),
+        with_timeout(client.watch(..).deadline(HOUR)).await.err(),
+        with_timeout(client.lock("a")).await.err(),
     ];
     for error in errors.map(Option::unwrap) {
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied), "{error}");
@@ -66,11 +66,11 @@ async fn a_watch_resumes_behind_its_last_response_until_it_is_denied() {
     ]);
     let mut watching = cluster.client().await.watch(..).deadline(HOUR).await.unwrap();
     for revision in 1..=6 {
-        let event = soon(watching.next()).await.unwrap().unwrap();
+        let event = with_timeout(watching.next()).await.unwrap().unwrap();
         assert!(matches!(&event, Event::Put(entry) if entry.revision.0 == revision), "{event:?}");
         assert_eq!(watching.token().as_bytes(), token(revision));
     }
-    assert_eq!(soon(watching.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(with_timeout(watching.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Denied);
     assert!(watching.next().await.is_none());
     assert!(watching.next().await.is_none(), "it stays ended");
     let store = cluster.store.lock();
@@ -86,10 +86,10 @@ async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending(
     cluster.store.lock().keeps_watches_open = true;
     cluster.store.lock().watches.push_back(vec![started(0)]);
     let mut watching = cluster.client().await.watch(..).await.unwrap();
-    let error = soon(watching.next()).await.unwrap().unwrap_err();
+    let error = with_timeout(watching.next()).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("failed for 30 seconds"), "{error}");
     cluster.store.lock().watches.push_back(vec![started(0), puts(1, 1)]);
-    assert!(matches!(soon(watching.next()).await, Some(Ok(Event::Put(_)))));
+    assert!(matches!(with_timeout(watching.next()).await, Some(Ok(Event::Put(_)))));
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn a_watched_map_never_shows_half_a_listing() {
         vec![started(1), news(v1::WatchNews::HistoryLost), puts(2, 2), denied()],
         vec![denied()],
     ]);
-    let mut map = soon(cluster.client().await.watched_map("")).await.unwrap();
-    assert_eq!(soon(map.changed()).await.unwrap_err().kind(), ErrorKind::Denied);
+    let mut map = with_timeout(cluster.client().await.watched_map("")).await.unwrap();
+    assert_eq!(with_timeout(map.changed()).await.unwrap_err().kind(), ErrorKind::Denied);
     assert_eq!(map.get("a").unwrap().revision, Revision(1));
 }

@@ -62,7 +62,7 @@ impl Store {
     /// # Errors
     /// Fails if the test queued a rejection, if a leadership transfer is sent to a node other than the shard's leader,
     /// or if a plan or split has the wrong epoch.
-    pub fn take_operation(&mut self, node: u64, operation: AdminOperation) -> Result<(), Box<v1::ErrorDetail>> {
+    pub fn handle_operation(&mut self, node: u64, operation: AdminOperation) -> Result<(), Box<v1::ErrorDetail>> {
         self.members.operations.push((node, operation.clone()));
 
         if let AdminOperation::TransferLeader { shard, .. } = operation {
@@ -149,7 +149,7 @@ impl Store {
 
     /// Advances every split by one stage. The first stage adds the new shard to the shard map, and the second completes
     /// the split.
-    fn divide(&mut self) {
+    fn advance_splits(&mut self) {
         for split in std::mem::take(&mut self.map.splits) {
             let rows = &mut self.map.shards;
             if rows.iter().any(|row| row.shard == split.new_shard) {
@@ -177,7 +177,7 @@ impl Store {
         }
 
         let before = (self.map.clone(), self.members.stages.clone());
-        self.divide();
+        self.advance_splits();
         for plan in std::mem::take(&mut self.map.plans) {
             let stage = self.members.stages.entry(plan.shard).or_default();
             let next = match *stage {
@@ -209,7 +209,7 @@ impl Store {
         self.plan_moves();
         let named = |node: u64| self.map.shards.iter().any(|row| row.replicas.iter().any(|place| place.node == node));
         let leaving: Vec<_> =
-            self.with_standing(v1::Standing::Leaving).into_iter().filter(|node| !named(*node)).collect();
+            self.nodes_in_state(v1::Standing::Leaving).into_iter().filter(|node| !named(*node)).collect();
         if self.map.plans.is_empty() {
             self.map.nodes.retain(|node| !leaving.contains(&node.node));
             for standing in self.map.standings.iter_mut().filter(|standing| leaving.contains(&standing.node)) {
@@ -226,7 +226,7 @@ impl Store {
     /// shard yet.
     fn plan_moves(&mut self) {
         let going =
-            [v1::Standing::Draining, v1::Standing::Leaving].map(|standing| self.with_standing(standing)).concat();
+            [v1::Standing::Draining, v1::Standing::Leaving].map(|standing| self.nodes_in_state(standing)).concat();
         for row in self.map.shards.clone() {
             let mut nodes: Vec<_> = row.replicas.iter().map(|place| place.node).collect();
             let is_free = |node: &v1::Node| {
@@ -243,13 +243,13 @@ impl Store {
         }
     }
 
-    fn with_standing(&self, standing: v1::Standing) -> Vec<u64> {
+    fn nodes_in_state(&self, standing: v1::Standing) -> Vec<u64> {
         let standings = self.map.standings.iter().filter(|known| known.standing() == standing);
         standings.map(|known| known.node).collect()
     }
 
     /// Returns the shard map as reported by `node`. Nodes that simulate release 0.1.0 omit the cluster level.
-    pub fn map_as_told_by(&self, node: u64) -> v1::ShardMap {
+    pub fn map_reported_by(&self, node: u64) -> v1::ShardMap {
         let level = if self.members.released.contains(&node) { 0 } else { self.map.level };
         v1::ShardMap { level, ..self.map.clone() }
     }

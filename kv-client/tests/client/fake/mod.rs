@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     /// Raises the cluster level (its set of enabled formats and features) to the newest one.
-    pub fn raise(&self) {
+    pub fn raise_level(&self) {
         let mut store = self.store.lock();
         store.map.level = kv_core::level::Level::NEWEST.0;
         store.map.version += 1;
@@ -87,7 +87,7 @@ impl Cluster {
 }
 
 /// Reserves an address that refuses all connections for as long as the returned socket is kept alive.
-pub fn refusing() -> (tokio::net::TcpSocket, String) {
+pub fn refusing_address() -> (tokio::net::TcpSocket, String) {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     let address = socket.local_addr().expect("bound").to_string();

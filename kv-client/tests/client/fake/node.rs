@@ -88,7 +88,7 @@ impl Kv for Service {
             let id = service.id;
             let store = service.store.clone();
             *store.lock().streams.entry(id).or_default() += 1;
-            service.converse(request.into_inner(), answers).await;
+            service.serve_batch_stream(request.into_inner(), answers).await;
             *store.lock().streams.entry(id).or_default() -= 1;
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -159,7 +159,7 @@ impl Kv for Service {
 }
 
 impl Service {
-    async fn converse(
+    async fn serve_batch_stream(
         self,
         mut asked: Streaming<v1::BatchRequestMessage>,
         answers: mpsc::Sender<Result<v1::BatchResponseMessage, Status>>,
@@ -188,7 +188,7 @@ impl Service {
                     let mut breaks = false;
                     for op in batch.ops {
                         let id = op.id;
-                        match store.take(self.id, op) {
+                        match store.handle(self.id, op) {
                             Reaction::Answer(result) => {
                                 results.push(v1::Result { id, denied: false, result: Some(result) })
                             }
@@ -222,7 +222,7 @@ impl Cluster for Service {
         Ok(Response::new(v1::TopologyResponse {
             cluster: store.cluster(),
             node: self.id,
-            map: Some(store.map_as_told_by(self.id)),
+            map: Some(store.map_reported_by(self.id)),
             durability: v1::Durability::Sync.into(),
         }))
     }
@@ -320,7 +320,7 @@ impl Service {
         if store.members.released.contains(&self.id) && !matches!(operation, AdminOperation::TransferLeader { .. }) {
             return Err(Status::unimplemented(""));
         }
-        store.take_operation(self.id, operation).map_err(|detail| {
+        store.handle_operation(self.id, operation).map_err(|detail| {
             let code = Code::FailedPrecondition;
             let message = detail.message.clone();
             let details = kv_proto::status::to_details(code.into(), &message, &detail);

@@ -165,7 +165,7 @@ impl Store {
     }
 
     /// Records and handles a client operation received by `node`, applying any injected fault.
-    pub fn take(&mut self, node: u64, op: v1::Op) -> Reaction {
+    pub fn handle(&mut self, node: u64, op: v1::Op) -> Reaction {
         self.seen.push(ReceivedOp { node, op: op.clone() });
         if matches!(&op.operation, Some(Operation::Get(get)) if Some(&get.key) == self.silent_key.as_ref()) {
             return Reaction::Silence;
@@ -213,10 +213,10 @@ impl Store {
             }
             Operation::Put(put) => {
                 let is_async = put.durability() == v1::Durability::Async;
-                let decided = self.once(put.session, |store| store.put(put));
+                let decided = self.apply_once(put.session, |store| store.put(put));
                 if is_async { accepted() } else { decided }
             }
-            Operation::Delete(delete) => self.once(delete.session, |store| {
+            Operation::Delete(delete) => self.apply_once(delete.session, |store| {
                 let revision = store.entries.remove(&delete.key).map_or(0, |_| store.next_revision());
                 Answer::Write(v1::WriteResponse { revision: Some(revision), ..Default::default() })
             }),
@@ -228,7 +228,7 @@ impl Store {
         }
     }
 
-    fn once(&mut self, stamp: Option<v1::SessionStamp>, run: impl FnOnce(&mut Self) -> Answer) -> Answer {
+    fn apply_once(&mut self, stamp: Option<v1::SessionStamp>, run: impl FnOnce(&mut Self) -> Answer) -> Answer {
         let stamp = stamp.expect("this client stamps every write");
         let Some(session) = self.sessions.get_mut(&stamp.session) else {
             return Answer::Error(refusal(v1::ErrorKind::SessionExpired, "no such session"));

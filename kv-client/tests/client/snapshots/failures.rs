@@ -24,7 +24,7 @@ fn answer(answer: SnapshotAnswer) -> Answer {
 
 /// Returns the default response to a snapshot request. Node 1 is the coordinator, and node 2 holds the only pin (a
 /// shard state retained for the snapshot).
-fn usual(action: &Action) -> Answer {
+fn default_response(action: &Action) -> Answer {
     let id = SnapshotId { cut: CutName { coordinator: NodeId(1), number: 1 }, number: 1 };
     let parts = vec![SnapshotPart { shard: ShardId(1), node: NodeId(2), arc: Arc::RING, index: LogIndex(1) }];
     match action {
@@ -45,7 +45,7 @@ fn answering(answers: impl FnMut(ShardId, &Action) -> Answer + Send + 'static) -
 fn losing(loss: Loss) -> Cluster {
     answering(move |_, action| match action {
         Action::Renew(_) => answer(SnapshotAnswer::Lost(loss)),
-        _ => usual(action),
+        _ => default_response(action),
     })
 }
 
@@ -71,7 +71,7 @@ async fn an_older_node_gives_an_error_that_names_the_level() {
 
 #[tokio::test]
 async fn a_scan_keeps_its_snapshot_renewed_and_closes_it_when_dropped() {
-    let cluster = answering(|_, action| usual(action));
+    let cluster = answering(|_, action| default_response(action));
     let scan = cluster.client().await.snapshot(..).await.unwrap().scan(..).stream();
     skip(Duration::from_secs(10)).await;
     until_asked(&cluster, Action::Renew(true)).await;
@@ -85,7 +85,7 @@ async fn an_opening_that_is_cancelled_closes_its_snapshot() {
     let (arrival, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
     let cluster = answering(move |_, action| {
         let _or_the_test_is_over = arrival.send(());
-        usual(action)
+        default_response(action)
     });
     let client = cluster.client().await;
     let mut opening = client.snapshot(..).into_future();
@@ -99,7 +99,11 @@ async fn an_opening_that_is_cancelled_closes_its_snapshot() {
 #[tokio::test]
 async fn a_tag_with_locked_keys_goes_on_to_the_meta_shard() {
     let cluster =
-        answering(|shard, action| if shard == META_SHARD { usual(action) } else { answer(SnapshotAnswer::NeedsCut) });
+        answering(
+            |shard, action| {
+                if shard == META_SHARD { default_response(action) } else { answer(SnapshotAnswer::NeedsCut) }
+            },
+        );
     let _open = cluster.client().await.snapshot(Keys::prefix("{tag}/")).await.unwrap();
     assert_ne!(cluster.store.lock().seen[0].op.shard, META_SHARD.0);
 }
@@ -139,7 +143,7 @@ async fn a_read_stops_waiting_for_a_node_that_the_coordinator_has_given_up() {
 
 #[tokio::test]
 async fn a_snapshot_whose_coordinator_stays_dead_is_lost() {
-    let mut cluster = answering(|_, action| usual(action));
+    let mut cluster = answering(|_, action| default_response(action));
     let snapshot = cluster.client().await.snapshot(..).await.unwrap();
     cluster.kill(1);
     cluster.kill(2);

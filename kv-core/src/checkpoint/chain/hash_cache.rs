@@ -65,7 +65,7 @@ impl HashCache {
 
     /// Records a key's new record, or its deletion if `new` is `None`. Returns the old record on a cache hit.
     pub(crate) fn replace(&mut self, key: &[u8], new: Option<HashedRecord>) -> Option<HashedRecord> {
-        let entry = self.entries.place_of(key).and_then(|place| self.entries.record(place).1);
+        let entry = self.entries.offset_of(key).and_then(|place| self.entries.record(place).1);
         let had_entry = entry.is_some();
         let old = entry.and_then(|entry| HashedRecord::decode(key, entry));
 

@@ -15,7 +15,7 @@ use crate::{
     checkpoint::{
         format::{
             FileFooter, FileKind,
-            file_reader::{FileTrailer, read_end},
+            file_reader::{FileTrailer, read_trailer},
             file_writer::{UNFINISHED_SUFFIX, parse_file_name},
             stored_index::StateSize,
         },
@@ -142,7 +142,7 @@ pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Res
             }
             continue;
         };
-        match read_end(files, directory, &name) {
+        match read_trailer(files, directory, &name) {
             Ok(end) if (end.footer.kind(), end.footer.index()) == meant => ends.push(end),
             Ok(_) => content.corrupt.push(CorruptFile(format!("{directory}/{name} is not the expected file"))),
             Err(damaged) => content.corrupt.push(damaged),

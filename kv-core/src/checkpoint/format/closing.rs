@@ -113,7 +113,7 @@ impl ClosingFile {
 
             // The reader checks the file only against the hash in its own tail, so that hash must match the one the
             // writer computed.
-            let found = &reader.end().description;
+            let found = &reader.trailer().description;
             if (found.bytes, found.hash) != (self.description.bytes, self.description.hash) {
                 return Err(CorruptFile(format!("{path} is not the expected file")));
             }

@@ -41,7 +41,11 @@ pub(crate) struct FileTrailer {
 }
 
 /// Reads and validates the tail and footer of a checkpoint file.
-pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileTrailer, CorruptFile> {
+pub(crate) fn read_trailer(
+    files: &mut dyn FileSource,
+    directory: &str,
+    name: &str,
+) -> Result<FileTrailer, CorruptFile> {
     let path = format!("{directory}/{name}");
     let damaged = |what: CodecError| CorruptFile(format!("{path}: {what}"));
     let size = files.size_of(&path).map_err(|error| unreadable(&path, &error))?;
@@ -93,7 +97,7 @@ impl FileReader {
         name: &str,
         plan: Option<IndexPlan>,
     ) -> Result<Self, CorruptFile> {
-        let end = read_end(files, directory, name)?;
+        let end = read_trailer(files, directory, name)?;
         let (based_on, state) = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
         let index = plan
             .map(|plan| Box::new(IndexBuilder::new(plan, based_on, state, end.description.bytes, end.footer.records)));
@@ -119,7 +123,7 @@ impl FileReader {
         Ok(reader)
     }
 
-    pub(crate) fn end(&self) -> &FileTrailer {
+    pub(crate) fn trailer(&self) -> &FileTrailer {
         &self.end
     }
 

@@ -6,7 +6,7 @@ use twox_hash::XxHash3_128;
 use crate::{
     checkpoint::{
         format::{
-            BLOCK_BYTES, FileFooter, FileKind, HEAD_BYTES, compression::Compression, encode_end, encode_head,
+            BLOCK_BYTES, FileFooter, FileKind, HEAD_BYTES, compression::Compression, encode_head, encode_trailer,
             put_record,
         },
         job::FileDescription,
@@ -205,7 +205,7 @@ impl FileWriter {
         assert!(offset >= HEAD_BYTES as u64, "the head was written first");
         let footer =
             FileFooter { footer, based_on: self.based_on, records: self.records, saved_bytes: self.saved_bytes };
-        self.buffer.extend_from_slice(&encode_end(offset, &footer));
+        self.buffer.extend_from_slice(&encode_trailer(offset, &footer));
         self.sealed = self.buffer.len();
         self.flush(files)?;
 

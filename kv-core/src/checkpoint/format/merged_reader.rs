@@ -75,7 +75,7 @@ impl MergedReader {
 
     /// Returns the footer of the newest file.
     pub(crate) fn footer(&self) -> Option<&Footer> {
-        self.readers.last().map(|newest| &newest.end().footer.footer)
+        self.readers.last().map(|newest| &newest.trailer().footer.footer)
     }
 
     /// Returns the readers of the individual files, oldest first.
@@ -83,23 +83,23 @@ impl MergedReader {
         &self.readers
     }
 
-    /// Appends live records to `live` until the work budget `slice` is used up. Returns `true` once the end is reached
+    /// Appends live records to `live` until the work budget `read_batch` is used up. Returns `true` once the end is reached
     /// and all files are verified.
-    pub(crate) fn slice(
+    pub(crate) fn read_batch(
         &mut self,
         files: &mut dyn FileSource,
         slice: &mut StepBudget,
         live: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, CorruptFile> {
         let mut records = Vec::new();
-        let is_end = self.slice_with_tombstones(files, slice, &mut records)?;
+        let is_end = self.read_batch_with_tombstones(files, slice, &mut records)?;
         live.extend(records.into_iter().filter_map(|(key, value)| Some((key, value?))));
         Ok(is_end)
     }
 
-    /// Appends records to `records` until the work budget `slice` is used up, including tombstones for keys whose
+    /// Appends records to `records` until the work budget `read_batch` is used up, including tombstones for keys whose
     /// newest version is a deletion. Returns `true` once the end is reached and all files are verified.
-    pub(crate) fn slice_with_tombstones(
+    pub(crate) fn read_batch_with_tombstones(
         &mut self,
         files: &mut dyn FileSource,
         slice: &mut StepBudget,

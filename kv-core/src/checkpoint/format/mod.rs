@@ -129,7 +129,7 @@ pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>),
 }
 
 /// Encodes the footer and tail of a file whose footer starts at `offset`. The caller appends the final file hash.
-pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
+pub(crate) fn encode_trailer(offset: u64, footer: &FileFooter) -> Vec<u8> {
     let mut out = Vec::new();
     encode_footer(&footer.footer, &mut out);
     put_u8(&mut out, u8::from(footer.based_on.is_some()));
@@ -220,7 +220,7 @@ mod tests {
             records: 3,
             saved_bytes: 0,
         };
-        let mut end = encode_end(100, &footer);
+        let mut end = encode_trailer(100, &footer);
         put_u128(&mut end, 99);
         let split = end.len() - TAIL_BYTES;
         let end = Bytes::from(end);
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(decode_file_footer(end.slice(..split)), Ok(footer.clone()));
         assert!(decode_tail(end.slice(split..), size + 1).is_err());
         let itself = FileFooter { based_on: Some((LogIndex(5), Digest(7))), ..footer };
-        let end = Bytes::from(encode_end(100, &itself));
+        let end = Bytes::from(encode_trailer(100, &itself));
         assert!(decode_file_footer(end.slice(..end.len() - 16)).is_err(), "a file can't stand on itself");
     }
 
@@ -240,7 +240,7 @@ mod tests {
         let encode = |saved_bytes| {
             let header = StateHeader { level: Level::COMPRESSION, ..StateHeader::default() };
             let footer = Footer { header, digest: Digest(7) };
-            let end = Bytes::from(encode_end(100, &FileFooter { footer, based_on: None, records: 3, saved_bytes }));
+            let end = Bytes::from(encode_trailer(100, &FileFooter { footer, based_on: None, records: 3, saved_bytes }));
             end.slice(..end.len() - (TAIL_BYTES - HASH_BYTES))
         };
         assert!(encode(300).ends_with(&[0, 3, 0xac, 2]));

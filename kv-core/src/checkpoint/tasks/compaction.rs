@@ -100,7 +100,7 @@ impl CompactionTask {
 
                 // An input that was swapped for another intact file would pass its own hash check, and deltas alone
                 // have no digest to reveal the swap. So check that these are the files that the worker expects.
-                let found = merged_reader.readers().iter().map(|reader| &reader.end().description);
+                let found = merged_reader.readers().iter().map(|reader| &reader.trailer().description);
                 if !found.eq(self.inputs.iter().map(|file| &file.description)) {
                     return Err(CorruptFile(format!("files in {} have changed", self.directory)).into());
                 }
@@ -109,7 +109,7 @@ impl CompactionTask {
                     .readers()
                     .last()
                     .ok_or_else(|| CorruptFile("there is nothing to merge".to_owned()))?;
-                self.footer = newest.end().footer.footer.clone();
+                self.footer = newest.trailer().footer.footer.clone();
                 let writer = FileWriter::new(
                     self.directory.clone(),
                     &self.footer.header,
@@ -179,9 +179,9 @@ impl CompactionTask {
 
     fn write_records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records(merged_reader, writer) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.slice();
+        let mut slice = cx.step_budget();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = merged_reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
+        let is_end = merged_reader.read_batch_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
 
         for (key, value) in &records {
             // A base needs no tombstones, since there are no older records to shadow.

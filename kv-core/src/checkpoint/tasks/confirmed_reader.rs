@@ -56,8 +56,8 @@ impl ConfirmedReader {
         step: &mut StepReport,
         records: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, CorruptFile> {
-        let mut slice = cx.slice();
-        let is_end = self.reader.slice(cx.files.as_mut(), &mut slice, records)?;
+        let mut slice = cx.step_budget();
+        let is_end = self.reader.read_batch(cx.files.as_mut(), &mut slice, records)?;
         slice.report(step);
 
         if is_end {

@@ -125,7 +125,7 @@ impl WorkerContext {
     }
 
     /// Returns a fresh work budget for one step.
-    pub(crate) fn slice(&self) -> StepBudget {
+    pub(crate) fn step_budget(&self) -> StepBudget {
         StepBudget::of(self.slice_records_max)
     }
 }

@@ -46,7 +46,7 @@ impl LeftoverTask {
     }
 
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, StoreError> {
-        let mut slice = cx.slice();
+        let mut slice = cx.step_budget();
         // A tree that is being rebuilt is missing records.
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
             return Err(StoreError("the key index is being proven".to_owned()));

@@ -304,8 +304,8 @@ impl LoadTask {
 
     fn verify(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Verify(merge) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.slice();
-        let is_end = merge.slice(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
+        let mut slice = cx.step_budget();
+        let is_end = merge.read_batch(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
         slice.report(step);
 
         // Store and attach the indexes only after the digest matches, so that the tree never serves a wrong state.
@@ -349,7 +349,7 @@ impl LoadTask {
 
     fn reindex(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let &mut Phase::Reindex(number, ref mut reader) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.slice();
+        let mut slice = cx.step_budget();
         reader.skip(cx.files.as_mut(), &mut slice)?;
         slice.report(step);
         let Some(index) = reader.take_index(self.chain.files[number].size) else { return Ok(()) };
@@ -373,7 +373,7 @@ impl LoadTask {
     /// Reads the next batch of memory-resident records, such as locks and sessions. They are read from the checkpoint
     /// files, because the index store could silently lose one.
     fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
-        let mut slice = cx.slice();
+        let mut slice = cx.step_budget();
 
         // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one range scan
         // covers them. Each step resumes after the last key read.

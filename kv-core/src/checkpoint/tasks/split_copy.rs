@@ -97,7 +97,7 @@ impl SplitCopyTask {
 
     /// Returns whether the copy may be throttled. That is true for the first rounds of an advance copy, which no client
     /// is waiting for.
-    pub(crate) fn can_wait(&self) -> bool {
+    pub(crate) fn can_be_throttled(&self) -> bool {
         let copied = match &self.phase {
             Phase::Begin => return false,
             Phase::Copy(copy) => &copy.copied,
@@ -211,7 +211,7 @@ impl SplitCopyTask {
 
         let reader = MergedReader::open(cx.files.as_mut(), &source, &names)?;
         let header =
-            reader.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
+            reader.readers().last().map(|newest| newest.trailer().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
             CopyGoal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
             // The job was queued for so long that the parent may have discarded the child's records.
@@ -287,9 +287,9 @@ impl CopyProgress {
         cx: &mut WorkerContext,
         step: &mut StepReport,
     ) -> Result<Option<Phase>, TaskError> {
-        let mut slice = cx.slice();
+        let mut slice = cx.step_budget();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = self.reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
+        let is_end = self.reader.read_batch_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
         slice.report(step);
 
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));

@@ -38,8 +38,8 @@ impl LoadVerificationTask {
             None => self.reader.insert(MergedReader::open(cx.files.as_mut(), &self.directory, &self.names)?),
         };
 
-        let mut slice = cx.slice();
-        let is_end = reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
+        let mut slice = cx.step_budget();
+        let is_end = reader.read_batch_with_tombstones(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
         slice.report(step);
         if !is_end {
             return Ok(Progress::More);

@@ -203,7 +203,7 @@ impl WriteTask {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
 
-        let mut slice = cx.slice();
+        let mut slice = cx.step_budget();
         let mut changes = Vec::new();
         while !slice.is_full() && *done < self.order.len() {
             let (key, value) = self.table.record(self.order[*done]);

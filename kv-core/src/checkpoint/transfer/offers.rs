@@ -12,7 +12,7 @@ use twox_hash::XxHash3_128;
 use crate::{
     checkpoint::{
         chain::{names, replica_files::ReplicaFiles},
-        format::{file_reader::read_end, file_writer::parse_file_name},
+        format::{file_reader::read_trailer, file_writer::parse_file_name},
         job::{CheckpointEvent, FileDescription, MANIFEST_FILES_MAX, Manifest},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
@@ -105,7 +105,7 @@ impl Offers {
 
         // Only the newest footer is read here. Corruption elsewhere is detected when the chunks are read, or by the
         // receiver.
-        let Ok(end) = read_end(disk, &directory, &newest.description.name) else { return failed };
+        let Ok(end) = read_trailer(disk, &directory, &newest.description.name) else { return failed };
         let Footer { header, digest } = end.footer.footer;
         if end.description != newest.description {
             return failed;

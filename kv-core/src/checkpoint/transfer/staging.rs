@@ -68,7 +68,7 @@ pub(super) fn stage_failure(error: DiskError) -> TaskError {
 
 /// Converts an fsync error that occurred during staging. A missing file only aborts the stream. Any other failure
 /// remains a disk error, which terminates the process unless the disk is merely full.
-pub(super) fn lost_or_fatal(error: DiskError) -> TaskError {
+pub(super) fn staging_sync_error(error: DiskError) -> TaskError {
     if error.kind == DiskErrorKind::NotFound { stage_failure(error) } else { error.into() }
 }
 
@@ -157,7 +157,7 @@ impl Stagings {
             staging.unsynced_pieces += 1;
             if staging.unsynced_pieces >= UNSYNCED_PIECES_MAX {
                 staging.unsynced_pieces = 0;
-                files.sync(&path).map_err(lost_or_fatal)?;
+                files.sync(&path).map_err(staging_sync_error)?;
             }
         }
 

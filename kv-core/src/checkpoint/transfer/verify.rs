@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 
-use super::staging::{Staging, Stagings, lost_or_fatal, stage_failure};
+use super::staging::{Staging, Stagings, stage_failure, staging_sync_error};
 use crate::{
     checkpoint::{
         chain::{confirmed::record_confirmed, read_set_content, replica_files::ReplicaFiles, staging_directory},
@@ -74,12 +74,12 @@ impl StagingVerificationTask {
         };
 
         let mut records = Vec::new();
-        let is_end = reader.slice_with_tombstones(files, &mut slice, &mut records)?;
+        let is_end = reader.read_batch_with_tombstones(files, &mut slice, &mut records)?;
         slice.report(step);
 
         // The replica's tree may have changed in the meantime, so a wrong incremental sum doesn't imply corruption.
         // Fall back to reading all files.
-        let header = &reader.readers().last().expect("some file is read").end().footer.footer.header;
+        let header = &reader.readers().last().expect("some file is read").trailer().footer.footer.header;
         let Manifest { index, digest, .. } = staging.manifest;
         if let Some(increment) = &mut self.increment
             && (increment.add(&records, store, self.replica).is_err()
@@ -133,10 +133,10 @@ impl StagingVerificationTask {
         // Fsync only one file per step, so that the other lanes get their turns.
         if let Some(file) = offered.get(self.synced) {
             self.synced += 1;
-            return files.sync(&format!("{directory}/{}", file.name)).map_err(lost_or_fatal);
+            return files.sync(&format!("{directory}/{}", file.name)).map_err(staging_sync_error);
         }
 
-        files.sync_directory(&directory).map_err(lost_or_fatal)?;
+        files.sync_directory(&directory).map_err(staging_sync_error)?;
         check_as_offered(files, &directory, &staging.manifest)?;
 
         // The replica's own digest can stand in for the reused files only if they are exactly the files of its loaded

@@ -175,7 +175,7 @@ impl CompactionLane {
 
     /// Returns whether the lane's work may be throttled: it is either idle, or only compacting away the dropped half of
     /// a split shard.
-    pub(super) fn can_wait(&self) -> bool {
+    pub(super) fn can_be_throttled(&self) -> bool {
         let is_deferrable =
             |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
         !self.minor.has_work()

@@ -97,7 +97,7 @@ impl Worker {
     /// Sets the maximum number of records processed per step. The default is [`SLICE_RECORDS_MAX`]. Used only by
     /// simulations, which have few records.
     #[must_use]
-    pub fn with_slices_of(mut self, records_max: usize) -> Self {
+    pub fn with_step_records_max(mut self, records_max: usize) -> Self {
         self.cx.slice_records_max = records_max.clamp(1, SLICE_RECORDS_MAX);
         self
     }
@@ -254,13 +254,13 @@ impl Worker {
     /// Returns whether the only remaining work is a split's background tasks. No client is waiting for those, so the
     /// thread may throttle them by pausing between steps.
     #[must_use]
-    pub fn can_wait(&self) -> bool {
+    pub fn can_be_throttled(&self) -> bool {
         (self.compactions.has_work() || self.splits.has_work())
             && self.offer_jobs.is_empty()
             && !self.stagings.has_work()
             && !self.states.has_work()
-            && self.compactions.can_wait()
-            && self.splits.can_wait()
+            && self.compactions.can_be_throttled()
+            && self.splits.can_be_throttled()
     }
 
     /// Returns whether a compaction or checkpoint verification is running or queued.

@@ -134,8 +134,8 @@ impl SplitLane {
     }
 
     /// Returns whether the lane's work may be throttled, because no client is waiting for it.
-    pub(super) fn can_wait(&self) -> bool {
-        let is_deferrable = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_wait());
+    pub(super) fn can_be_throttled(&self) -> bool {
+        let is_deferrable = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_be_throttled());
         self.jobs.is_empty() && self.task.as_ref().is_none_or(is_deferrable)
     }
 

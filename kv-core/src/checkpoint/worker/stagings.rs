@@ -50,7 +50,7 @@ impl StagingLane {
             }
             Some(StagingTask::Verify { task, bytes, .. }) => {
                 let known = cx.replicas.get(&task.id().0);
-                let slice = cx.slice();
+                let slice = cx.step_budget();
                 let result = task.step(cx.files.as_mut(), cx.store.as_ref(), &mut cx.stagings, known, slice, step);
                 *bytes += step.bytes as u64;
                 (task.id(), result)

@@ -57,7 +57,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     }
 
     /// Returns whether a shard is a data shard (not the meta shard) with no move or split in progress or just planned.
-    pub(super) fn is_free(&self, row: &ShardRow) -> bool {
+    pub(super) fn is_stable_data_shard(&self, row: &ShardRow) -> bool {
         row.shard != META_SHARD && self.is_stable(row)
     }
 
@@ -108,7 +108,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             // Move an unreachable replica first, or another move would be needed to replace it.
             let is_in_turn = !(self.context.is_reachable)(donor) || self.reachable_replicas(row) == row.replicas.len();
             is_in_turn
-                && self.is_free(row)
+                && self.is_stable_data_shard(row)
                 && (!self.is_only_copy(row) || hosts.shares(donor, &[receiver.node]))
                 && 2 * self.reachable_replicas(row) > row.replicas.len()
                 && fits(row)

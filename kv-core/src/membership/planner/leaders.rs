@@ -53,7 +53,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     /// Returns the shards whose preferred leader the planner is currently allowed to change.
     fn reorderable_rows(&self) -> impl Iterator<Item = &'a ShardRow> {
         let PlannerContext { map, planner_input, .. } = self.context;
-        map.shards.iter().filter(|row| !planner_input.operator_chosen_leaders.contains(&row.shard) && self.is_free(row))
+        map.shards
+            .iter()
+            .filter(|row| !planner_input.operator_chosen_leaders.contains(&row.shard) && self.is_stable_data_shard(row))
     }
 
     /// Returns the candidates for a shard's preferred leader: those of its nodes that are active or filling.

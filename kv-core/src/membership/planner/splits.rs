@@ -46,7 +46,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             map.shards.iter().filter(|row| is_wider(row, WIDTH_RATIO_MAX) && self.can_split(row)).collect();
         // Oversized shards go first, then the shards whose child would land on the least loaded nodes.
         rows.sort_by_cached_key(|row| {
-            (Reverse(planner_input.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
+            (Reverse(planner_input.oversized.contains(&row.shard)), self.child_node_load(row), row.shard)
         });
 
         for row in rows {
@@ -81,12 +81,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 && (self.context.is_reachable)(node)
                 && self.has_free_space(node, half)
         };
-        self.is_free(row) && row.replicas.iter().all(|place| is_eligible(place.node))
+        self.is_stable_data_shard(row) && row.replicas.iter().all(|place| is_eligible(place.node))
     }
 
     /// Returns the current load on the nodes that would hold a shard's split child: their total replica count, and the
     /// number of shards led by the child's preferred leader.
-    fn load_of_half(&self, row: &ShardRow) -> (usize, usize) {
+    fn child_node_load(&self, row: &ShardRow) -> (usize, usize) {
         let replicas = row.replicas.iter().map(|place| self.loads[&place.node].replicas).sum();
         (replicas, row.replicas.get(1).map_or(0, |place| self.loads[&place.node].preferred))
     }

@@ -81,7 +81,7 @@ impl Index {
 impl Record for Index {
     const FORMAT: [u8; 4] = *b"\xffTN1";
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         put_number(out, self.swept);
         put_number(out, self.searched.map_or(0, |offset| offset + 1));
         put_list(out, &self.pages, |out, (number, count)| {
@@ -90,7 +90,7 @@ impl Record for Index {
         });
     }
 
-    fn take(reader: &mut Reader) -> Decoded<Self> {
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self> {
         let swept = number(reader)?;
         let searched = number(reader)?.checked_sub(1);
         let pages = reader.list(PAGES_MAX, |reader| Ok((number(reader)?, number(reader)?)))?;
@@ -127,11 +127,11 @@ impl Page {
 impl Record for Page {
     const FORMAT: [u8; 4] = *b"\xffTS1";
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         self.0.encode(out);
     }
 
-    fn take(reader: &mut Reader) -> Decoded<Self> {
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self> {
         // Reject oversized pages early, because a command may read hundreds of pages. A valid page takes at worst about
         // one byte per offset that it covers.
         if reader.remaining() as u64 > 2 * PAGE_OFFSETS {

@@ -48,7 +48,7 @@ impl Offsets {
     /// Returns the highest offset below `end` that is not in the set.
     pub(crate) fn last_absent_below(&self, end: u64) -> Option<u64> {
         let offset = end.checked_sub(1)?;
-        match self.0.get(self.place(offset)) {
+        match self.0.get(self.range_index(offset)) {
             Some(range) if range.start <= offset => range.start.checked_sub(1),
             _ => Some(offset),
         }
@@ -61,13 +61,13 @@ impl Offsets {
     /// Checks whether the set contains `offset`.
     #[must_use]
     pub fn contains(&self, offset: u64) -> bool {
-        self.0.get(self.place(offset)).is_some_and(|range| range.start <= offset)
+        self.0.get(self.range_index(offset)).is_some_and(|range| range.start <= offset)
     }
 
     /// Inserts `offset`, which must not already be in the set.
     pub(crate) fn insert(&mut self, offset: u64) {
         debug_assert!(!self.contains(offset), "an offset is added once");
-        let at = self.place(offset);
+        let at = self.range_index(offset);
         let follows = at > 0 && self.0[at - 1].end == offset;
         match (follows, self.0.get(at).is_some_and(|next| next.start == offset + 1)) {
             (true, true) => self.0[at - 1].end = self.0.remove(at).end,
@@ -79,7 +79,7 @@ impl Offsets {
 
     /// Removes `offset` from the set. Returns whether it was present.
     pub(crate) fn remove(&mut self, offset: u64) -> bool {
-        let at = self.place(offset);
+        let at = self.range_index(offset);
         let Some(range) = self.0.get_mut(at).filter(|range| range.start <= offset) else { return false };
         match (range.start == offset, range.end == offset + 1) {
             (true, true) => _ = self.0.remove(at),
@@ -115,12 +115,12 @@ impl Offsets {
     }
 
     /// Returns the index of the first range that contains `offset` or lies above it.
-    fn place(&self, offset: u64) -> usize {
+    fn range_index(&self, offset: u64) -> usize {
         self.0.partition_point(|range| range.end <= offset)
     }
 
     fn ranges_from(&self, offset: u64) -> impl Iterator<Item = Range<u64>> + use<'_> {
-        self.0[self.place(offset)..].iter().map(move |range| range.start.max(offset)..range.end)
+        self.0[self.range_index(offset)..].iter().map(move |range| range.start.max(offset)..range.end)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

@@ -23,15 +23,15 @@ pub(crate) trait Record: Sized {
     /// The magic bytes at the start of the record, which identify its type and format version.
     const FORMAT: [u8; 4];
 
-    fn put(&self, out: &mut Vec<u8>);
+    fn encode_fields(&self, out: &mut Vec<u8>);
 
-    fn take(reader: &mut Reader) -> Decoded<Self>;
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self>;
 
     fn to_value(&self, topic_id: u64) -> Value {
         let mut out = Vec::with_capacity(32);
         put_u32(&mut out, u32::from_le_bytes(Self::FORMAT));
         put_u64(&mut out, topic_id);
-        self.put(&mut out);
+        self.encode_fields(&mut out);
         Value::new(out).expect("the bounds of delayed messages and of reasons leave room for their records")
     }
 
@@ -39,7 +39,7 @@ pub(crate) trait Record: Sized {
     fn of_entry(entry: Entry) -> Decoded<(u64, Self)> {
         let mut reader = open(entry, u32::from_le_bytes(Self::FORMAT))?;
         let topic_id = reader.u64()?;
-        let record = Self::take(&mut reader)?;
+        let record = Self::decode_fields(&mut reader)?;
         reader.finish().map(|()| (topic_id, record))
     }
 }
@@ -78,7 +78,7 @@ impl Timer {
 impl Record for Timer {
     const FORMAT: [u8; 4] = *b"\xffTT1";
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         match self {
             Self::Message(message) => {
                 put_u8(out, 1);
@@ -91,7 +91,7 @@ impl Record for Timer {
         }
     }
 
-    fn take(reader: &mut Reader) -> Decoded<Self> {
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self> {
         match reader.u8()? {
             1 => Ok(Self::Message(Value(reader.take(reader.remaining())?))),
             2 => Ok(Self::Retry(Retry {
@@ -127,12 +127,12 @@ impl Pin {
 impl Record for Pin {
     const FORMAT: [u8; 4] = *b"\xffTP1";
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         put_number(out, self.retries);
         put_number(out, self.parked_bytes.map_or(0, |bytes| bytes + 1));
     }
 
-    fn take(reader: &mut Reader) -> Decoded<Self> {
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self> {
         Ok(Self { retries: number(reader)?, parked_bytes: number(reader)?.checked_sub(1) })
     }
 }
@@ -141,12 +141,12 @@ impl Record for Pin {
 impl Record for Publication {
     const FORMAT: [u8; 4] = *b"\xffTI1";
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         put_number(out, self.offset);
         put_u8(out, self.is_delayed.into());
     }
 
-    fn take(reader: &mut Reader) -> Decoded<Self> {
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self> {
         Ok(Self { offset: number(reader)?, is_delayed: reader.bool()?, is_duplicate: true })
     }
 }
@@ -169,7 +169,7 @@ impl DeadLetterReasons {
 impl Record for DeadLetterReasons {
     const FORMAT: [u8; 4] = *b"\xffTF1";
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
         for (offset, reason) in &self.0 {
             put_number(out, *offset);
@@ -177,7 +177,7 @@ impl Record for DeadLetterReasons {
         }
     }
 
-    fn take(reader: &mut Reader) -> Decoded<Self> {
+    fn decode_fields(reader: &mut Reader) -> Decoded<Self> {
         let reasons = reader.list(DEAD_MAX as usize, |reader| Ok((number(reader)?, reader.bytes()?)))?;
         if reasons.iter().any(|(_, reason)| reason.len() > REASON_BYTES_MAX) {
             return Err(CodecError("reasons within bounds"));

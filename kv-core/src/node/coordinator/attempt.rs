@@ -96,7 +96,7 @@ impl CommitAttempt {
             // The response must list exactly the keys of this part, because `Decide` relies on each of them being
             // locked.
             Ok(StepAnswer::Granted(granted)) if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) => {
-                return self.take_locks(whole, granted, budget_bytes);
+                return self.record_locks(whole, granted, budget_bytes);
             }
             // The shard's requirement index refers to its part, but the client needs the index in the whole
             // transaction.
@@ -120,7 +120,7 @@ impl CommitAttempt {
     /// Records the locks that a `Prepare` step acquired, and returns the size in bytes of the values read with them. If
     /// the values exceed the transaction size limit or `budget_bytes`, they are dropped, the attempt aborts and the
     /// result is 0. The locks are always recorded, because they must be released later.
-    fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<GrantedLock>, budget_bytes: usize) -> usize {
+    fn record_locks(&mut self, whole: &Transaction, mut granted: Vec<GrantedLock>, budget_bytes: usize) -> usize {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
         if is_too_large || read > budget_bytes {

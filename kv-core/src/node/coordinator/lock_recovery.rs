@@ -62,7 +62,7 @@ struct AbandonedLocks {
 impl LockRecovery {
     /// Schedules `locks` for removal from the primary shard's list of committed locks, now that their writes have been
     /// applied. The next tick removes the locks of all transactions in batched `Forget` steps.
-    pub(super) fn forget_soon(&mut self, primary: Position, locks: impl Iterator<Item = LockId>) {
+    pub(super) fn schedule_forget(&mut self, primary: Position, locks: impl Iterator<Item = LockId>) {
         self.finished.extend(locks.map(|lock| (primary, lock)));
     }
 

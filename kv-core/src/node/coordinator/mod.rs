@@ -181,7 +181,7 @@ impl Coordinator {
             // only record that they committed.
             (StepPurpose::Unlock(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
                 let committed = locks.into_iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
-                recovery.forget_soon(primary, committed.map(|(lock, _)| lock));
+                recovery.schedule_forget(primary, committed.map(|(lock, _)| lock));
             }
             // No client is waiting for the remaining steps. If they fail, lock recovery redoes their work.
             _ => {}

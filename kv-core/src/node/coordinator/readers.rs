@@ -53,7 +53,7 @@ impl ReaderQueues {
     ///
     /// Nothing is queued below feature level 3. Leaders at those levels never make readers yield to writers, so a queue
     /// of readers could hold a key indefinitely.
-    pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
+    pub(super) fn keys_to_queue_on(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
         let takes_turns =
             |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::READ_ONLY_PREPARES;
         let Some(arc) = primary.filter(takes_turns).and_then(ShardState::arc) else { return BTreeSet::new() };
@@ -89,7 +89,7 @@ impl ReaderQueues {
 
     /// Keeps read-only transactions from locking `key` for `micros` microseconds, because the shard's leader reserved
     /// the key for writers.
-    pub(super) fn close(&mut self, key: &Key, micros: u64, steady: Time) {
+    pub(super) fn reserve_for_writers(&mut self, key: &Key, micros: u64, steady: Time) {
         if let Some(turns) = self.keys.get_mut(key) {
             turns.closed_until = Some(steady.plus_micros(micros.min(CLOSED_MICROS_MAX)));
         }

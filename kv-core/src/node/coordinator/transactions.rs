@@ -152,7 +152,7 @@ impl Transactions {
         }
 
         let primary = shards.replicas.state(shard);
-        let turns = ReaderQueues::turns_of(&transaction, primary);
+        let turns = ReaderQueues::keys_to_queue_on(&transaction, primary);
 
         // Wait for the turn before allocating a sequence number, so that a waiting reader doesn't occupy a slot in the
         // session's window.
@@ -232,7 +232,7 @@ impl Transactions {
         if let Ok(StepAnswer::YieldToWriters(key, micros)) = &result {
             // The key is temporarily reserved for writers. Make its other readers wait on this node, so that they don't
             // needlessly lock their other keys.
-            self.readers.close(key, *micros, cx.steady);
+            self.readers.reserve_for_writers(key, *micros, cx.steady);
         }
         self.bytes += attempt.handle_prepare_result(transaction, &prepare.part, result, budget_bytes);
         attempt.second_phase(transaction)

@@ -86,7 +86,7 @@ impl Divisibility {
 
     /// Drops the data distribution measurements of shards that were removed or are no longer oversized, except those
     /// that are still being measured.
-    pub(super) fn forget_outdated(&mut self, replicas: &Replicas, split_bytes: u64) {
+    pub(super) fn remove_outdated(&mut self, replicas: &Replicas, split_bytes: u64) {
         self.0.retain(|id, measurement| {
             let still_counts = |replica: &Replica| replica.id() == *id && is_oversized(replica.size(), split_bytes);
             measurement.is_running || replicas.iter().any(still_counts)

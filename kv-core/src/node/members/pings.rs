@@ -145,7 +145,7 @@ impl Pings {
 
     /// Discards the latency measurements of a peer that disconnected or became unresponsive, because the peer may come
     /// back as a different process.
-    pub(crate) fn forget(&mut self, peer: NodeId) {
+    pub(crate) fn discard_measurements(&mut self, peer: NodeId) {
         self.partners.entry(peer).and_modify(|partner| *partner = Partner::default());
     }
 

@@ -92,7 +92,7 @@ impl PlannerDriver {
         }
 
         let split_bytes = view.settings.split_bytes;
-        self.divisibility.forget_outdated(replicas, split_bytes);
+        self.divisibility.remove_outdated(replicas, split_bytes);
         let led = replicas.iter().filter(|replica| replica.leads() && replica.state().is_some());
         let sizes = led.map(|leader| (leader.shard(), self.divisibility.size_to_report(leader, split_bytes, outputs)));
         let usage = DiskUsage { usable_free_bytes, shards: sizes.collect() };
@@ -182,7 +182,7 @@ impl PlannerDriver {
     ) -> PlannerInput {
         debug_assert!(self.oversized.values().all(|since| *since <= self.ticks), "sizes are forgotten with the ticks");
         let has_lasted = |since: u64| self.ticks - since >= view.settings.silence_ticks;
-        let silences = meta::silences(replicas);
+        let silences = meta::downtimes(replicas);
         let dead = silences.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
         PlannerInput {
             // Treat a node that hasn't reported yet as full, so that no data is placed on it.
@@ -230,7 +230,7 @@ impl PlannerDriver {
         if !meta::is_led_here(replicas) || view.level() < Level::MEMBERS {
             return None;
         }
-        let silences = meta::silences(replicas);
+        let silences = meta::downtimes(replicas);
         let unreachable = view.nodes().filter(|node| !peers.is_connected(*node));
         Some(PlannerStatus {
             silent: unreachable

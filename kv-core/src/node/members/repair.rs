@@ -135,7 +135,7 @@ impl FailureDetector {
         debug_assert!(silent_checks.values().all(|silent| *silent <= checks), "a node is counted once in a check");
         let silent: Vec<NodeId> =
             silent_checks.into_iter().filter(|(_, silent)| 2 * silent > checks).map(|(node, _)| node).collect();
-        if !silent.is_empty() || !meta::silences(replicas).is_empty() {
+        if !silent.is_empty() || !meta::downtimes(replicas).is_empty() {
             meta::propose(ClusterCommand::RecordUnreachableMinute { silent }, replicas);
         }
     }
@@ -149,7 +149,7 @@ impl FailureDetector {
         replicas: &mut Replicas,
         map: &ShardMap,
     ) {
-        let silences = meta::silences(replicas);
+        let silences = meta::downtimes(replicas);
         let silence = |node: NodeId| silences.get(&node).copied().unwrap_or_default();
         let member_state = |node: NodeId| map.members.standing(node);
         let nodes = || map.nodes.iter().map(|node| node.node);
@@ -163,7 +163,7 @@ impl FailureDetector {
         self.hold = match dead_minutes {
             _ if silent.is_empty() => None,
             None => Some(RepairHold::Paused),
-            Some(_) => hold(map, silent, dead),
+            Some(_) => repair_hold_reason(map, silent, dead),
         };
 
         // Reviving a recovered node takes priority, and is not subject to holds. Each check changes at most one
@@ -186,7 +186,7 @@ impl FailureDetector {
 ///
 /// `next` is the next node to be declared dead. It normally waits until earlier dead nodes are replaced, but not for
 /// those that share its host.
-fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Option<RepairHold> {
+fn repair_hold_reason(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Option<RepairHold> {
     let hosts = &map.members.hosts;
     let holding: BTreeSet<_> = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.node).collect();
     let count = |nodes: &mut dyn Iterator<Item = &&NodeDescription>| hosts.of_all(nodes.map(|node| node.node)).len();
@@ -220,21 +220,25 @@ mod tests {
     use super::*;
     use crate::membership::bootstrap::tests::record;
 
-    fn silent(nodes: &[u64]) -> BTreeSet<NodeId> {
+    fn node_set(nodes: &[u64]) -> BTreeSet<NodeId> {
         nodes.iter().copied().map(NodeId).collect()
     }
 
     #[test]
     fn many_silent_nodes_are_a_matter_of_the_network() {
         let mut map = record(10, 30, 3).layout();
-        assert_eq!(hold(&map, &silent(&[1]), None), None);
-        assert_eq!(hold(&map, &silent(&[1, 2]), None), None);
-        assert_eq!(hold(&map, &silent(&[1, 2, 3]), None), Some(RepairHold::ManySilent));
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1]), None), None);
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1, 2]), None), None);
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1, 2, 3]), None), Some(RepairHold::ManySilent));
         map.members.standings.insert(NodeId(9), Standing::Dead);
-        assert_eq!(hold(&map, &silent(&[1, 9]), None), Some(RepairHold::Replacing), "one node at a time");
+        assert_eq!(
+            repair_hold_reason(&map, &node_set(&[1, 9]), None),
+            Some(RepairHold::Replacing),
+            "one node at a time"
+        );
         let three = record(3, 12, 3).layout();
-        assert_eq!(hold(&three, &silent(&[1]), None), None);
-        assert_eq!(hold(&three, &silent(&[1, 2]), None), Some(RepairHold::ManySilent));
+        assert_eq!(repair_hold_reason(&three, &node_set(&[1]), None), None);
+        assert_eq!(repair_hold_reason(&three, &node_set(&[1, 2]), None), Some(RepairHold::ManySilent));
     }
 
     #[test]
@@ -242,8 +246,8 @@ mod tests {
         let mut map = record(10, 30, 3).layout();
         map.members.hosts.0.extend([2, 3].map(|member| (NodeId(member), NodeId(1))));
         map.members.standings.insert(NodeId(1), Standing::Dead);
-        assert_eq!(hold(&map, &silent(&[1, 2, 3]), Some(NodeId(2))), None);
-        assert_eq!(hold(&map, &silent(&[1, 4]), Some(NodeId(4))), Some(RepairHold::ManySilent));
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1, 2, 3]), Some(NodeId(2))), None);
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1, 4]), Some(NodeId(4))), Some(RepairHold::ManySilent));
     }
 
     #[test]
@@ -252,7 +256,7 @@ mod tests {
         for (position, node) in map.nodes.iter_mut().enumerate() {
             node.zone = format!("z{}", position / 2);
         }
-        assert_eq!(hold(&map, &silent(&[1, 3]), None), None);
-        assert_eq!(hold(&map, &silent(&[1, 2]), None), Some(RepairHold::ZoneSilent));
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1, 3]), None), None);
+        assert_eq!(repair_hold_reason(&map, &node_set(&[1, 2]), None), Some(RepairHold::ZoneSilent));
     }
 }

@@ -100,14 +100,14 @@ impl UserSync {
 
     /// Adopts a user table from the local meta shard replica. The meta shard's leader also announces the new version to
     /// all peers.
-    pub(crate) fn take_from_meta(
+    pub(crate) fn adopt_from_meta(
         &mut self,
         users: &Arc<Users>,
         replicas: &Replicas,
         levels: &mut Levels,
         cx: &mut Context<'_>,
     ) {
-        self.take(Arc::clone(users), is_meta_current(replicas), levels, cx);
+        self.adopt(Arc::clone(users), is_meta_current(replicas), levels, cx);
         if meta::is_led_here(replicas) && self.version() == users.version() {
             NodeView::of(cx).peers().for_each(|peer| self.send_version(peer, cx.outputs));
         }
@@ -129,7 +129,7 @@ impl UserSync {
 
     /// Adopts `users` if it is newer than the node's user table. If the node's stored table was corrupt, the node
     /// doesn't know which version it had before, and only accepts a table for which `is_current` is set.
-    pub(crate) fn take(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
+    pub(crate) fn adopt(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_newer(&users) && (is_current || !is_locked) {
             // The empty block raises the WAL's feature level, and the table is only stored once that block is synced. A

@@ -388,8 +388,10 @@ impl Recovery {
         };
         let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
 
-        let changes =
-            changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node: survivor.node });
+        let changes = sole_voter_changes(
+            configuration_of(recovered),
+            ReplicaPlace { replica: recovered.replica, node: survivor.node },
+        );
         // Replicas read a configuration change from the entry's context. The data field, which raft-rs fills in for a
         // proposed change, can therefore stay empty.
         let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));
@@ -479,7 +481,7 @@ fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Cand
 
 /// Returns the Raft configuration changes that lead from the configuration `present` to one whose only member is the
 /// replica `kept`.
-fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationChange> {
+fn sole_voter_changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationChange> {
     let mut changes = Vec::new();
     let mut take = |present: &mut Configuration, step: ConfigurationStep| {
         let change = ConfigurationChange { plan: present.plan, step };

@@ -110,7 +110,7 @@ fn the_entries_leave_one_voter_from_any_configuration() {
     for before in [plain, joint] {
         for id in 1..=5 {
             let mut after = before.clone();
-            for change in changes(before.clone(), place(id)) {
+            for change in sole_voter_changes(before.clone(), place(id)) {
                 after = after.after(&change).expect("each step is admitted");
             }
             assert_eq!((after.voters, after.nodes.len()), (vec![ReplicaId(id)], 1), "{id} of {before:?}");

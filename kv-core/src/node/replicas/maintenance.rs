@@ -119,7 +119,7 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
         replicas.work_on(*shard, cx, |replica, cx| {
             let before = replica.log_bytes();
             if attempt < large {
-                replica.unpin_log(cx);
+                replica.truncate_log_to_checkpoint(cx);
             } else {
                 // The node is about to stall writes, so checkpoints can't be deferred.
                 if !replica.is_writing_checkpoint() {

@@ -39,7 +39,7 @@ impl Slots {
     /// Adds a replica. Panics if this node already has a replica of the same shard.
     pub(super) fn insert(&mut self, replica: Replica) {
         let shard = replica.shard();
-        assert!(self.place(shard).is_none(), "a node has at most one replica of a shard");
+        assert!(self.index_of(shard).is_none(), "a node has at most one replica of a shard");
         let place = self.shards.partition_point(|known| *known < shard);
         self.shards.insert(place, shard);
         self.quiescences.insert(place, None);
@@ -48,7 +48,7 @@ impl Slots {
 
     /// Removes and returns the replica of `shard`, if this node has one.
     pub(super) fn remove(&mut self, shard: ShardId) -> Option<Replica> {
-        let place = self.place(shard)?;
+        let place = self.index_of(shard)?;
         self.shards.remove(place);
         self.quiescences.remove(place);
         let removed = self.replicas.remove(place);
@@ -56,14 +56,14 @@ impl Slots {
         Some(removed)
     }
 
-    fn place(&self, shard: ShardId) -> Option<usize> {
+    fn index_of(&self, shard: ShardId) -> Option<usize> {
         // Fast path: if this node has a replica of every shard, the shard id is the array index.
         let likely = usize::try_from(shard.0).ok().filter(|place| self.shards.get(*place) == Some(&shard));
         likely.or_else(|| self.shards.binary_search(&shard).ok())
     }
 
     pub(super) fn replica(&self, shard: ShardId) -> Option<&Replica> {
-        self.replicas.get(self.place(shard)?)
+        self.replicas.get(self.index_of(shard)?)
     }
 
     pub(super) fn replicas(&self) -> &[Replica] {
@@ -76,14 +76,14 @@ impl Slots {
     }
 
     pub(super) fn slot(&mut self, shard: ShardId) -> Option<Slot<'_>> {
-        let place = self.place(shard)?;
+        let place = self.index_of(shard)?;
         Some(Slot { shard, quiescence: &mut self.quiescences[place], replica: &mut self.replicas[place] })
     }
 
     /// Returns the state that stands in for the replica of `shard` while it is quiescent, or `None` if the replica is
     /// awake or doesn't exist.
     pub(super) fn quiescence(&mut self, shard: ShardId) -> Option<&mut Quiescence> {
-        let place = self.place(shard)?;
+        let place = self.index_of(shard)?;
         self.quiescences[place].as_mut()
     }
 

@@ -100,7 +100,7 @@ impl SnapshotSender {
         let index = wanted_index(&message);
         let to = replicas.run(shard, cx, |own, _| own.node_of(replica)).flatten();
         let is_begun = to.is_some_and(|to| {
-            self.forget_streams(shard, to, replicas, cx);
+            self.close_stale_streams(shard, to, replicas, cx);
             self.open(shard, to, StreamReason::Snapshot { replica, message: Box::new(message) }, replicas, cx)
         });
 
@@ -145,7 +145,7 @@ impl SnapshotSender {
                 point!(StateTooNewToGive);
                 replicas.run(shard, cx, |replica, cx| {
                     replica.request_checkpoint();
-                    replica.unpin_log(cx);
+                    replica.truncate_log_to_checkpoint(cx);
                 });
             }
             _ => {}
@@ -339,7 +339,7 @@ impl SnapshotSender {
 
     /// Closes the shard's streams to node `to` without notifying Raft. They belong to an earlier snapshot request, and
     /// Raft must not mistake their outcome for that of the new request.
-    fn forget_streams(&mut self, shard: ShardId, to: NodeId, replicas: &mut Replicas, cx: &mut Context<'_>) {
+    fn close_stale_streams(&mut self, shard: ShardId, to: NodeId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         while let Some((&number, _)) = self.streams.iter().find(|(_, stream)| (stream.shard, stream.to) == (shard, to))
         {
             point!(StreamForgotten);

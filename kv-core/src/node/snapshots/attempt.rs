@@ -138,7 +138,7 @@ impl Attempt {
             (_, CutStep::Lost(_)) => return Err(CutRefusal::NoLeader),
             _ if !self.awaited.contains(&from) => return Ok(false),
 
-            (Stage::Ready, CutStep::Leaders(leaders)) => return self.take_leaders(from, leaders, scope.time()),
+            (Stage::Ready, CutStep::Leaders(leaders)) => return self.record_leaders(from, leaders, scope.time()),
             (Stage::Hold, CutStep::Held(ticket)) => _ = self.tickets.insert(from, ticket),
             (Stage::Release, CutStep::Pinned(report)) => _ = self.reports.insert(from, report),
             (Stage::Settle, CutStep::Settled) => {}
@@ -154,7 +154,7 @@ impl Attempt {
 
     /// Records a node's response to `Ready`, and returns whether the stage is complete. It completes as soon as the
     /// reported leaders cover the whole hash ring, so a node that is down or frozen doesn't delay the cut.
-    fn take_leaders(&mut self, from: NodeId, leaders: Vec<ReadyLeader>, now: Time) -> Result<bool, CutRefusal> {
+    fn record_leaders(&mut self, from: NodeId, leaders: Vec<ReadyLeader>, now: Time) -> Result<bool, CutRefusal> {
         self.awaited.remove(&from);
         self.round_trips.insert(from, now.micros_since(self.began));
         for leader in leaders {

@@ -115,7 +115,7 @@ impl SplitCopies {
     /// Stops tracking the copies of splits that are no longer in the shard map, and deletes the files of aborted
     /// splits. A node that restarts with a stale map may recreate such a copy after it already reported the copy as
     /// deleted.
-    pub(super) fn forget_ended(&mut self, scope: &mut SplitScope<'_>) {
+    pub(super) fn remove_ended(&mut self, scope: &mut SplitScope<'_>) {
         self.ahead.retain(|replica, child| {
             let goes_on = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
             // If the child isn't in the shard map when its split ends, the split was aborted. Otherwise the child

@@ -68,7 +68,7 @@ impl Cuts {
     }
 
     /// Discards the planned cuts of splits that are no longer in the shard map.
-    pub(super) fn forget_ended(&mut self, members: &Members) {
+    pub(super) fn remove_ended(&mut self, members: &Members) {
         self.0.retain(|child, _| members.is_splitting(*child));
     }
 }

@@ -119,9 +119,9 @@ impl Splits {
             }
 
             self.copies.create_missing(scope);
-            self.copies.forget_ended(scope);
-            self.cuts.forget_ended(members);
-            self.settling.forget_removed(scope.replicas);
+            self.copies.remove_ended(scope);
+            self.cuts.remove_ended(members);
+            self.settling.discard_removed(scope.replicas);
         }
 
         self.leftovers.tick(scope.replicas, scope.outputs);

@@ -66,7 +66,7 @@ impl ChildSettler {
     }
 
     /// Discards the stored sums of replicas that no longer exist on this node.
-    pub(super) fn forget_removed(&mut self, replicas: &Replicas) {
+    pub(super) fn discard_removed(&mut self, replicas: &Replicas) {
         self.0.retain(|replica, _| replicas.shard_of(*replica).is_some());
     }
 }

@@ -6,7 +6,7 @@ use crate::turn::message::{Lane, MAIN_LANE_BYTES_MAX};
 const LONG: usize = MAIN_LANE_BYTES_MAX + 1;
 
 fn start_put(cluster: &mut Cluster, name: &str, value_bytes: usize) -> RequestId {
-    let (shard, leader) = cluster.place(&key(name));
+    let (shard, leader) = cluster.shard_and_leader(&key(name));
     let request = cluster.ask(leader, shard, put(write(name, &"v".repeat(value_bytes)), Durability::Sync));
     cluster.settle();
     request
@@ -31,7 +31,7 @@ fn delayed_entries(cluster: &Cluster, node: NodeId) -> Vec<u64> {
 #[test]
 fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let follower = NodeId(leader.0 % 3 + 1);
     let last = |cluster: &Cluster, node| cluster.nodes[&node].shard_status(shard).unwrap().last_index.0;
     let first = last(&cluster, leader) + 1;
@@ -62,9 +62,10 @@ fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
 #[test]
 fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_long_append() {
     let mut cluster = Cluster::start(3, 6, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let is_neighbour = |(other, node)| other != shard && node == leader;
-    let neighbour = (0..100).map(|name| name.to_string()).find(|name| is_neighbour(cluster.place(&key(name)))).unwrap();
+    let neighbour =
+        (0..100).map(|name| name.to_string()).find(|name| is_neighbour(cluster.shard_and_leader(&key(name)))).unwrap();
 
     block_bulk_lane(&mut cluster);
     let long = start_put(&mut cluster, "a", LONG);

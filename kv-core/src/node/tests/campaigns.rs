@@ -11,7 +11,7 @@ fn role(cluster: &Cluster, node: NodeId, shard: ShardId) -> Role {
 /// followers.
 fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     let mut cluster = Cluster::bootstrap(None, 5, 1, 5, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
     let slow = followers[slow];
     let rival = followers[rival];

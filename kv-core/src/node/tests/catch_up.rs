@@ -9,7 +9,7 @@ fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_committed_wit
     let away = NodeId(3);
     let mut cluster = Cluster::start_without(Some(away), 3, 1, &settings);
     cluster.hooks.waits_for_inputs = true;
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     for round in 0..60 {
         cluster.answer(leader, shard, put(write("a", &round.to_string()), Durability::Sync)).unwrap();
     }
@@ -37,7 +37,7 @@ fn a_node_that_was_cut_off_for_a_while_lags_until_it_has_applied_what_it_missed(
     let settings = Settings { apply_bytes_max: 1, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
     cluster.hooks.waits_for_inputs = true;
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let away = NodeId(leader.0 % 3 + 1);
     assert_eq!(cluster.nodes[&away].lagging_shard(), None);
     cluster.hooks.silent = Some(away);

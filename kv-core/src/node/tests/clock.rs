@@ -7,7 +7,7 @@ use crate::points::{self, Point};
 #[test]
 fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap();
     let follower = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     let bounded = || get("a", Consistency::Bounded { age_micros_max: 1_000_000 });
@@ -31,7 +31,7 @@ fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
 #[test]
 fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     // Isolate the leader, so that nothing can commit.
     cluster.hooks.silent = Some(leader);
     let early = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));
@@ -47,7 +47,7 @@ fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
 #[test]
 fn a_request_whose_deadline_has_passed_is_not_looked_at() {
     let mut cluster = Cluster::start(1, 1, &Settings::default());
-    let (shard, node) = cluster.place(&key("a"));
+    let (shard, node) = cluster.shard_and_leader(&key("a"));
     let _before = points::take();
     let id = cluster.ask(node, shard, put(write("a", "late"), Durability::Sync));
     // The server would reject an expired request earlier, but here it is passed to the node.

@@ -122,7 +122,7 @@ impl Hooks for TestHooks {
         if [from, to].map(Some).contains(&self.silent) || [[from, to], [to, from]].map(Some).contains(&self.cut) {
             return;
         }
-        if Some(to) == self.ignores_timeout_now && tells_to_campaign(&message) {
+        if Some(to) == self.ignores_timeout_now && is_timeout_now(&message) {
             self.told_to_campaign.push(now);
         } else if self.delays.as_ref().is_some_and(|delays| delays(to, &message)) {
             self.delayed.push((to, Input::Peer { from, message }));
@@ -272,13 +272,13 @@ impl Cluster {
         leaders[0]
     }
 
-    pub(super) fn place(&self, key: &Key) -> (ShardId, NodeId) {
+    pub(super) fn shard_and_leader(&self, key: &Key) -> (ShardId, NodeId) {
         let shard =
             self.nodes[&NodeId(1)].environment.map.row_at(crate::model::ring::position(key.as_bytes())).unwrap().shard;
         (shard, self.leader(shard))
     }
 }
 
-fn tells_to_campaign(message: &PeerMessage) -> bool {
+fn is_timeout_now(message: &PeerMessage) -> bool {
     matches!(message, PeerMessage::Raft { message, .. } if message.kind == RaftMessageKind::TimeoutNow)
 }

@@ -16,7 +16,7 @@ fn conflict_details(answer: &Result<Answer, Error>) -> (Option<Revision>, Option
 #[test]
 fn a_conflict_brings_the_entry_to_who_asked_for_the_previous_one() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, put(write("a", "theirs"), Durability::Sync)).unwrap();
     let held = Entry { revision: Revision(1), value: Value::new("theirs").unwrap() };
     assert_eq!(
@@ -32,7 +32,7 @@ fn a_conflict_brings_the_entry_to_who_asked_for_the_previous_one() {
 #[test]
 fn what_a_conflict_met_is_told_as_long_as_it_is_there_and_nothing_else_in_its_place() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None)).unwrap();
     cluster.answer(leader, shard, put(write("a", "theirs"), Durability::Sync)).unwrap();
     let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };

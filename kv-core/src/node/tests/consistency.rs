@@ -14,10 +14,10 @@ const OTHER: Digest = Digest(77);
 
 /// Starts a three-node cluster whose first shard has a confirmed checkpoint. Returns the cluster, the shard and its
 /// leader.
-fn marked() -> (Cluster, ShardId, NodeId) {
+fn cluster_with_checkpoint() -> (Cluster, ShardId, NodeId) {
     let settings = Settings { checkpoint_ticks: 10, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap();
     cluster.run_ticks(30);
     for node in cluster.nodes.values() {
@@ -53,7 +53,7 @@ fn outcome(cluster: &Cluster, id: RequestId) -> (ErrorKind, Outcome) {
 
 #[test]
 fn whoever_waits_is_answered_when_the_state_goes() {
-    let (mut cluster, shard, leader) = marked();
+    let (mut cluster, shard, leader) = cluster_with_checkpoint();
     // Advance the state past the newest checkpoint mark.
     cluster.ask(leader, shard, put(write("a", "1b"), Durability::Sync));
     cluster.settle();
@@ -114,7 +114,7 @@ fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> 
 
 #[test]
 fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees() {
-    let (mut cluster, shard, leader) = marked();
+    let (mut cluster, shard, leader) = cluster_with_checkpoint();
     let [one, two] = others(leader);
     let applied = cluster.nodes[&leader].shard_status(shard).unwrap().applied;
     let index = LogIndex(applied.0 + 1);
@@ -150,7 +150,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
 
 #[test]
 fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
-    let (mut cluster, shard, leader) = marked();
+    let (mut cluster, shard, leader) = cluster_with_checkpoint();
     let [one, _] = others(leader);
     let mark = |index: u64| MarkDigest { index: LogIndex(index), digest: OTHER };
     let too_many = (1..=REPORTED_MARKS_MAX as u64 + 1).map(mark).collect();
@@ -165,7 +165,7 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
 
 #[test]
 fn however_often_marks_are_asked_for_they_come_no_more_often() {
-    let (mut cluster, shard, leader) = marked();
+    let (mut cluster, shard, leader) = cluster_with_checkpoint();
     let [one, _] = others(leader);
     let before = cluster.hooks.checkpoints;
     for _ in 0..100 {
@@ -180,7 +180,7 @@ fn however_often_marks_are_asked_for_they_come_no_more_often() {
 fn the_only_voter_with_a_state_confirms_it_once_the_other_keeps_asking_for_one() {
     let settings = Settings { checkpoint_ticks: 10, ..Settings::default() };
     let mut cluster = Cluster::bootstrap(None, 2, 1, 2, &settings);
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let other = NodeId(3 - leader.0);
     // Mimic a replica without state, which accepts entries but reports no checkpoints.
     cluster.delay(move |to, message| to == leader && matches!(message, PeerMessage::Marks { .. }));

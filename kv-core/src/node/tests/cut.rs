@@ -7,7 +7,7 @@ use crate::points::{self, Point};
 #[test]
 fn the_commands_of_a_turn_are_cut_into_entries_of_at_most_a_mebibyte() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let before = cluster.nodes[&leader].shard_status(shard).unwrap().last_index;
     let large = "x".repeat(600_000);
     let _before = points::take();
@@ -24,7 +24,7 @@ fn the_commands_of_a_turn_are_cut_into_entries_of_at_most_a_mebibyte() {
 #[test]
 fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
     let mut cluster = Cluster::start(1, 1, &Settings { apply_bytes_max: 1, ..Settings::default() });
-    let (shard, node) = cluster.place(&key("a"));
+    let (shard, node) = cluster.shard_and_leader(&key("a"));
     cluster.nodes.get_mut(&node).unwrap().watch_applied();
     let turn = |cluster: &mut Cluster| {
         let mut inputs = std::mem::take(cluster.inputs.get_mut(&node).unwrap());
@@ -67,7 +67,7 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
 #[test]
 fn a_turn_reads_a_bounded_part_of_what_is_asked_for() {
     let mut cluster = Cluster::start(1, 1, &Settings { answer_bytes_max: 1_000, ..Settings::default() });
-    let (shard, node) = cluster.place(&key("a"));
+    let (shard, node) = cluster.shard_and_leader(&key("a"));
     cluster.answer(node, shard, put(write("a", &"x".repeat(600)), Durability::Sync)).unwrap();
     let ask = |cluster: &mut Cluster| {
         let asked: Vec<_> = (0..5).map(|_| cluster.ask(node, shard, get("a", Consistency::Linearizable))).collect();

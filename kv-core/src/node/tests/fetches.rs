@@ -8,7 +8,7 @@ use crate::turn::io::TURN_WAITS_MAX;
 /// the cache.
 fn cold(settings: Settings) -> (Cluster, ShardId, NodeId) {
     let mut cluster = Cluster::start(1, 1, &Settings { active_bytes_max: 4_000, ..settings });
-    let (shard, node) = cluster.place(&key("0"));
+    let (shard, node) = cluster.shard_and_leader(&key("0"));
     for number in 0..10 {
         cluster.answer(node, shard, put(write(&number.to_string(), "old"), Durability::Sync)).unwrap();
     }

@@ -10,7 +10,7 @@ fn delete(name: &str) -> Write {
 }
 
 /// Reports `bytes` of free disk space to every node.
-fn free(cluster: &mut Cluster, bytes: u64) {
+fn report_free_space(cluster: &mut Cluster, bytes: u64) {
     cluster.inputs.values_mut().for_each(|inputs| inputs.push(Input::DiskFree { bytes }));
     cluster.settle();
 }
@@ -37,7 +37,7 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
     let delete = |session| Operation::Write { write: Write { session, ..delete("a") }, durability: None };
     ask(&mut cluster, &put).unwrap();
 
-    free(&mut cluster, reserve - 1);
+    report_free_space(&mut cluster, reserve - 1);
     assert!(is_refused(ask(&mut cluster, &put)));
     let Ok(Answer::SessionOpened(session)) = ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY, None)) else {
         panic!("a delete may need a session")
@@ -46,14 +46,14 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
     ask(&mut cluster, &delete(Some(stamp))).unwrap();
     ask(&mut cluster, &delete(None)).unwrap();
 
-    free(&mut cluster, reserve / 2 - 1);
+    report_free_space(&mut cluster, reserve / 2 - 1);
     assert!(is_refused(ask(&mut cluster, &delete(None))));
     assert!(is_refused(ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY, None))));
 
     // The memtables' contents also need disk space, on top of the reserve.
-    free(&mut cluster, reserve);
+    report_free_space(&mut cluster, reserve);
     assert!(is_refused(ask(&mut cluster, &put)));
-    free(&mut cluster, reserve + 10_000_000);
+    report_free_space(&mut cluster, reserve + 10_000_000);
     ask(&mut cluster, &put).unwrap();
 }
 
@@ -67,7 +67,7 @@ fn a_node_reports_half_of_its_free_space_as_usable_unless_a_compaction_needs_mor
     let mut usable_space_beside = |merge_bytes: u64| {
         cluster
             .push_input(node, Input::Checkpoint(Box::new(CheckpointEvent::CompactionHeadroom { bytes: merge_bytes })));
-        free(&mut cluster, Settings::default().disk_reserve_bytes + 1_000 * MIB);
+        report_free_space(&mut cluster, Settings::default().disk_reserve_bytes + 1_000 * MIB);
         cluster.nodes[&node].status().usable_free_bytes
     };
     assert_eq!(usable_space_beside(300 * MIB), 500 * MIB, "the other half has room for this merge");

@@ -13,7 +13,7 @@ struct LeaseFixture {
 impl LeaseFixture {
     fn at_first_level(settings: &Settings) -> Self {
         let cluster = Cluster::start(3, 1, settings);
-        let (shard, leader) = cluster.place(&key("a"));
+        let (shard, leader) = cluster.shard_and_leader(&key("a"));
         Self { cluster, shard, leader }
     }
 

@@ -35,12 +35,12 @@ impl Fixture {
     fn new(settings: &Settings) -> Self {
         let mut cluster = Cluster::start(3, 2, settings);
         cluster.raise_level();
-        let (primary, coordinator) = cluster.place(&key("home"));
+        let (primary, coordinator) = cluster.shard_and_leader(&key("home"));
         let names = (0..100).map(|number| format!("k{number}"));
-        let mut names = names.filter(|name| cluster.place(&key(name)).0 != primary);
+        let mut names = names.filter(|name| cluster.shard_and_leader(&key(name)).0 != primary);
         let locked = names.next().unwrap();
         let free = names.next().unwrap();
-        let (shard, leader) = cluster.place(&key(&locked));
+        let (shard, leader) = cluster.shard_and_leader(&key(&locked));
         assert_ne!(leader, coordinator, "steps must cross the network");
         let follower = *cluster.nodes.keys().find(|node| ![leader, coordinator].contains(node)).unwrap();
         let mut fixture = Self { cluster, primary, coordinator, shard, leader, follower, locked, free };
@@ -135,7 +135,7 @@ fn frees_locks(_to: NodeId, message: &PeerMessage) -> bool {
     matches!(message, PeerMessage::Step { step, .. } if matches!(**step, Step::Finish(_) | Step::Resolve(_)))
 }
 
-fn for_millis(name: &str, millis: u64) -> Write {
+fn put_with_ttl(name: &str, millis: u64) -> Write {
     let action = Action::PutWithTtl(Value::new("mortal").unwrap(), Ttl::from_millis(millis).unwrap());
     Write { action, ..write(name, "") }
 }
@@ -178,8 +178,8 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
 #[test]
 fn a_locked_key_that_is_due_holds_up_no_other_and_costs_no_entries() {
     let mut fixture = Fixture::new(&Settings::default());
-    fixture.write(for_millis(&fixture.locked, 100));
-    fixture.write(for_millis(&fixture.free, 300));
+    fixture.write(put_with_ttl(&fixture.locked, 100));
+    fixture.write(put_with_ttl(&fixture.free, 300));
     fixture.lock(None);
     fixture.cluster.run_ticks(10);
     assert_eq!(fixture.read(fixture.free.clone()), None);
@@ -195,7 +195,7 @@ fn a_locked_key_that_is_due_holds_up_no_other_and_costs_no_entries() {
 #[test]
 fn a_key_that_fell_due_under_a_lock_expires_before_the_next_transaction_gets_it() {
     let mut fixture = Fixture::new(&Settings::default());
-    fixture.write(for_millis(&fixture.locked, 100));
+    fixture.write(put_with_ttl(&fixture.locked, 100));
     fixture.lock(None);
     fixture.cluster.run_ticks(5);
     fixture.unlock();

@@ -8,7 +8,7 @@ const KIB: usize = 1024;
 /// Writes a value of `value_bytes` bytes to a key in `shard`.
 fn fill(cluster: &mut Cluster, shard: ShardId, value_bytes: usize) {
     let mut names = (0..1_000).map(|number| format!("k{number}"));
-    let name = names.find(|name| cluster.place(&key(name)).0 == shard).unwrap();
+    let name = names.find(|name| cluster.shard_and_leader(&key(name)).0 == shard).unwrap();
     cluster.answer(NODE, shard, put(write(&name, &"v".repeat(value_bytes)), Durability::Sync)).unwrap();
 }
 

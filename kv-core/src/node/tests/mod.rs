@@ -105,7 +105,7 @@ fn preferred_leaders_lead_from_the_start_and_the_map_knows_all_addresses() {
 #[test]
 fn a_write_is_read_at_the_leader_and_at_followers() {
     let mut cluster = Cluster::start(3, 4, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let written = cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap();
     let Answer::Written { revision, previous: Previous::NotAsked, token: Some(token) } = written else {
         panic!("{written:?}")
@@ -126,7 +126,7 @@ fn a_write_is_read_at_the_leader_and_at_followers() {
 #[test]
 fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_committed() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let id = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let mut inputs = std::mem::take(cluster.inputs.get_mut(&leader).unwrap());
@@ -150,7 +150,7 @@ fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_committed(
 #[test]
 fn another_user_neither_reads_nor_changes_a_session() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, Operation::OpenSession(UserId(7), None)).unwrap();
     let mut send = |user, number, durability| {
         let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(number), floor: Sequence(number), user };
@@ -168,7 +168,7 @@ fn another_user_neither_reads_nor_changes_a_session() {
 #[test]
 fn a_write_sent_twice_in_a_session_runs_once() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let opened = cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None));
     assert_eq!(opened, Ok(Answer::SessionOpened(SessionId(1))));
     let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
@@ -222,7 +222,7 @@ fn leadership_is_transferred_on_request_and_comes_back_to_the_preferred_leader()
 fn checkpoints_free_the_log_and_the_tables() {
     let settings = Settings { active_bytes_max: 4_000, kept_bytes_max: 2_000, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     for round in 0..40 {
         let name = format!("k{}", round % 7);
         cluster.answer(leader, shard, put(write(&name, &"v".repeat(200)), Durability::Sync)).unwrap();
@@ -242,7 +242,7 @@ fn checkpoints_free_the_log_and_the_tables() {
 fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
     let settings = Settings { active_bytes_max: 4_000, kept_bytes_max: 2_000, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let silent = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     let seen = |cluster: &Cluster| {
         let status = cluster.nodes[&leader].shard_status(shard).unwrap();
@@ -286,7 +286,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
 #[test]
 fn what_can_not_be_served_is_refused_with_the_reason() {
     let mut cluster = Cluster::start(3, 2, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let other = if shard == ShardId(1) { ShardId(2) } else { ShardId(1) };
     let wrong = cluster.leader(other);
     let refused = cluster.answer(wrong, other, put(write("a", "1"), Durability::Sync)).unwrap_err();
@@ -305,7 +305,7 @@ fn what_can_not_be_served_is_refused_with_the_reason() {
 #[test]
 fn requests_queued_during_a_leader_transfer_are_bounded_in_bytes() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let silent = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     cluster.hooks.silent = Some(silent);
     cluster.ask(leader, shard, Operation::TransferLeader { to: silent });

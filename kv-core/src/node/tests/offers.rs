@@ -63,7 +63,7 @@ fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, index: LogIndex, term: T
 }
 
 /// Runs one event loop turn on `node` with the given input, and returns the outputs.
-fn take(cluster: &mut Cluster, node: NodeId, input: Input) -> Vec<Output> {
+fn run_turn(cluster: &mut Cluster, node: NodeId, input: Input) -> Vec<Output> {
     let mut inputs = vec![input];
     let mut outputs = Vec::new();
     cluster.now = cluster.now.plus_micros(10);
@@ -79,7 +79,7 @@ fn stages(outputs: &[Output]) -> bool {
 
 /// Returns whether `outputs` notify the sender that its snapshot stream ended, successfully if `well` is set and
 /// unsuccessfully otherwise.
-fn ends(outputs: &[Output], well: bool) -> bool {
+fn ends_stream(outputs: &[Output], well: bool) -> bool {
     outputs.iter().any(|output| {
         let Output::Send { message: PeerMessage::SnapshotEnd { complete, .. }, .. } = output else { return false };
         *complete == well
@@ -98,8 +98,8 @@ fn a_snapshot_of_what_is_here_is_answered_without_its_files() {
     let (mut cluster, leader, follower) = cluster();
     let here = status(&cluster, follower);
     let offer = offer(&cluster, leader, follower, here.commit, here.last_term, here.term);
-    let outputs = take(&mut cluster, follower, offer);
-    assert!(ends(&outputs, true), "{outputs:?}");
+    let outputs = run_turn(&mut cluster, follower, offer);
+    assert!(ends_stream(&outputs, true), "{outputs:?}");
     assert!(!stages(&outputs), "{outputs:?}");
     assert!(quarantined(&outputs).is_none(), "{outputs:?}");
 }
@@ -112,9 +112,9 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
         let at = LogIndex(here.commit.0 - below);
         // Raft would let the snapshot at the commit index replace entries that are already committed and applied.
         let offer = offer(&cluster, leader, follower, at, Term(here.last_term.0 + 1), Term(here.term.0 + 1));
-        let outputs = take(&mut cluster, follower, offer);
+        let outputs = run_turn(&mut cluster, follower, offer);
         assert!(quarantined(&outputs).is_some_and(|reason| reason.contains("committed here")), "{outputs:?}");
-        assert!(ends(&outputs, false), "{outputs:?}");
+        assert!(ends_stream(&outputs, false), "{outputs:?}");
         assert!(!stages(&outputs), "{outputs:?}");
         assert_eq!(status(&cluster, follower).commit, here.commit);
     }
@@ -129,7 +129,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     let offer = offer(&cluster, leader, follower, index, term, term);
     let Input::Peer { message: PeerMessage::SnapshotOffer { manifest, .. }, .. } = &offer else { unreachable!() };
     let staging = manifest.staging();
-    let outputs = take(&mut cluster, follower, offer);
+    let outputs = run_turn(&mut cluster, follower, offer);
     assert!(stages(&outputs), "{outputs:?}");
 
     // Meanwhile, an entry from a different term is committed at that index.
@@ -144,7 +144,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
 
     let replica = after.replica;
     let staged = CheckpointEvent::Staged { replica, staging, missing: Vec::new() };
-    let outputs = take(&mut cluster, follower, Input::Checkpoint(Box::new(staged)));
+    let outputs = run_turn(&mut cluster, follower, Input::Checkpoint(Box::new(staged)));
     assert!(
         outputs
             .iter()
@@ -153,7 +153,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     );
     let header = StateHeader { index, term, ..header };
     let verified = CheckpointEvent::Verified { replica, staging, header };
-    let outputs = take(&mut cluster, follower, Input::Checkpoint(Box::new(verified)));
+    let outputs = run_turn(&mut cluster, follower, Input::Checkpoint(Box::new(verified)));
     assert!(quarantined(&outputs).is_some(), "{outputs:?}");
-    assert!(ends(&outputs, false), "{outputs:?}");
+    assert!(ends_stream(&outputs, false), "{outputs:?}");
 }

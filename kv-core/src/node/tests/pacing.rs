@@ -13,7 +13,7 @@ fn with_a_slow_disk(shards: u32, settings: &Settings) -> Cluster {
 
 fn put_a_new_key(cluster: &mut Cluster) -> RequestId {
     let name = format!("k{}", cluster.hooks.next);
-    let (shard, _) = cluster.place(&key(&name));
+    let (shard, _) = cluster.shard_and_leader(&key(&name));
     cluster.ask(NODE, shard, put(write(&name, &"v".repeat(4 * KIB)), Durability::Sync))
 }
 
@@ -95,15 +95,15 @@ fn no_write_waits_on_a_full_disk_or_before_a_stop() {
     }
 }
 
-fn put_a_long_value(cluster: &mut Cluster) -> RequestId {
+fn put_a_large_value(cluster: &mut Cluster) -> RequestId {
     cluster.ask(NODE, ShardId(1), put(write("long", &"v".repeat(32 * KIB)), Durability::Sync))
 }
 
 /// Starts a node whose checkpoints never finish, and fills its Raft log until it accepts no more large writes.
-fn node_full_of_long_values() -> Cluster {
+fn node_full_of_large_values() -> Cluster {
     let mut cluster = with_a_slow_disk(1, &Settings { kept_bytes_max: 256 * KIB, ..Settings::default() });
     for _ in 0..30 {
-        put_a_long_value(&mut cluster);
+        put_a_large_value(&mut cluster);
         cluster.run_ticks(1);
     }
     cluster.run_ticks(8);
@@ -113,9 +113,9 @@ fn node_full_of_long_values() -> Cluster {
 
 #[test]
 fn a_short_write_overtakes_long_ones_of_which_the_newest_are_refused() {
-    let mut cluster = node_full_of_long_values();
+    let mut cluster = node_full_of_large_values();
     cluster.nodes.get_mut(&NODE).unwrap().environment.settings.uncommitted_bytes_max = 200 * KIB;
-    let long: Vec<_> = (0..5).map(|_| put_a_long_value(&mut cluster)).collect();
+    let long: Vec<_> = (0..5).map(|_| put_a_large_value(&mut cluster)).collect();
     let short = put_a_new_key(&mut cluster);
     cluster.settle();
 
@@ -131,14 +131,14 @@ fn a_short_write_overtakes_long_ones_of_which_the_newest_are_refused() {
 
 #[test]
 fn large_writes_get_as_much_of_the_remaining_budget_as_small_ones() {
-    let mut cluster = node_full_of_long_values();
+    let mut cluster = node_full_of_large_values();
     for _ in 0..8 {
         put_a_new_key(&mut cluster);
         cluster.run_ticks(1);
     }
 
-    let first = put_a_long_value(&mut cluster);
-    let second = put_a_long_value(&mut cluster);
+    let first = put_a_large_value(&mut cluster);
+    let second = put_a_large_value(&mut cluster);
     cluster.run_ticks(10);
     assert!(cluster.hooks.replies[&first].is_ok());
     assert!(cluster.hooks.replies[&second].is_err());
@@ -147,7 +147,7 @@ fn large_writes_get_as_much_of_the_remaining_budget_as_small_ones() {
 #[test]
 fn beside_long_writes_short_ones_pass_the_bound_of_the_logs_by_an_eighth_and_no_more() {
     let mut cluster = with_a_slow_disk(1, &Settings { kept_node_bytes_max: 128 * KIB, ..Settings::default() });
-    put_a_long_value(&mut cluster);
+    put_a_large_value(&mut cluster);
     for _ in 0..60 {
         put_a_new_key(&mut cluster);
         cluster.run_ticks(1);

@@ -16,9 +16,9 @@ struct Fixture {
     stranger: NodeId,
 }
 
-fn place(settings: &Settings) -> Fixture {
+fn start_cluster(settings: &Settings) -> Fixture {
     let cluster = Cluster::start(5, 4, settings);
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let (members, strangers): (Vec<NodeId>, Vec<NodeId>) =
         cluster.nodes.keys().copied().partition(|node| cluster.nodes[node].shard_status(shard).is_some());
     let followers: Vec<_> = members.into_iter().filter(|node| *node != leader).collect();
@@ -73,7 +73,7 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
 
 #[test]
 fn only_the_leader_that_was_asked_confirms_how_new_a_state_is() {
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
     let leader = place.leader;
@@ -95,7 +95,7 @@ fn only_the_leader_that_was_asked_confirms_how_new_a_state_is() {
 
 #[test]
 fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let [follower, _] = place.followers;
     let (read, probe) = place.ask(follower);
     let message = PeerMessage::ReadProbeAnswer { shard: place.shard, probe, index: None };
@@ -112,7 +112,7 @@ fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
 
 #[test]
 fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_confirmation() {
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let shard = place.shard;
     let leader = place.leader;
     let [follower, _] = place.followers;
@@ -142,7 +142,7 @@ fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_confirm
 
 #[test]
 fn a_leader_answers_bounded_reads_locally_until_its_confirmation_is_too_old() {
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let shard = place.shard;
     let leader = place.leader;
 
@@ -165,7 +165,7 @@ fn a_leader_answers_bounded_reads_locally_until_its_confirmation_is_too_old() {
 
 #[test]
 fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
     let message = place.answer(probe, 1_000_000);
@@ -180,7 +180,7 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
 
 #[test]
 fn who_does_not_hold_the_shard_is_told_no_index() {
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let leader = place.leader;
     let shard = place.shard;
     let outputs = place.deliver(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7, is_watched: false });
@@ -190,7 +190,7 @@ fn who_does_not_hold_the_shard_is_told_no_index() {
 
 #[test]
 fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
-    let mut place = place(&Settings { waiting_requests_max: 4, ..Settings::default() });
+    let mut place = start_cluster(&Settings { waiting_requests_max: 4, ..Settings::default() });
     let leader = place.leader;
     let shard = place.shard;
     let from = place.followers[0];
@@ -225,7 +225,7 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
         model::{level::Level, shard_map::ReplicaPlace, types::MapVersion},
         turn::message::Heartbeat,
     };
-    let mut place = place(&Settings::default());
+    let mut place = start_cluster(&Settings::default());
     let follower = place.followers[0];
     let shard = place.shard;
     let stranger = place.stranger;
@@ -265,7 +265,7 @@ fn marks_come_under_load() {
     for writes in [1, 40] {
         let settings = Settings { checkpoint_ticks: 20, ..Settings::default() };
         let mut cluster = Cluster::start(3, 1, &settings);
-        let (shard, leader) = cluster.place(&key("a"));
+        let (shard, leader) = cluster.shard_and_leader(&key("a"));
         cluster.run_ticks(60);
         let before = cluster.hooks.checkpoints;
         for _ in 0..400 {

@@ -21,7 +21,7 @@ fn deliver(cluster: &mut Cluster, node: NodeId, from: NodeId, message: PeerMessa
     turn(cluster, node)
 }
 
-fn asked(outputs: &[Output]) -> Vec<SentRound> {
+fn sent_rounds(outputs: &[Output]) -> Vec<SentRound> {
     let sent = outputs.iter().filter_map(|output| match output {
         Output::Send { to, message: PeerMessage::LeadershipAsk { round, leaderships } } => {
             Some((*to, *round, leaderships.clone()))
@@ -49,11 +49,11 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
 /// confirmation requests.
 fn begin() -> (Cluster, ShardId, NodeId, RequestId, Vec<SentRound>) {
     let mut cluster = Cluster::start(5, 4, &Settings::default());
-    let (shard, leader) = cluster.place(&key("a"));
+    let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let outputs = turn(&mut cluster, leader);
     assert!(!answers(&outputs, read), "nobody has answered yet");
-    let asked = asked(&outputs);
+    let asked = sent_rounds(&outputs);
     (cluster, shard, leader, read, asked)
 }
 
@@ -69,7 +69,7 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
 
     let key_of = |shard: ShardId| {
         let names = (0..).map(|number| format!("key{number}"));
-        names.into_iter().find(|name| cluster.place(&key(name)).0 == shard).unwrap()
+        names.into_iter().find(|name| cluster.shard_and_leader(&key(name)).0 == shard).unwrap()
     };
     let names: Vec<String> = led.iter().map(|shard| key_of(*shard)).collect();
     let reads: Vec<RequestId> = std::iter::zip(&led, &names)
@@ -78,7 +78,7 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
 
     let outputs = turn(&mut cluster, leader);
     assert!(!outputs.iter().any(|output| matches!(output, Output::LogBatch(_))));
-    let asked = asked(&outputs);
+    let asked = sent_rounds(&outputs);
     let others: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
     assert_eq!(asked.iter().map(|(to, ..)| *to).collect::<Vec<_>>(), others);
     for (_, _, claimed) in &asked {
@@ -99,7 +99,7 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
     let (mut cluster, shard, leader, first, asked_first) = begin();
     let (peer, round, _) = asked_first[0];
     let second = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
-    let later = asked(&turn(&mut cluster, leader))[0].1;
+    let later = sent_rounds(&turn(&mut cluster, leader))[0].1;
     assert_eq!((later.run, later.number), (round.run, round.number + 1));
 
     let answer = |round| PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 };
@@ -110,7 +110,7 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
     let outputs = deliver(&mut cluster, leader, peer, answer(round));
     assert!(outputs.is_empty(), "{outputs:?}");
     let third = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
-    let last = asked(&turn(&mut cluster, leader))[0].1;
+    let last = sent_rounds(&turn(&mut cluster, leader))[0].1;
     let outputs = deliver(&mut cluster, leader, peer, answer(last));
     assert!(answers(&outputs, second));
     assert!(answers(&outputs, third));

@@ -12,7 +12,7 @@ fn sessions_of_ended_clients_are_evicted_for_new_ones() {
     let settings = Settings { session_bounds, ..Settings::default() };
     let mut cluster = Cluster::start(3, 20, &settings);
     cluster.raise_level();
-    let (shard, _) = cluster.place(&key("a"));
+    let (shard, _) = cluster.shard_and_leader(&key("a"));
     let open = Operation::OpenSession(UserId::NOBODY, None);
     let Ok(Answer::SessionOpened(session)) = cluster.answer(cluster.leader(shard), shard, open.clone()) else {
         panic!("no session")

@@ -42,8 +42,8 @@ impl Fixture {
         cluster.raise_level();
         let coordinator = cluster.leader(META_SHARD);
         let mut names = (0..100).map(|number| format!("k{number}"));
-        let name = names.find(|name| cluster.place(&key(name)).1 != coordinator).unwrap();
-        let (shard, leader) = cluster.place(&key(&name));
+        let name = names.find(|name| cluster.shard_and_leader(&key(name)).1 != coordinator).unwrap();
+        let (shard, leader) = cluster.shard_and_leader(&key(&name));
 
         let mut fixture = Self { cluster, coordinator, name, shard, leader };
         fixture.put("old");
@@ -299,7 +299,7 @@ fn writes_that_outrun_the_disk_leave_pins_their_share_and_keep_to_the_budget() {
     let mut cluster = Cluster::start(1, 1, &Settings { tables_bytes_max: BUDGET_BYTES, ..Settings::default() });
     cluster.hooks.has_pins = true;
     cluster.raise_level();
-    let (shard, leader) = cluster.place(&key("k"));
+    let (shard, leader) = cluster.shard_and_leader(&key("k"));
     let mut fixture = Fixture { cluster, coordinator: leader, name: "k".to_owned(), shard, leader };
 
     fixture.put("old");

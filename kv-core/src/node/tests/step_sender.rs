@@ -25,11 +25,14 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
         let mut cluster = Cluster::bootstrap(None, 6, 6, 5, &Settings::default());
         cluster.raise_level();
         let keys: Vec<Key> = (0..40).map(|number| key(&format!("k{number}"))).collect();
-        let row = |key: &Key| cluster.nodes[&NodeId(1)].environment.map.row(cluster.place(key).0).unwrap().clone();
+        let row =
+            |key: &Key| cluster.nodes[&NodeId(1)].environment.map.row(cluster.shard_and_leader(key).0).unwrap().clone();
         let mut pairs = keys.iter().flat_map(|primary| keys.iter().map(move |other| [primary.clone(), other.clone()]));
-        let keys = pairs.find(|[primary, other]| row(other).replica_on(cluster.place(primary).1).is_none()).unwrap();
-        let (primary, coordinator) = cluster.place(&keys[0]);
-        let (shard, leader) = cluster.place(&keys[1]);
+        let keys = pairs
+            .find(|[primary, other]| row(other).replica_on(cluster.shard_and_leader(primary).1).is_none())
+            .unwrap();
+        let (primary, coordinator) = cluster.shard_and_leader(&keys[0]);
+        let (shard, leader) = cluster.shard_and_leader(&keys[1]);
         let row = row(&keys[1]);
         cluster.answer(leader, shard, Operation::TransferLeader { to: row.replicas[led].node }).unwrap();
         assert!(commits(&mut cluster, primary, coordinator, &keys));
@@ -45,15 +48,19 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
 fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_node() {
     let mut cluster = Cluster::start(3, 12, &Settings::default());
     cluster.raise_level();
-    let led_by = |node| (0..200).map(|number| key(&format!("k{number}"))).find(|key| cluster.place(key).1 == node);
+    let led_by =
+        |node| (0..200).map(|number| key(&format!("k{number}"))).find(|key| cluster.shard_and_leader(key).1 == node);
     let (one, other) = (NodeId(1), NodeId(2));
     let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
-    let (primary, coordinator) = cluster.place(&keys[0]);
+    let (primary, coordinator) = cluster.shard_and_leader(&keys[0]);
     cluster.hooks.cut = Some([one, other]);
     for (node, peer) in [(one, other), (other, one)] {
         cluster.push_input(node, Input::Contact { peer, level: None });
     }
     cluster.run_ticks(100);
-    assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), ((primary, coordinator), other));
+    assert_eq!(
+        (cluster.shard_and_leader(&keys[0]), cluster.shard_and_leader(&keys[1]).1),
+        ((primary, coordinator), other)
+    );
     assert!((0..3).all(|_| commits(&mut cluster, primary, coordinator, &keys)));
 }

@@ -67,7 +67,7 @@ fn a_follower_that_stops_does_not_campaign_when_its_leader_is_gone() {
     assert_eq!(status.role, Role::Leader, "the one that stays is elected, with the vote of the one that stops");
 }
 
-fn stand_aside(cluster: &mut Cluster, nodes: &[NodeId], stands_aside: bool) {
+fn decline_leadership(cluster: &mut Cluster, nodes: &[NodeId], stands_aside: bool) {
     for node in nodes {
         cluster.inputs.get_mut(node).unwrap().push(Input::DeclineLeadership(stands_aside));
     }
@@ -81,12 +81,12 @@ fn a_node_that_stands_aside_gives_its_shards_away_and_takes_them_back_afterwards
     let shard = ShardId(1);
     cluster.run_ticks(100);
     let preferred = cluster.leader(shard);
-    stand_aside(&mut cluster, &[preferred], true);
+    decline_leadership(&mut cluster, &[preferred], true);
     for _ in 0..100 {
         cluster.run_ticks(2);
         assert_ne!(cluster.leader(shard), preferred);
     }
-    stand_aside(&mut cluster, &[preferred], false);
+    decline_leadership(&mut cluster, &[preferred], false);
     cluster.run_ticks(100);
     assert_eq!(cluster.leader(shard), preferred);
 }
@@ -97,14 +97,14 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
     let shard = ShardId(1);
     let leader = cluster.leader(shard);
     let nodes = Vec::from_iter(cluster.nodes.keys().copied());
-    stand_aside(&mut cluster, &nodes, true);
+    decline_leadership(&mut cluster, &nodes, true);
     cluster.run_ticks(50);
     assert!(cluster.answer(leader, shard, put(write("k", "v"), Durability::Sync)).is_ok());
     // With this cluster's seeds, nodes 2 and 3 get the same election timeouts, and would split every vote below if both
     // campaigned.
     let back = NodeId(2);
     assert_ne!(leader, back);
-    stand_aside(&mut cluster, &[back], false);
+    decline_leadership(&mut cluster, &[back], false);
     cluster.run_ticks(250);
     assert_eq!(cluster.leader(shard), back);
     // If that node fails, the others still elect a leader.
@@ -118,7 +118,7 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
 fn an_only_voter_notes_the_shards_time_before_it_stops() {
     let mut cluster = Cluster::start(1, 1, &Settings::default());
     cluster.raise_level();
-    let (shard, node) = cluster.place(&key("a"));
+    let (shard, node) = cluster.shard_and_leader(&key("a"));
     let action = Action::PutWithTtl(Value::default(), crate::model::types::Ttl::from_millis(3_600_000).unwrap());
     cluster.answer(node, shard, put(Write { action, ..write("a", "") }, Durability::Sync)).unwrap();
     let noted = |cluster: &Cluster| cluster.nodes[&node].replicas.get(shard).unwrap().state().unwrap().time().0;

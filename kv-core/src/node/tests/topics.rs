@@ -31,7 +31,7 @@ impl Fixture {
         let mut cluster = Cluster::start(nodes, 1, &settings);
         let partition = Partition::new(&group(), 0).unwrap();
         cluster.raise_level();
-        let (shard, node) = cluster.place(partition.head());
+        let (shard, node) = cluster.shard_and_leader(partition.head());
         let head = Head { limits, groups: vec![group()], ..Head::default() };
         let create = Write {
             key: partition.head().clone(),
@@ -78,7 +78,7 @@ impl Fixture {
 
     /// Starts a subscriber's long poll and returns the number of messages in its immediate response, or `None` if the
     /// subscriber must read them itself.
-    fn brought(&mut self, topic_id: u64, offset: u64) -> Option<usize> {
+    fn inline_message_count(&mut self, topic_id: u64, offset: u64) -> Option<usize> {
         let wait = self.follow(topic_id, offset);
         match &self.cluster.hooks.replies[&wait] {
             Ok(Answer::Messages(messages)) => Some(messages.len()),
@@ -231,9 +231,9 @@ fn a_wait_brings_no_messages_across_a_gap_or_of_another_topic() {
     fixture.run(append(2));
     fixture.run(append(1));
 
-    let brought = [0, 1, 2, 4, u64::MAX].map(|offset| fixture.brought(0, offset));
+    let brought = [0, 1, 2, 4, u64::MAX].map(|offset| fixture.inline_message_count(0, offset));
     assert_eq!(brought, [None, Some(2), Some(1), None, None]);
-    assert_eq!(fixture.brought(7, 1), None);
+    assert_eq!(fixture.inline_message_count(7, 1), None);
 }
 
 #[test]
@@ -241,10 +241,10 @@ fn the_messages_of_a_wait_are_bounded_in_number_bytes_and_copies() {
     let mut fixture = Fixture::new(1, Limits::default(), Settings::default());
     fixture.run(append(128));
     fixture.run(append(1));
-    assert_eq!([0, 1].map(|offset| fixture.brought(0, offset)), [None, Some(128)]);
+    assert_eq!([0, 1].map(|offset| fixture.inline_message_count(0, offset)), [None, Some(128)]);
 
     let crowd = [(); 300].map(|()| fixture.follow(0, 129));
     fixture.run(TopicAction::Append(vec![Value::new(vec![0; 4_095]).unwrap()]));
     assert_eq!(fixture.woken(crowd), [true; 300]);
-    assert_eq!([128, 129].map(|offset| fixture.brought(0, offset)), [None, Some(1)]);
+    assert_eq!([128, 129].map(|offset| fixture.inline_message_count(0, offset)), [None, Some(1)]);
 }

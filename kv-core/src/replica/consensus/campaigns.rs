@@ -99,7 +99,7 @@ impl Consensus {
     pub(super) fn retry_eager_campaign(&mut self, cx: &Context<'_>) {
         // A replica starts out bound by a lease promise, which may last longer than all eager ticks. Only count them
         // once the promise has expired.
-        if self.campaigns.eager_ticks == 0 || (self.promise.binds(cx.steady) && self.raft.raft.leader_id == 0) {
+        if self.campaigns.eager_ticks == 0 || (self.promise.is_in_effect(cx.steady) && self.raft.raft.leader_id == 0) {
             return;
         }
 
@@ -132,7 +132,7 @@ impl Consensus {
             && !is_vote_fresh
             && !self.is_installing()
             && !self.leadership.is_stopping
-            && !self.promise.binds(steady)
+            && !self.promise.is_in_effect(steady)
     }
 }
 
@@ -192,7 +192,7 @@ impl Consensus {
 
     /// Returns whether a pre-vote request should be passed on to Raft. During a fast election, requests from
     /// lower-ranked replicas are dropped, and this replica withdraws in favour of higher-ranked ones.
-    pub(super) fn yields_to(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
+    pub(super) fn should_step_pre_vote(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
         // Raft rejects a request for an old term, and informs the sender of the current term.
         if request.term <= self.term() {
             return true;

@@ -115,7 +115,7 @@ impl Consensus {
         if self.stall.abstains(steady)
             || self.is_installing()
             || self.leadership.is_stopping
-            || self.promise.binds(steady)
+            || self.promise.is_in_effect(steady)
         {
             CampaignReadiness::Never
         } else if can_serve {
@@ -174,7 +174,7 @@ impl Consensus {
             point!(ElectionHeldByAPromise);
             return Ok(());
         }
-        if message.kind == RaftMessageKind::RequestPreVote && !self.yields_to(message, cx) {
+        if message.kind == RaftMessageKind::RequestPreVote && !self.should_step_pre_vote(message, cx) {
             return Ok(());
         }
 

@@ -416,7 +416,7 @@ mod tests {
     /// Runs a membership change plan until it completes or has to wait, and returns the resulting configuration and the
     /// steps taken. All replicas except `silent` are ready immediately, and the first responsive voter starts as the
     /// leader.
-    fn carry_out(mut configuration: Configuration, plan: &Plan, silent: &[u64]) -> (Configuration, Vec<String>) {
+    fn run_plan(mut configuration: Configuration, plan: &Plan, silent: &[u64]) -> (Configuration, Vec<String>) {
         let mut steps = Vec::new();
         let mut leader = *configuration.voters.iter().find(|voter| !silent.contains(&voter.0)).unwrap();
         loop {
@@ -441,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_dead_replica_is_replaced_by_a_new_one() {
-        let (after, steps) = carry_out(configuration(&[22, 23, 24], &[]), &plan(&[22, 24, 40]), &[23]);
+        let (after, steps) = run_plan(configuration(&[22, 23, 24], &[]), &plan(&[22, 24, 40]), &[23]);
         assert_eq!((after.voters, after.learners), (ids(&[22, 24, 40]), ids(&[])));
         assert_eq!(steps.len(), 4, "{steps:?}");
         assert!(after.nodes.keys().eq(ids(&[22, 24, 40]).iter()));
@@ -449,7 +449,7 @@ mod tests {
 
     #[test]
     fn a_departing_leader_transfers_leadership_first() {
-        let (after, steps) = carry_out(configuration(&[1], &[]), &plan(&[2, 3, 4]), &[]);
+        let (after, steps) = run_plan(configuration(&[1], &[]), &plan(&[2, 3, 4]), &[]);
         assert_eq!(after.voters, ids(&[2, 3, 4]));
         assert!(steps.contains(&"leader 2".to_owned()), "{steps:?}");
     }
@@ -465,10 +465,10 @@ mod tests {
     #[test]
     fn nothing_is_done_that_the_new_voters_could_not_bear() {
         // Two of the three planned voters are unresponsive.
-        let (after, _) = carry_out(configuration(&[1, 2, 3], &[]), &plan(&[1, 2, 4]), &[2, 4]);
+        let (after, _) = run_plan(configuration(&[1, 2, 3], &[]), &plan(&[1, 2, 4]), &[2, 4]);
         assert_eq!((after.voters, after.learners), (ids(&[1, 2, 3]), ids(&[4])));
         // A group of five with two unresponsive replicas shrinks to the remaining three.
-        let (after, _) = carry_out(configuration(&[1, 2, 3, 4, 5], &[]), &plan(&[1, 2, 3]), &[4, 5]);
+        let (after, _) = run_plan(configuration(&[1, 2, 3, 4, 5], &[]), &plan(&[1, 2, 3]), &[4, 5]);
         assert_eq!(after.voters, ids(&[1, 2, 3]));
     }
 
@@ -476,7 +476,7 @@ mod tests {
     fn a_plan_that_was_given_up_leaves_nothing() {
         let mut half_way = configuration(&[1, 2, 3], &[4]);
         half_way.plan = MapVersion(4);
-        let (after, _) = carry_out(half_way.clone(), &plan(&[1, 2, 3]), &[]);
+        let (after, _) = run_plan(half_way.clone(), &plan(&[1, 2, 3]), &[]);
         assert_eq!((&after.voters, &after.learners), (&ids(&[1, 2, 3]), &ids(&[])));
         let late = ConfigurationChange { plan: MapVersion(4), step: ConfigurationStep::Add(plan(&[4]).replicas[0]) };
         assert!(after.after(&late).is_err(), "a change of the former plan comes too late");

@@ -42,7 +42,7 @@ impl Promise {
     }
 
     /// Returns whether the promise not to help elect a leader is still in effect at steady clock time `steady`.
-    pub(super) fn binds(&self, steady: Time) -> bool {
+    pub(super) fn is_in_effect(&self, steady: Time) -> bool {
         steady < self.until
     }
 
@@ -57,7 +57,7 @@ impl Promise {
             RaftMessageKind::RequestPreVoteResponse => !message.reject,
             _ => false,
         };
-        helps_to_elect && self.binds(steady)
+        helps_to_elect && self.is_in_effect(steady)
     }
 
     /// Revokes this leader's read leases for the rest of `term`. Must be called before Raft starts a leadership

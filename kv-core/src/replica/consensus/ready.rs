@@ -434,7 +434,7 @@ impl Consensus {
 
     /// Discards the snapshot that was passed to Raft if Raft rejected it, meaning that no `Ready` contained it. Must be
     /// called after all Readies of an event loop turn. Returns whether a snapshot was discarded.
-    pub(crate) fn forget_refused_snapshot(&mut self) -> bool {
+    pub(crate) fn discard_rejected_snapshot(&mut self) -> bool {
         self.snapshot.take_if(|snapshot| !snapshot.is_taken).is_some()
     }
 }

@@ -85,7 +85,7 @@ impl Consensus {
         }
 
         // If the others have no quorum, this replica would just be re-elected, and then couldn't even serve reads.
-        if !self.have_others_quorum(cx) {
+        if !self.followers_form_quorum(cx) {
             return;
         }
 
@@ -110,7 +110,7 @@ impl Consensus {
     }
 
     /// Returns whether the healthy followers form a quorum, and so could elect a leader among themselves.
-    fn have_others_quorum(&self, cx: &Context<'_>) -> bool {
+    fn followers_form_quorum(&self, cx: &Context<'_>) -> bool {
         // A follower that is unreachable from here may only have lost its link to this node. Another follower's pings
         // reveal that.
         let vouches = |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);

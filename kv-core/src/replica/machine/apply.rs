@@ -163,6 +163,6 @@ impl Machine {
     /// Returns whether committed entries remain that only this event loop turn's budget kept from being applied.
     pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.applicable_index());
-        is_behind && !cx.pressure.are_memtables_full() && !self.prefetcher.waits()
+        is_behind && !cx.pressure.are_memtables_full() && !self.prefetcher.is_waiting()
     }
 }

@@ -337,7 +337,7 @@ impl Machine {
         if self.is_quarantined() {
             return Ok(());
         }
-        match self.marks.take_report(from, report, self.is_disputed(), consensus, cx) {
+        match self.marks.handle_report(from, report, self.is_disputed(), consensus, cx) {
             ReportOutcome::Ignored => return Ok(()),
             ReportOutcome::Digests => {}
             ReportOutcome::WantsMark => self.request_checkpoint(),
@@ -400,7 +400,7 @@ impl Machine {
     ///
     /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may be
     /// enough, and the node calls this again if it isn't.
-    pub(crate) fn unpin_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
+    pub(crate) fn truncate_log_to_checkpoint(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let was_pinned = std::mem::replace(&mut self.checkpointing.is_pinned, true);
         self.truncate_log(consensus, cx);
 
@@ -418,7 +418,7 @@ impl Machine {
     /// discards entries that a snapshot receiver needs next, so that receiver will need another transfer round.
     pub(crate) fn force_truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         self.retained.release_logs_below(consensus.confirmed_checkpoint());
-        self.unpin_log(consensus, cx);
+        self.truncate_log_to_checkpoint(consensus, cx);
     }
 
     /// Truncates entries up to the newest confirmed checkpoint, as far as the size limits require and snapshot
@@ -428,7 +428,7 @@ impl Machine {
         let Phase::Live(state) = &mut self.phase else { return };
 
         // Retain some entries before the checkpoint, so that a slightly lagging follower doesn't need a snapshot. After
-        // `unpin_log`, those are truncated too.
+        // `truncate_log_to_checkpoint`, those are truncated too.
         let target = if self.checkpointing.is_pinned {
             checkpoint
         } else {
@@ -449,7 +449,7 @@ impl Machine {
             point!(LogPinned if self.checkpointing.is_pinned);
             self.checkpointing.is_pinned = false;
             self.checkpointing.progress_at = Some(cx.steady);
-            state.forget_configurations_before(boundary.index);
+            state.discard_configurations_before(boundary.index);
             // Nothing waits for this record. Until it is synced, a restart merely recovers more log than it needs.
             cx.outbox.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
         }

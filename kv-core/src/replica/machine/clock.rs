@@ -132,12 +132,12 @@ impl ShardClock {
         }
 
         if !self.received.is_empty() {
-            self.take_estimates(state.applied().0, consensus, cx.steady);
+            self.adopt_estimates(state.applied().0, consensus, cx.steady);
         }
     }
 
     /// Stores another replica's estimate of the shard's time, and responds with this replica's own if requested.
-    pub(super) fn take_report(
+    pub(super) fn handle_report(
         &mut self,
         from: NodeId,
         report: TimeReport,
@@ -168,7 +168,7 @@ impl ShardClock {
 
     /// Adopts the highest received estimate that counts from the same log entry as this replica's own. Estimates for
     /// states that this replica hasn't reached yet are kept for later.
-    fn take_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
+    fn adopt_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
         // A leader adopts no estimate while an entry with a time is waiting to be applied. TTLs will count from that
         // time, and jumping ahead of it would expire their keys early.
         let has_time = |index| consensus.entry(LogIndex(index)).is_none_or(|entry| begins_with_time(&entry.data));

@@ -314,7 +314,7 @@ impl Machine {
         cx: &mut Context<'_>,
     ) {
         if let Some(state) = self.phase.state() {
-            self.clock.take_report(from, report, state, consensus, cx);
+            self.clock.handle_report(from, report, state, consensus, cx);
         }
     }
 }

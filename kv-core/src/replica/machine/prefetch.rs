@@ -55,7 +55,7 @@ pub(super) struct Prefetcher {
 
 impl Prefetcher {
     /// Returns whether the prefetcher can't make progress until a disk fetch completes.
-    pub(super) fn waits(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         if self.keys.is_empty() { !self.missed.is_empty() } else { self.fetching.len() >= FETCHES_MAX }
     }
 

@@ -332,7 +332,7 @@ impl SnapshotReceiver {
         };
 
         let Some(message) = &mut transfer.message else {
-            return Ok(self.take_state(configuration, phase, consensus, cx));
+            return Ok(self.accept_checkpoint(configuration, phase, consensus, cx));
         };
 
         // Give raft the configuration from the verified files instead of the one that the sender claimed.
@@ -372,7 +372,7 @@ impl SnapshotReceiver {
 
     /// Accepts the fetched checkpoint for a replica that has no state, and returns the install to perform. Fails the
     /// transfer if the replica's Raft log does not continue from that checkpoint.
-    fn take_state(
+    fn accept_checkpoint(
         &mut self,
         configuration: Configuration,
         phase: &Phase,

@@ -3,7 +3,7 @@
 
 use super::{
     Requests,
-    backups::{RESTORE_OVER, check_readable, closed},
+    backups::{RESTORE_OVER, check_readable, restoring_error},
     cold::{ColdGet, age_after_fetch, begin_fetch},
     proposals::CommandWaiter,
     reads::{Read, Target, Waiter},
@@ -24,7 +24,7 @@ use crate::{
     state::{
         ShardState, TokenState, Tree,
         memtable::tree::CacheMiss,
-        record::token_state::{flip_tag, tagged_durability},
+        record::token_state::{tagged_durability, toggle_restore_tag},
         transactions::locks::Intent,
     },
     storage::disk::StoreError,
@@ -71,7 +71,7 @@ impl Requests {
             self.proposals.record_generation_applied();
         }
         let token = Token { shard: self.shard, term, index };
-        let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
+        let token = machine.state().map_or(token, |state| toggle_restore_tag(state.header(), *cx.cluster, token));
 
         // A failed lookup must not exit the loop. The entry is applied, so each of its writes still needs a response.
         let mut looked_up = Ok(());
@@ -490,7 +490,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         CommandOutcome::IncrementFailed(reason) => Err(reason.into()),
         CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
         CommandOutcome::Noted(noted) => Ok(Answer::Backup(Box::new(BackupAnswer::Noted(*noted)))),
-        CommandOutcome::Closed => Err(closed()),
+        CommandOutcome::Closed => Err(restoring_error()),
         CommandOutcome::RestoreOver => Err(Error::invalid(RESTORE_OVER)),
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),

@@ -27,13 +27,17 @@ pub(super) const RESTORE_OVER: &str =
 /// is rejected when it is applied instead.
 #[inline]
 pub(crate) fn check_open(machine: &Machine) -> Result<(), Error> {
-    if machine.state().is_some_and(|state| state.header().is_closed()) { Err(closed()) } else { Ok(()) }
+    if machine.state().is_some_and(|state| state.header().is_closed()) { Err(restoring_error()) } else { Ok(()) }
 }
 
 /// Rejects a read while a restore is writing to the shard.
 #[inline]
 pub(super) fn check_readable(machine: &Machine) -> Result<(), Error> {
-    if machine.state().is_some_and(|state| state.header().notes.restore.hides_keys()) { Err(closed()) } else { Ok(()) }
+    if machine.state().is_some_and(|state| state.header().notes.restore.hides_keys()) {
+        Err(restoring_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// Rejects a client's key operation if a restore in progress blocks it.
@@ -49,7 +53,7 @@ pub(super) fn check_for_client(operation: &Operation, machine: &Machine) -> Resu
 }
 
 #[cold]
-pub(super) fn closed() -> Error {
+pub(super) fn restoring_error() -> Error {
     Error::not_applied(ErrorKind::NoQuorum, RESTORING).with(|detail| detail.retry_after_ms = Some(RETRY_MUCH_LATER_MS))
 }
 

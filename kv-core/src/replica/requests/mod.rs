@@ -339,8 +339,8 @@ impl Requests {
 
     /// Returns the index of the first entry that this leader has proposed but not yet applied.
     #[inline]
-    pub(crate) fn first_awaited(&self) -> Option<LogIndex> {
-        self.proposals.first_awaited()
+    pub(crate) fn first_unapplied_proposal(&self) -> Option<LogIndex> {
+        self.proposals.first_unapplied_proposal()
     }
 
     /// Fails all proposed commands with an unknown outcome, because this replica is no longer the leader.

@@ -86,7 +86,7 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 }
 
 /// A state machine that counts keys across all shards, without doing any IO. The caller sends each
-/// [request](Self::next_request), with any concurrency, and passes the response to [`Self::take`]. The count is
+/// [request](Self::next_request), with any concurrency, and passes the response to [`Self::handle_page`]. The count is
 /// complete when no requests are left to send or in flight.
 #[derive(Debug)]
 pub struct Count {
@@ -124,7 +124,7 @@ impl Count {
     /// # Errors
     /// Returns `Internal` if the page is not a valid response to the request, and `Invalid` if there are too many
     /// groups.
-    pub fn take(&mut self, asked: PageRequest, page: Page) -> Result<(), Error> {
+    pub fn handle_page(&mut self, asked: PageRequest, page: Page) -> Result<(), Error> {
         let range = asked.scan.range;
 
         // A page that makes no progress would make the count repeat the same request forever.

@@ -57,7 +57,7 @@ impl Shards {
         let mut merge = ScanMerger::new(Scan { range, ..Scan::default() }, Some(limit), map).within(arc);
         let mut keys = Vec::new();
         while !merge.is_done() {
-            merge.requests().iter().for_each(|request| merge.take(self.page(request)).unwrap());
+            merge.requests().iter().for_each(|request| merge.handle_page(self.page(request)).unwrap());
             keys.extend(merge.next_page().iter().map(|found| found.key.as_bytes().clone()));
         }
         keys
@@ -112,7 +112,7 @@ proptest! {
         let mut count = Count::new(&KeyRange::prefix(prefix.as_bytes()), grouping, &map);
         while let Some(request) = count.next_request() {
             let page = shards.page(&request);
-            count.take(request, page).unwrap();
+            count.handle_page(request, page).unwrap();
         }
 
         let mut groups = BTreeMap::<_, Vec<_>>::new();
@@ -161,7 +161,7 @@ fn a_count_refuses_a_page_without_progress_and_too_many_groups() {
         let mut count = Count::new(&KeyRange::prefix(b"a"), Grouping::default(), &ShardMap::default());
         let request = count.next_request().unwrap();
         let entries = Vec::new();
-        count.take(request, Page { arc: Arc::RING, entries, next, left_out: None, groups }).unwrap_err().kind()
+        count.handle_page(request, Page { arc: Arc::RING, entries, next, left_out: None, groups }).unwrap_err().kind()
     };
     assert_eq!(refusal(Some("a".into()), Vec::new()), ErrorKind::Internal);
     assert_eq!(refusal(None, vec![(vec![0; GROUPS_BYTES_MAX].into(), Totals::default())]), ErrorKind::Invalid);

@@ -38,16 +38,16 @@ impl Routes {
         lasts.dedup();
 
         let route = |last| match map.row_at(Position(last)) {
-            Some(row) => Route { last, shard: row.shard, epoch: row.epoch, node: choice(row, leader(row.shard)) },
+            Some(row) => Route { last, shard: row.shard, epoch: row.epoch, node: first_node(row, leader(row.shard)) },
             None => Route { last, ..Route::default() },
         };
-        let start = |part| lasts.partition_point(|last| part_of(*last, lasts.len()) < part) as u32;
+        let start = |part| lasts.partition_point(|last| bucket_of(*last, lasts.len()) < part) as u32;
         Self { starts: (0..lasts.len()).map(start).collect(), routes: lasts.into_iter().map(route).collect() }
     }
 
     #[inline]
     pub(super) fn at(&self, position: Position) -> Option<&Route> {
-        let from = *self.starts.get(part_of(position.0, self.starts.len()))? as usize;
+        let from = *self.starts.get(bucket_of(position.0, self.starts.len()))? as usize;
         self.routes[from..].iter().find(|route| position.0 <= route.last).filter(|route| route.node != NodeId(0))
     }
 
@@ -55,14 +55,14 @@ impl Routes {
         let Some(arc) = row.arc else { return };
         let from = self.routes.partition_point(|route| route.last < arc.first.0);
         let within = self.routes[from..].iter_mut().take_while(|route| route.last <= arc.last.0);
-        within.filter(|route| route.shard == row.shard).for_each(|route| route.node = choice(row, leader));
+        within.filter(|route| route.shard == row.shard).for_each(|route| route.node = first_node(row, leader));
     }
 }
 
-fn choice(row: &ShardRow, leader: Option<NodeId>) -> NodeId {
+fn first_node(row: &ShardRow, leader: Option<NodeId>) -> NodeId {
     leader.or(row.preferred_leader()).unwrap_or_default()
 }
 
-fn part_of(position: u64, parts: usize) -> usize {
+fn bucket_of(position: u64, parts: usize) -> usize {
     ((u128::from(position) * parts as u128) >> 64) as usize
 }

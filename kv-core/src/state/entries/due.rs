@@ -77,7 +77,7 @@ impl BacklogKind {
             return (Self::Ordinary, locks.of(key).is_some());
         };
         let kind = if ExpiredKey::appended_bytes(key) > 0 { Self::DelayedMessage } else { Self::OfTopic };
-        (kind, locks.defer_expiry(key, Some(&partition), level))
+        (kind, locks.must_defer_expiry(key, Some(&partition), level))
     }
 }
 

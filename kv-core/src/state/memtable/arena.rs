@@ -207,7 +207,7 @@ impl Arena {
         if point.offset == self.chunks[point.chunk].len() {
             *point = ArenaCursor { chunk: point.chunk + 1, offset: 0 };
         }
-        let place = place_at(point.chunk, point.offset);
+        let place = record_offset_at(point.chunk, point.offset);
         let head = self.head(place);
         point.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.capacity);
         Some(place)
@@ -240,7 +240,7 @@ impl Arena {
         assert!(chunk.len() <= at + bytes, "a value fits the room of its record");
         assert!(at < CHUNK_BYTES, "the offset of a record fits into its place");
         chunk.resize(at + bytes, 0);
-        place_at(number, at)
+        record_offset_at(number, at)
     }
 
     /// Returns the `ValueKind` for a record's header, first storing the value in its own allocation if it is too large
@@ -318,7 +318,7 @@ impl RecordHeader {
     const LARGE_FLAG: u32 = 1 << 31;
 }
 
-fn place_at(chunk: usize, offset: usize) -> RecordOffset {
+fn record_offset_at(chunk: usize, offset: usize) -> RecordOffset {
     let place = (chunk << OFFSET_BITS) | (offset / HEAD_BYTES);
     RecordOffset(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
 }

@@ -62,7 +62,7 @@ impl RangeExtractor {
                     cost += RECORD_COST_BYTES + key.len() + value.map_or(0, <[u8]>::len);
 
                     // Skip a record that has moved away from this location, or that is shadowed by a newer memtable.
-                    if table.place_of(key) == Some(place) && self.copy.place_of(key).is_none() {
+                    if table.offset_of(key) == Some(place) && self.copy.offset_of(key).is_none() {
                         self.copy.set(key, value);
                     }
                 }

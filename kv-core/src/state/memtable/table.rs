@@ -47,7 +47,7 @@ impl Slot {
         Self { hash, record: place.0 + 1 }
     }
 
-    fn place(self) -> Option<RecordOffset> {
+    fn offset(self) -> Option<RecordOffset> {
         self.record.checked_sub(1).map(RecordOffset)
     }
 }
@@ -90,11 +90,11 @@ impl Memtable {
     /// Looks up `key`. Returns `None` if the memtable has no record for it, and `Some(None)` if it has a tombstone.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        Some(self.records.share(self.place_of(key)?))
+        Some(self.records.share(self.offset_of(key)?))
     }
 
     #[inline]
-    pub(crate) fn place_of(&self, key: &[u8]) -> Option<RecordOffset> {
+    pub(crate) fn offset_of(&self, key: &[u8]) -> Option<RecordOffset> {
         if self.slots.is_empty() {
             return None;
         }
@@ -124,7 +124,7 @@ impl Memtable {
     /// Estimates the sum of `weigh` over all records, from the first `samples` records in the hash table. Hashing makes
     /// these a random sample.
     pub(super) fn estimate(&self, samples: usize, weigh: impl Fn(&[u8], Option<&[u8]>) -> usize) -> usize {
-        let sample = self.slots.iter().filter_map(|slot| slot.place()).take(samples).map(|place| self.record(place));
+        let sample = self.slots.iter().filter_map(|slot| slot.offset()).take(samples).map(|place| self.record(place));
         let mut sums = [0_usize; 2];
         for (key, value) in sample {
             let is_long = value.is_some_and(|value| value.len() > INLINE_VALUE_BYTES_MAX);
@@ -143,17 +143,17 @@ impl Memtable {
         // most comparisons.
         let key = |place: RecordOffset| self.records.key(place);
         let mut order = Vec::with_capacity(self.count);
-        order.extend(self.slots.iter().filter_map(|slot| slot.place()).map(|place| (prefix_of(key(place)), place)));
+        order.extend(self.slots.iter().filter_map(|slot| slot.offset()).map(|place| (prefix_of(key(place)), place)));
         assert_eq!(order.len(), self.count, "each record has one slot");
 
         order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(a.1).cmp(key(b.1))));
         order.iter().map(|(_, place)| *place).collect()
     }
 
-    /// Returns the key and value of the record at `place`. The value is `None` for a tombstone.
+    /// Returns the key and value of the record at `offset`. The value is `None` for a tombstone.
     ///
     /// # Panics
-    /// May panic if `place` is not from this memtable.
+    /// May panic if `offset` is not from this memtable.
     #[must_use]
     pub fn record(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
         self.records.get(place)
@@ -172,7 +172,7 @@ impl Memtable {
         let mut at = hash as usize & mask;
         loop {
             let slot = self.slots[at];
-            let Some(place) = slot.place() else { return Err(at) };
+            let Some(place) = slot.offset() else { return Err(at) };
             if slot.hash == hash && self.records.key(place) == key {
                 return Ok((at, place));
             }

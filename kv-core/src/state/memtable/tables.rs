@@ -242,7 +242,7 @@ impl Memtables {
                 (_, Some(key)) => {
                     changed.skip_key(key);
                     let mut tables = [&self.active].into_iter().chain(frozen.map(|(table, _)| table));
-                    let record = tables.find_map(|table| Some(VisitedRecord::Changed(table, table.place_of(key)?)));
+                    let record = tables.find_map(|table| Some(VisitedRecord::Changed(table, table.offset_of(key)?)));
                     let record = record.expect("an order has only keys of its memtable");
                     cost += RECORD_COST_BYTES + record.get().1.map_or(0, <[u8]>::len);
                     record

@@ -301,7 +301,7 @@ impl ClusterState {
             }
 
             ClusterCommand::ReportReplicas { shard, index, plan, voters, others } => {
-                self.follow(*shard, *index, *plan, voters, others, changes)
+                self.apply_replica_report(*shard, *index, *plan, voters, others, changes)
             }
             ClusterCommand::ReplicasDeleted { node, replicas } => {
                 for replica in replicas {

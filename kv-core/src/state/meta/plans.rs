@@ -134,7 +134,7 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn follow(
+    pub(super) fn apply_replica_report(
         &mut self,
         shard: ShardId,
         index: LogIndex,

@@ -33,7 +33,7 @@ impl TestCluster {
 
     /// Completes all plans and splits, and deletes the removed replicas. Returns the number of replicas that the plans
     /// created.
-    pub(crate) fn carry_out_plans(&mut self) -> usize {
+    pub(crate) fn complete_plans(&mut self) -> usize {
         let mut new = 0;
         for (shard, plan) in self.map().members.plans {
             let row = self.map().shards.into_iter().find(|row| row.shard == shard).unwrap();

@@ -49,7 +49,7 @@ pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
 /// Adds this shard's restore tag to a token's term, or removes it if it is already there (XOR). Returns the token
 /// unchanged if the shard was never restored.
 #[inline]
-pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -> Token {
+pub(crate) fn toggle_restore_tag(header: &StateHeader, cluster: ClusterId, token: Token) -> Token {
     let tag = match header.notes.restore.number {
         0 => return token,
         number => 1 + xxh3_64_with_seed(&cluster.0.to_le_bytes(), number) % TAGS,
@@ -60,7 +60,7 @@ pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -
 /// Returns the status of the write identified by a client's token, which may carry a restore tag.
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
     let has_tag = token.term.0 >> TERM_BITS != 0;
-    let token = flip_tag(header, cluster, token);
+    let token = toggle_restore_tag(header, cluster, token);
 
     // The tag of this cluster's last restore has now cancelled out. Any remaining high bits mean that the token
     // predates that restore, or comes from a later restore or another cluster.
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::model::types::ShardId;
 
-    fn ask(header: &StateHeader, term: u64, index: u64) -> TokenState {
+    fn token_state(header: &StateHeader, term: u64, index: u64) -> TokenState {
         durability(header, Token { shard: ShardId(1), term: Term(term), index: LogIndex(index) })
     }
 
@@ -105,15 +105,15 @@ mod tests {
             record_term(&mut header, LogIndex(index), Term(term));
         }
         assert_eq!(header.terms, [(Term(1), LogIndex(1)), (Term(3), LogIndex(3)), (Term(7), LogIndex(5))]);
-        assert_eq!(ask(&header, 1, 2), TokenState::Durable);
-        assert_eq!(ask(&header, 3, 3), TokenState::Durable);
-        assert_eq!(ask(&header, 3, 4), TokenState::Durable);
-        assert_eq!(ask(&header, 7, 5), TokenState::Durable);
-        assert_eq!(ask(&header, 2, 3), TokenState::Lost, "overwritten by a later term");
-        assert_eq!(ask(&header, 7, 4), TokenState::Lost);
-        assert_eq!(ask(&header, 3, 6), TokenState::Lost, "a later term is applied below it");
-        assert_eq!(ask(&header, 7, 6), TokenState::Undecided);
-        assert_eq!(ask(&header, 8, 6), TokenState::Undecided);
+        assert_eq!(token_state(&header, 1, 2), TokenState::Durable);
+        assert_eq!(token_state(&header, 3, 3), TokenState::Durable);
+        assert_eq!(token_state(&header, 3, 4), TokenState::Durable);
+        assert_eq!(token_state(&header, 7, 5), TokenState::Durable);
+        assert_eq!(token_state(&header, 2, 3), TokenState::Lost, "overwritten by a later term");
+        assert_eq!(token_state(&header, 7, 4), TokenState::Lost);
+        assert_eq!(token_state(&header, 3, 6), TokenState::Lost, "a later term is applied below it");
+        assert_eq!(token_state(&header, 7, 6), TokenState::Undecided);
+        assert_eq!(token_state(&header, 8, 6), TokenState::Undecided);
     }
 
     #[test]
@@ -123,11 +123,11 @@ mod tests {
         let own = ClusterId(1);
         let lost = ClusterId(2);
         let plain = Token { shard: ShardId(1), term: Term(1), index: LogIndex(1) };
-        assert_eq!(flip_tag(&header, own, plain), plain);
+        assert_eq!(toggle_restore_tag(&header, own, plain), plain);
         header.notes.restore.number = 1;
-        let given = flip_tag(&header, own, plain);
+        let given = toggle_restore_tag(&header, own, plain);
         assert_eq!(tagged_durability(&header, own, given), TokenState::Durable);
-        for foreign in [plain, Token { index: LogIndex(9), ..plain }, flip_tag(&header, lost, plain)] {
+        for foreign in [plain, Token { index: LogIndex(9), ..plain }, toggle_restore_tag(&header, lost, plain)] {
             assert_eq!(tagged_durability(&header, own, foreign), TokenState::Forgotten);
         }
         header.notes.restore.number = 2;
@@ -141,8 +141,8 @@ mod tests {
             record_term(&mut header, LogIndex(number), Term(number));
         }
         assert_eq!(header.terms.len(), TERMS_MAX);
-        assert_eq!(ask(&header, 2, 2), TokenState::Forgotten);
-        assert_eq!(ask(&header, 3, 3), TokenState::Durable);
-        assert_eq!(ask(&header, 3, 2), TokenState::Lost, "its term begins only above it");
+        assert_eq!(token_state(&header, 2, 2), TokenState::Forgotten);
+        assert_eq!(token_state(&header, 3, 3), TokenState::Durable);
+        assert_eq!(token_state(&header, 3, 2), TokenState::Lost, "its term begins only above it");
     }
 }

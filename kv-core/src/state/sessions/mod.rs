@@ -234,11 +234,11 @@ impl Sessions {
     }
 
     /// Caches the outcome of an executed write in its session, so that a retry gets the same response.
-    pub(crate) fn remember(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
+    pub(crate) fn cache_outcome(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
         let slot = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
         self.bytes -= slot.session.bytes;
         assert!(slot.is_changed, "the next checkpoint writes the session with its new outcome");
-        slot.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
+        slot.session.cache_outcome(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
         self.bytes += slot.session.bytes;
 
         // Add the session to `with_entries` before enforcing the limits. Otherwise a whole session might be evicted
@@ -254,7 +254,7 @@ impl Sessions {
     /// Caches the outcome of a cross-shard transaction even if the session is full, because the transaction's locks
     /// cannot be released until it is decided. A session that has reached twice its limit of open writes is evicted
     /// instead, which also decides the transaction.
-    pub(crate) fn force_remember(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
+    pub(crate) fn force_cache_outcome(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
         let slot = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
 
         // A `Resolve` step does not go through `answer`, so raise the floor here. That may free slots before the limit
@@ -267,7 +267,7 @@ impl Sessions {
         }
 
         self.mark_changed(stamp.session);
-        self.remember(stamp, outcome);
+        self.cache_outcome(stamp, outcome);
     }
 
     /// Returns the records of all sessions that changed since the last call, with `None` as the tombstone of an evicted

@@ -107,7 +107,7 @@ impl Session {
         debug_assert!(self.entries <= self.outcomes.len(), "only outcomes hold previous entries");
     }
 
-    pub(super) fn remember(&mut self, sequence: Sequence, mut outcome: CachedOutcome, outcome_bytes_max: usize) {
+    pub(super) fn cache_outcome(&mut self, sequence: Sequence, mut outcome: CachedOutcome, outcome_bytes_max: usize) {
         if outcome.bytes() > outcome_bytes_max {
             point!(OutcomeCut);
             outcome.drop_entry();

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-fn raised() -> Replica {
+fn replica_at_members_level() -> Replica {
     let mut replica = Replica::new(Some(Arc::RING));
     replica.apply(Term(1), &[Command::RaiseLevel(Level::MEMBERS)]);
     replica
@@ -29,7 +29,7 @@ fn change(key: Key, action: Action) -> Command {
     Command::Write(Write { key, action, condition: Condition::Always, return_previous: false, session: None })
 }
 
-fn timed(number: usize, millis: u64) -> Command {
+fn put_with_ttl(number: usize, millis: u64) -> Command {
     change(name(number), Action::PutWithTtl(Value::new("v").unwrap(), Ttl::from_millis(millis).unwrap()))
 }
 
@@ -45,7 +45,7 @@ fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usi
             let tree = Tree::new(&replica.store, REPLICA);
             let (page, _) = replica.state.page(&tree, &request, request.arc, LogTime(0)).unwrap();
             empty += usize::from(page.entries.is_empty() && page.next.is_some());
-            merge.take(page).unwrap();
+            merge.handle_page(page).unwrap();
         }
         keys.extend(merge.next_page().into_iter().map(|found| found.key));
     }
@@ -54,7 +54,7 @@ fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usi
 
 #[test]
 fn a_scan_passes_many_deleted_keys_in_bounded_pages() {
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     let puts: Vec<_> = (0..30_000).map(|number| change(name(number), Action::Put(Value::default()))).collect();
     replica.apply(Term(1), &puts[..20_000]);
     replica.freeze();
@@ -76,7 +76,7 @@ fn a_scan_passes_many_deleted_keys_in_bounded_pages() {
 
 #[test]
 fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     let put = |value: &'static str| move |number| change(name(number), Action::Put(Value::new(value).unwrap()));
     replica.apply(Term(1), &(0..15_000).map(put("1")).collect::<Vec<_>>());
     replica.freeze();
@@ -84,7 +84,7 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
     replica.apply(Term(1), &(14_000..16_000).map(put("-20")).collect::<Vec<_>>());
     replica.freeze();
     let deletes = (0..9_000).map(|number| change(name(number), Action::Delete));
-    replica.apply(Term(1), &deletes.chain([timed(14_000, 1_000), put("300")(15_999)]).collect::<Vec<_>>());
+    replica.apply(Term(1), &deletes.chain([put_with_ttl(14_000, 1_000), put("300")(15_999)]).collect::<Vec<_>>());
     assert!(replica.state.order(&mut (1 << 30)));
 
     // All keys hash to the same ring position, so the other arcs must count zero keys.
@@ -95,7 +95,7 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
         let (page, cost) = replica.state.page(&tree, &request, request.arc, LogTime(0)).unwrap();
         assert!(page.entries.is_empty(), "{cost}");
         assert!(cost < 2 << 20, "{cost}");
-        count.take(request, page).unwrap();
+        count.handle_page(request, page).unwrap();
     }
     let all = count.finish()[&b""[..]];
     assert_eq!((all.keys, all.key_bytes, all.value_bytes), (7_000, 8 * 7_000, 5_001 + 3 * 1_999));
@@ -104,9 +104,9 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
 
 #[test]
 fn many_due_keys_go_in_steps_and_the_oldest_first() {
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     let mut commands = vec![Command::Time(LogTime(1))];
-    commands.extend((0..1_000).map(|number| timed(number, 1_000 - number as u64)));
+    commands.extend((0..1_000).map(|number| put_with_ttl(number, 1_000 - number as u64)));
     replica.apply(Term(1), &commands);
     replica.freeze();
     replica.insert();
@@ -125,9 +125,9 @@ fn many_due_keys_go_in_steps_and_the_oldest_first() {
 
 #[test]
 fn deleted_keys_between_the_due_ones_do_not_slow_expiry() {
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     let mut commands = vec![Command::Time(LogTime(1))];
-    commands.extend((0..3_000).map(|number| timed(number, 1 + number as u64)));
+    commands.extend((0..3_000).map(|number| put_with_ttl(number, 1 + number as u64)));
     replica.apply(Term(1), &commands);
     replica.freeze();
     replica.insert();
@@ -139,10 +139,10 @@ fn deleted_keys_between_the_due_ones_do_not_slow_expiry() {
 
 #[test]
 fn an_expiry_grows_by_the_deadlines_that_were_set_since_the_last_search() {
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     replica.apply(Term(1), &[Command::Time(LogTime(1))]);
     let mut due_after_puts = |numbers: std::ops::Range<usize>| {
-        replica.apply(Term(1), &Vec::from_iter(numbers.map(|number| timed(number, 1))));
+        replica.apply(Term(1), &Vec::from_iter(numbers.map(|number| put_with_ttl(number, 1))));
         replica.state.due_keys(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000), 0).unwrap().rows.len()
     };
 
@@ -153,7 +153,7 @@ fn an_expiry_grows_by_the_deadlines_that_were_set_since_the_last_search() {
 
 #[test]
 fn a_transaction_that_would_read_too_much_does_nothing() {
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     let long = Value::new(vec![0; VALUE_BYTES_MAX]).unwrap();
     replica.apply(Term(1), &[change(name(0), Action::Put(long))]);
     let mutations = vec![Mutation { key: name(0), put: None }];
@@ -168,11 +168,11 @@ fn a_transaction_that_would_read_too_much_does_nothing() {
 
 #[test]
 fn deadlines_have_these_bytes() {
-    let commands = [Command::Time(LogTime(7)), timed(1, 2)];
+    let commands = [Command::Time(LogTime(7)), put_with_ttl(1, 2)];
     let data = encode_batch(&commands);
     assert_eq!(&data[..], b"\x02\x02\x0e\x07\x01\x40\x08{a}00001\x01\x01v\x02");
     assert_eq!(decode_batch(&data).unwrap(), commands);
-    let mut replica = raised();
+    let mut replica = replica_at_members_level();
     replica.apply(Term(1), &commands);
     let (table, _) = replica.state.freeze();
     let row = (&b"d\0\0\0\0\0\0\x07\xd7{a}00001"[..], Some(&b""[..]));
@@ -181,8 +181,11 @@ fn deadlines_have_these_bytes() {
 
 #[test]
 fn a_shard_whose_last_deadline_is_gone_notes_no_time() {
-    let mut replica = raised();
-    replica.apply(Term(1), &[Command::Time(LogTime(1)), timed(1, Ttl::MILLIS_MAX), change(name(1), Action::Delete)]);
+    let mut replica = replica_at_members_level();
+    replica.apply(
+        Term(1),
+        &[Command::Time(LogTime(1)), put_with_ttl(1, Ttl::MILLIS_MAX), change(name(1), Action::Delete)],
+    );
     let later = LogTime(2 * TIME_RECORD_INTERVAL_MICROS_MAX);
     assert_eq!(replica.state.due_keys(&Tree::new(&replica.store, REPLICA), later, 0).unwrap().rows, []);
     assert!(!replica.state.has_deadlines());

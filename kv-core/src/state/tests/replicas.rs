@@ -79,10 +79,10 @@ fn older_configurations_can_be_forgotten_unseen() {
         replica.state.apply_configuration(LogIndex(index), Term(1), &change).unwrap();
     }
     let digest = replica.digest();
-    replica.state.forget_configurations_before(LogIndex(4));
+    replica.state.discard_configurations_before(LogIndex(4));
     let from: Vec<_> = replica.state.header().configurations.iter().map(|(index, _)| index.0).collect();
     assert_eq!(from, [4, 5]);
-    replica.state.forget_configurations_before(LogIndex(100));
+    replica.state.discard_configurations_before(LogIndex(100));
     assert_eq!(replica.state.header().configurations.len(), 1);
     assert_eq!(replica.digest(), digest);
 }

@@ -143,7 +143,7 @@ impl Locks {
             return Ok(());
         }
         let lock = KeyLock::decode(key.slice(1..), record)?;
-        self.forget(key);
+        self.remove_from_memory(key);
         self.bytes += lock.bytes();
         self.keys.insert(lock.id(), lock.key.as_bytes().clone());
         self.by_key.insert(lock.key.as_bytes().clone(), lock);
@@ -151,7 +151,7 @@ impl Locks {
     }
 
     /// Removes the lock or commit list entry with this record key from memory. Ignores other record keys.
-    pub(crate) fn forget(&mut self, key: &[u8]) {
+    pub(crate) fn remove_from_memory(&mut self, key: &[u8]) {
         if let Some(lock) = key.strip_prefix(&[SPACE_LOCKS]).and_then(|name| self.by_key.remove(name)) {
             self.keys.remove(&lock.id());
             self.bytes -= lock.bytes();
@@ -162,9 +162,9 @@ impl Locks {
     }
 
     /// Removes from memory all locks and commit list entries whose record key satisfies `is_gone`.
-    pub(crate) fn forget_all(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
+    pub(crate) fn remove_from_memory_if(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
         let gone: Vec<_> = self.iter().map(|lock| lock_key(&lock.key)).filter(|key| is_gone(key)).collect();
-        gone.iter().for_each(|key| self.forget(key));
+        gone.iter().for_each(|key| self.remove_from_memory(key));
         self.commit_list.retain(|(primary, lock)| !is_gone(&commit_list_key(*primary, *lock)));
     }
 
@@ -199,7 +199,7 @@ impl Locks {
     /// Returns whether a key's expiry must be deferred because of a lock. A transaction may depend on the key itself,
     /// or on another key in the same topic partition that the expiry would write. The key stays in the expiry index, so
     /// its expiry is retried later.
-    pub(crate) fn defer_expiry(&self, key: &Key, partition: Option<&Partition>, level: Level) -> bool {
+    pub(crate) fn must_defer_expiry(&self, key: &Key, partition: Option<&Partition>, level: Level) -> bool {
         match partition {
             Some(partition) if level >= Level::TOPIC_TIMERS => self.in_partition(partition).is_some(),
             Some(partition) if self.of(partition.head()).is_some() => true,
@@ -253,7 +253,7 @@ impl Locks {
         let lock = self.by_key.get(self.keys.get(&id)?)?.clone();
         let key = lock_key(&lock.key);
         records.set(&key, None);
-        self.forget(&key);
+        self.remove_from_memory(&key);
         assert!(!self.has(id), "a second `Finish` finds no lock, so the write is done once");
         Some(lock)
     }

@@ -187,7 +187,7 @@ impl Participant<'_> {
 
         // This is the commit point. The outcome, the primary's own writes and the commit list entries are all applied
         // by this one log entry.
-        self.sessions.force_remember(*stamp, done.clone());
+        self.sessions.force_cache_outcome(*stamp, done.clone());
         let decision = decision_of(done.into());
         if let Decision::Committed { revisions, .. } = &decision {
             // The session may discard the outcome before the locks are released. The commit list keeps them until a
@@ -213,7 +213,7 @@ impl Participant<'_> {
     fn resolve(&mut self, resolve: &Resolve) -> Decision {
         decision_on(self.sessions, &resolve.owner).unwrap_or_else(|| {
             // Record the abort in the session, so that a late `Decide` finds it and does not commit.
-            self.sessions.force_remember(resolve.stamp(), resolve.reason.into());
+            self.sessions.force_cache_outcome(resolve.stamp(), resolve.reason.into());
             Decision::NotDone(resolve.reason)
         })
     }

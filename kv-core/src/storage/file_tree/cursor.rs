@@ -65,7 +65,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
     /// Returns the key of the current record, or `None` if the cursor is exhausted.
     pub(super) fn key(&self) -> Option<&[u8]> {
         match self.unread {
-            Some(number) => Some(self.file.index.first_key(self.file.index.place(number))),
+            Some(number) => Some(self.file.index.first_key(self.file.index.handle(number))),
             None => self.remaining.last().map(|record| self.section.key(record)),
         }
     }
@@ -95,7 +95,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
 
             // The index holds the key of a single-record section, so defer the read. It is avoided entirely if a newer
             // file shadows the record, or if the scan ends first.
-            let place = self.file.index.place(number);
+            let place = self.file.index.handle(number);
             if place.is_single {
                 self.unread = self.is_within(self.file.index.first_key(place)).then_some(number);
             } else {

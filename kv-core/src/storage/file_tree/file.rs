@@ -106,7 +106,7 @@ pub(super) struct IndexedFile<F> {
 
 impl<F: OpenFile> IndexedFile<F> {
     pub(super) fn extent(&self, number: usize) -> Extent {
-        let place = self.index.place(number);
+        let place = self.index.handle(number);
         Extent {
             offset: place.offset,
             bytes: place.bytes as usize,
@@ -119,7 +119,7 @@ impl<F: OpenFile> IndexedFile<F> {
     /// Verifies the bytes that were read for section `number` against the CRC in the index, and returns them as a
     /// `Section`.
     pub(super) fn check(&self, number: usize, bytes: Bytes) -> Result<Section, StoreError> {
-        let place = self.index.place(number);
+        let place = self.index.handle(number);
         if crc32fast::hash(&bytes) != place.crc {
             return Err(corruption_error(self.file.path(), place.offset));
         }

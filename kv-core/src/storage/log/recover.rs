@@ -245,7 +245,7 @@ impl Recovery {
                 }
                 BlockRead::Torn => {
                     // An intact WAL also ends here, since the free space after it doesn't have the expected stamp.
-                    self.check_that_none_follows(segment)?;
+                    self.check_no_later_block(segment)?;
                     if let Some((offset, block, stamp)) = last {
                         self.keep_last_block(offset, block, stamp);
                     }
@@ -321,13 +321,13 @@ impl Recovery {
             let record = record.map_err(|error| self.corrupt(error.0))?;
             self.table.apply_record(&record, self.current).map_err(|what| self.corrupt(what))?;
             shards.insert(record.shard());
-            self.fold(record);
+            self.update_entries(record);
         }
         self.table.check_commits(shards.into_iter()).map_err(|what| self.corrupt(what))
     }
 
     /// Updates the recovered Raft log entries for a record that was already applied to the shard table.
-    fn fold(&mut self, record: Record) {
+    fn update_entries(&mut self, record: Record) {
         let last_table = match &mut self.pass {
             Pass::Measure(sizes) => return sizes.count_record(&record, &self.table),
             Pass::Load(last_table) => last_table.as_ref(),
@@ -367,7 +367,7 @@ impl Recovery {
 
     /// Checks that no later block follows the current position in the segment. If one does, the torn or missing block
     /// at this position means that the WAL is corrupt.
-    fn check_that_none_follows(&self, segment: &[u8]) -> Result<(), LogError> {
+    fn check_no_later_block(&self, segment: &[u8]) -> Result<(), LogError> {
         // Stamps from earlier epochs are stale data in a recycled segment, and this block's own stamps are its torn
         // remains. Only a later stamp shows that this block was synced.
         let later = |stamp: &SectorStamp| {

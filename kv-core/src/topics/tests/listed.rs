@@ -86,7 +86,7 @@ fn new_groups_get_every_message_that_waits_for_a_retry() {
         }
 
         assert_eq!(shard.drain("old"), []);
-        shard.pass(HOUR);
+        shard.advance_clock(HOUR);
         assert_eq!(shard.drain("old"), waiting);
         shard.assert_empty();
     }
@@ -97,9 +97,9 @@ fn the_retries_of_a_removed_group_take_no_message_from_its_successor() {
     for origin in ORIGINS {
         for pause in [0, HOUR] {
             let (mut shard, waiting) = Shard::scattered(origin, QUEUE);
-            shard.pass(pause);
+            shard.advance_clock(pause);
             shard.run_and_sweep(TopicAction::RemoveGroup(name("old")));
-            shard.pass(HOUR);
+            shard.advance_clock(HOUR);
 
             assert_eq!(shard.stored(), waiting);
             assert_eq!(shard.drain("new"), waiting);
@@ -116,7 +116,7 @@ fn a_sweep_steps_over_retried_messages_and_the_last_retry_frees_each() {
     shard.run_and_sweep(TopicAction::RemoveGroup(name("old")));
     assert_eq!(shard.stored(), waiting[RETRIES_PENDING_MAX..]);
 
-    shard.pass(HOUR);
+    shard.advance_clock(HOUR);
     shard.assert_empty();
 }
 
@@ -130,7 +130,7 @@ fn a_limit_drops_the_oldest_messages_although_they_wait_for_retries() {
         }
         assert_eq!(shard.drain("old").len(), 800);
 
-        shard.pass(HOUR);
+        shard.advance_clock(HOUR);
         assert_eq!(shard.drain("old"), waiting[700..]);
         shard.assert_empty();
     }
@@ -139,13 +139,13 @@ fn a_limit_drops_the_oldest_messages_although_they_wait_for_retries() {
 #[test]
 fn age_and_a_purge_empty_the_pages() {
     let (mut aged, _) = Shard::scattered(Level::LISTED_RETRIES, Limits { age_max: Some(second()), ..QUEUE });
-    aged.pass(HOUR);
+    aged.advance_clock(HOUR);
     aged.assert_empty();
     assert_eq!(aged.head().dropped, 1_000);
 
     let (mut purged, _) = Shard::scattered(Level::LISTED_RETRIES, QUEUE);
     while purged.run_and_sweep(TopicAction::Purge(u64::MAX)) > 0 {}
-    purged.pass(HOUR);
+    purged.advance_clock(HOUR);
     purged.assert_empty();
 }
 
@@ -197,7 +197,7 @@ fn a_rewound_ordered_group_waits_for_its_running_job() {
     let endings: [fn(&mut Shard, &Claimed); 3] = [
         |shard, running| drop(shard.ack("g", running, Verdict::Done).unwrap()),
         |shard, running| shard.fail("g", running, Failure { is_final: true, ..Failure::default() }),
-        |shard, _| shard.pass(1),
+        |shard, _| shard.advance_clock(1),
     ];
     for (end, skipped) in endings.into_iter().flat_map(|end| [(end, 0), (end, 3)]) {
         let mut shard = Shard::listing(Limits { attempts_max: 1, ..Limits::default() });
@@ -210,7 +210,7 @@ fn a_rewound_ordered_group_waits_for_its_running_job() {
         for offset in [1, 0] {
             shard.run_and_sweep(TopicAction::Rewind(name("g"), offset));
             shard.ack("g", &running, Verdict::Extend(seconds(HOUR))).unwrap();
-            shard.pass(HOUR - 1);
+            shard.advance_clock(HOUR - 1);
             assert_eq!(offsets(&shard.claim("g", 1)), []);
         }
         shard.run_and_sweep(TopicAction::Skip(name("g"), skipped));

@@ -20,7 +20,7 @@ impl Shard {
 
     /// Advances the clock and expires the keys that are due, as a real shard would. Also checks that every key read was
     /// prefetched.
-    pub(super) fn pass(&mut self, seconds: u64) {
+    pub(super) fn advance_clock(&mut self, seconds: u64) {
         self.seconds += seconds;
         let now = 1_000 * self.seconds;
         let mut due: Vec<_> =
@@ -154,9 +154,9 @@ fn thousands_of_retries_hold_up_nothing_and_come_back_once() {
 
     shard.append(1, 1).unwrap();
     assert_eq!([shard.drain("g"), shard.drain("other")], [[2_560]; 2]);
-    shard.pass(HOUR - 1);
+    shard.advance_clock(HOUR - 1);
     assert_eq!(shard.drain("g"), []);
-    shard.pass(1);
+    shard.advance_clock(1);
     assert_eq!(shard.drain("g"), Vec::from_iter(0..2_560));
     assert_eq!((shard.drain("other"), shard.message_keys()), (Vec::new(), 0));
 }
@@ -170,7 +170,7 @@ fn a_partition_that_retries_have_stopped_at_level_3_goes_on_at_level_4() {
 
     shard.level = Level::TOPIC_TIMERS;
     assert_eq!(shard.drain("g"), [1_024, 1_025]);
-    shard.pass(HOUR);
+    shard.advance_clock(HOUR);
     assert_eq!((shard.drain("g").len(), shard.message_keys()), (1_024, 0));
 }
 
@@ -185,9 +185,9 @@ fn the_pause_doubles_up_to_its_bound_and_the_last_failure_leaves_its_reason() {
         let claimed = shard.claim("g", 1);
         assert_eq!(offsets(&claimed), [0]);
         shard.fail("g", &claimed, Failure::default().because(&format!("x{}", "ä".repeat(150))));
-        shard.pass(pause - 1);
+        shard.advance_clock(pause - 1);
         assert_eq!(shard.claim("g", 1).deliveries, []);
-        shard.pass(1);
+        shard.advance_clock(1);
     }
 
     let key = partition().reasons(&name("g"));
@@ -206,10 +206,10 @@ fn a_delayed_message_counts_against_limits_immediately_and_gets_its_offset_when_
     assert_eq!(shard.append(2, 1), Err(Refusal::Full));
     assert_eq!(shard.messages(), [1]);
 
-    shard.pass(9);
+    shard.advance_clock(9);
     assert_eq!(shard.messages(), []);
-    shard.pass(1);
-    shard.pass(4);
+    shard.advance_clock(1);
+    shard.advance_clock(4);
     assert_eq!(shard.entries[&partition().message(2)].value.as_bytes(), "late");
     assert_eq!(shard.extra().delayed, MessageTotals::default());
 }
@@ -218,13 +218,13 @@ fn a_delayed_message_counts_against_limits_immediately_and_gets_its_offset_when_
 fn an_id_stores_once_within_its_window_even_at_a_full_partition() {
     let mut shard = Shard::with_timers(Limits { messages_max: 1, ..QUEUE });
     let first = shard.publish("a", None, Some("id")).unwrap();
-    shard.pass(299);
+    shard.advance_clock(299);
     assert_eq!(shard.publish("b", None, Some("id")), Ok(Publication { is_duplicate: true, ..first }));
     assert_eq!(shard.publish("b", None, Some("other")), Err(Refusal::Full));
 
     shard.consume("g", 1);
     assert_eq!(shard.publish("b", None, Some("other")).map(|told| told.is_duplicate), Ok(false));
-    shard.pass(1);
+    shard.advance_clock(1);
     assert_eq!(shard.publish("c", None, Some("id")), Err(Refusal::Full));
 }
 
@@ -239,9 +239,9 @@ fn an_ordered_group_gets_nothing_else_until_its_lowest_message_is_done_or_dead()
     assert_eq!((offsets(&first), first.has_more), (vec![0], false));
     shard.fail("g", &first, Failure::default());
     assert_eq!(shard.drain("g"), []);
-    shard.pass(10);
+    shard.advance_clock(10);
     assert_eq!(shard.claim("g", 3).deliveries, [(0, 2)]);
-    shard.pass(1);
+    shard.advance_clock(1);
     let second = shard.claim("g", 3);
     assert_eq!(offsets(&second), [1]);
 
@@ -256,16 +256,16 @@ fn a_removed_group_and_the_age_of_messages_leave_no_key_of_a_retry() {
     let mut shard = Shard::with_timers(QUEUE);
     shard.claim("other", 0);
     shard.postpone("g", 4);
-    shard.pass(HOUR);
+    shard.advance_clock(HOUR);
     shard.run(TopicAction::RemoveGroup(name("g"))).unwrap();
     shard.drain("other");
     assert_eq!((shard.message_keys(), shard.extra().retired), (0, Vec::new()));
 
     let mut shard = Shard::with_timers(Limits { age_max: Some(second()), ..QUEUE });
     shard.postpone("g", 2);
-    shard.pass(1);
+    shard.advance_clock(1);
     assert_eq!((shard.head().dropped, shard.extra().parked), (256, MessageTotals::default()));
-    shard.pass(HOUR);
+    shard.advance_clock(HOUR);
     assert_eq!((shard.drain("g"), shard.message_keys()), (Vec::new(), 0));
 }
 
@@ -275,7 +275,7 @@ fn a_rewind_loses_no_parked_message() {
     shard.postpone("g", 2);
     assert_eq!(shard.run(TopicAction::Rewind(name("g"), 100)), Ok(TopicResult::Done { count: 28, needs_sweep: false }));
     assert_eq!(shard.drain("g"), Vec::from_iter(100..128));
-    shard.pass(HOUR);
+    shard.advance_clock(HOUR);
     let mut later = shard.drain("g");
     later.sort_unstable();
     assert_eq!(later, Vec::from_iter((0..100).chain(128..256)));
@@ -303,12 +303,12 @@ fn a_timer_waits_for_an_import_to_end_and_fires_in_no_other_topic() {
         };
 
         shard.entries.remove(partition().head());
-        shard.pass(1);
+        shard.advance_clock(1);
         put_head(&mut shard, 0);
-        shard.pass(60);
+        shard.advance_clock(60);
         assert_eq!((shard.head().next, shard.message_keys()), (0, 1));
         put_head(&mut shard, topic_id);
-        shard.pass(60);
+        shard.advance_clock(60);
         assert_eq!((shard.head().next, shard.message_keys()), (stored, stored as usize));
     }
 }
@@ -319,8 +319,8 @@ fn a_key_has_a_deadline_as_long_as_a_delivery_is_not_due() {
     shard.postpone("g", 1);
     for _ in 0..HOUR / 100 {
         assert_eq!(shard.deadlines.len(), 1);
-        shard.pass(100);
+        shard.advance_clock(100);
     }
-    shard.pass(60);
+    shard.advance_clock(60);
     assert!(shard.deadlines.is_empty());
 }

@@ -90,7 +90,7 @@ impl RangeReader {
 }
 
 async fn wait_for_byte_quota(security: &Security, user: UserId) {
-    while let Some(Err(millis)) = security.users.meter(user).map(|meter| meter.check_byte_debt()) {
+    while let Some(Err(millis)) = security.users.rate_limiter(user).map(|meter| meter.check_byte_debt()) {
         Box::pin(sleep(Duration::from_millis(millis))).await;
     }
 }
@@ -100,7 +100,7 @@ async fn wait_for_byte_quota(security: &Security, user: UserId) {
 pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
     let user = Admission::new(&shared.security, caller).user();
     shared.lifecycle.closing.run_until_cancelled(wait_for_byte_quota(&shared.security, user)).await;
-    shared.security.users.meter(user).iter().for_each(|meter| meter.charge_bytes(bytes));
+    shared.security.users.rate_limiter(user).iter().for_each(|meter| meter.charge_bytes(bytes));
 }
 
 /// Turns a scan or watch into a stream of its items. The stream fails if the node shuts down or the client loses a

@@ -161,7 +161,7 @@ impl<'a> Route<'a> {
                 let shard = row.shard;
                 let user = self.user;
                 let call = call.as_ref().clone();
-                let fails_if_unresponsive = wait_millis == 0 && relay.ends_at_silence();
+                let fails_if_unresponsive = wait_millis == 0 && relay.aborts_on_silence();
                 let remote = RemoteOperation { to: node, shard, user, call, timeout, fails_if_unresponsive };
                 remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::Remote)
             };

@@ -61,8 +61,8 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let router = backup_routes(access_routes(store_routes(&shared), &shared), &shared);
     let reflection = "the committed descriptors decode";
     let others = Routes::new(health)
-        .add_service(descriptions().build_v1().expect(reflection).accept_compressed(Gzip))
-        .add_service(descriptions().build_v1alpha().expect(reflection).accept_compressed(Gzip));
+        .add_service(reflection_builder().build_v1().expect(reflection).accept_compressed(Gzip))
+        .add_service(reflection_builder().build_v1alpha().expect(reflection).accept_compressed(Gzip));
 
     let closing = shared.lifecycle.closing.clone();
     let route = guard_grpc(router.or_else(others), Port::Clients, &shared);
@@ -187,7 +187,7 @@ fn peer_access_routes(router: Router, shared: &Arc<Shared>) -> Router {
 
 /// Returns a gRPC reflection builder with the descriptors of everything that clients may call. The peer service is left
 /// out.
-fn descriptions() -> tonic_reflection::server::Builder<'static> {
+fn reflection_builder() -> tonic_reflection::server::Builder<'static> {
     let mut own = FileDescriptorSet::decode(kv_proto::DESCRIPTORS).expect("the committed descriptors decode");
     own.file.retain(|file| file.name() != "kv/v1/peer.proto");
     // Register both versions of the reflection service, so that each lists both.

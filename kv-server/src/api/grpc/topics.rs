@@ -35,13 +35,13 @@ type Answer<T> = Result<Response<T>, Status>;
 
 impl KvService {
     /// Returns the gateway for a request, its caller, and the timeout for each of its operations.
-    fn begin<T>(&self, request: &Request<T>) -> Result<(Gateway, Caller, Duration), Status> {
+    fn request_context<T>(&self, request: &Request<T>) -> Result<(Gateway, Caller, Duration), Status> {
         let time = timeout_of(request.metadata()).unwrap_or(DEADLINE_DEFAULT);
         Ok((self.gateway(request.metadata(), Method::Other)?, Caller::of(request.extensions()), time))
     }
 
     fn client<T>(&self, request: Request<T>) -> Result<(Client, T), Status> {
-        let (gateway, caller, time) = self.begin(&request)?;
+        let (gateway, caller, time) = self.request_context(&request)?;
         Ok((gateway.client(caller, time), request.into_inner()))
     }
 }
@@ -100,7 +100,7 @@ impl KvService {
         if !request.get_ref().id.is_empty() {
             allow_retries(&request);
         }
-        let (gateway, caller, time) = self.begin(&request)?;
+        let (gateway, caller, time) = self.request_context(&request)?;
         let v1::PublishWithRequest { topic, values, key, delay_ms, id } = request.into_inner();
         let mut publish = gateway.client(caller.clone(), time).topic(topic).publish_batch(values).key(key);
         if let Some(delay) = optional_time(delay_ms) {
@@ -116,7 +116,7 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::SubscribeRequest>,
     ) -> Answer<BoxStream<'static, Result<v1::SubscribeResponse, Status>>> {
-        let (gateway, caller, time) = self.begin(&request)?;
+        let (gateway, caller, time) = self.request_context(&request)?;
         let request = request.into_inner();
         let start =
             if request.position.is_empty() { Start::Now } else { request.position.parse().map_err(to_status)? };
@@ -138,7 +138,7 @@ impl KvService {
             }
         }
 
-        let (gateway, caller, time) = self.begin(&request)?;
+        let (gateway, caller, time) = self.request_context(&request)?;
         let mut request = request.into_inner();
         request.wait_ms = request.wait_ms.min(wait_max.map_or(u64::MAX, |wait| wait.as_millis() as u64));
         let answer = |deliveries: &[Delivery]| deliveries.iter().map(delivery_to_wire).collect();

@@ -226,12 +226,12 @@ impl KeyIndex {
     }
 
     fn new(files: Inventory, limits: FileLimits, index_metrics: IndexMetrics) -> Self {
-        let stored = StoredIndexes::open(&files.root.parent().alias().join("index"));
+        let stored = StoredIndexes::open(&files.root.parent().proc_fd_path().join("index"));
         let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
         let seed = RandomState::new().hash_one(0);
         let row_bytes_max = usize::try_from(limits.memory_bytes_max / 2).unwrap_or(usize::MAX);
         let share = SharedIndexState {
-            file_bytes_at_start: Mutex::new(bytes_below(&files.root.alias()).unwrap_or(0)),
+            file_bytes_at_start: Mutex::new(bytes_below(&files.root.proc_fd_path()).unwrap_or(0)),
             seed,
             usage: Mutex::default(),
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,

@@ -61,7 +61,7 @@ impl Directories {
     /// Starts tracking a data directory that this process has locked.
     pub(super) fn new(root: DataPath) -> Self {
         let configured = std::path::absolute(root.display_path()).unwrap_or_else(|_| root.display_path());
-        let original_path = fs::canonicalize(root.alias()).unwrap_or_else(|_| configured.clone());
+        let original_path = fs::canonicalize(root.proc_fd_path()).unwrap_or_else(|_| configured.clone());
         Self { root, configured, original_path, known: Mutex::default() }
     }
 
@@ -80,7 +80,7 @@ impl Directories {
             return Ok(None);
         }
 
-        let place = fs::canonicalize(self.root.alias()).ok();
+        let place = fs::canonicalize(self.root.proc_fd_path()).ok();
         let place = place.filter(|place| DataPath::from(place).stat().is_ok_and(|found| found.id == held.id));
         Ok(Some(place.map_or_else(|| "another place".to_owned(), shown_path)))
     }

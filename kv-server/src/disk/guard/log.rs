@@ -119,7 +119,7 @@ impl GuardedLog {
             // Report interference from another program as a full disk, so that creating the file is retried later.
             let created = creator.free_name(path).and_then(|()| path.create_new());
             created.map_err(|error| {
-                if creator.is_disturbance(&error) { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }
+                if creator.is_interference(&error) { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }
             })
         });
 
@@ -243,9 +243,9 @@ impl GuardedLog {
 
     /// Converts the result of a directory operation, ignoring errors caused by interference from another program. The
     /// next check completes such an operation.
-    fn unless_disturbed(&self, what: &str, path: &DataPath, result: io::Result<()>) -> Result<(), DiskError> {
+    fn ignore_interference(&self, what: &str, path: &DataPath, result: io::Result<()>) -> Result<(), DiskError> {
         match result {
-            Err(error) if !self.guard.is_disturbance(&error) => Err(path.error(what, &error)),
+            Err(error) if !self.guard.is_interference(&error) => Err(path.error(what, &error)),
             _ => Ok(()),
         }
     }
@@ -253,14 +253,14 @@ impl GuardedLog {
     /// Renames `file` to the path of segment `number`.
     fn rename_to_segment(&self, file: &DataPath, number: SegmentNumber) -> Result<(), DiskError> {
         let path = self.log.path(number);
-        self.unless_disturbed("rename", file, self.guard.free_name(&path).and_then(|()| file.rename(&path)))
+        self.ignore_interference("rename", file, self.guard.free_name(&path).and_then(|()| file.rename(&path)))
     }
 
     /// Fsyncs the WAL directory. Callers must update `segments` first, so that if this fails, the final check expects
     /// the file names that are actually in the directory.
     fn sync_names(&self) -> Result<(), DiskError> {
         // A failed fsync is always fatal. Don't report it as a full disk, which the caller would retry.
-        self.unless_disturbed("sync", &self.log.directory, self.log.directory.sync())
+        self.ignore_interference("sync", &self.log.directory, self.log.directory.sync())
             .map_err(|error| DiskError::new(DiskErrorKind::Io, error.message))
     }
 
@@ -335,7 +335,7 @@ impl LogDisk for GuardedLog {
         let path = self.log.path(segment);
         self.wait_for_directory()?;
         if self.probe(segment)? == Probe::Own {
-            self.unless_disturbed("remove", &path, path.remove_file())?;
+            self.ignore_interference("remove", &path, path.remove_file())?;
         } else {
             self.guard.set_aside(&path);
         }

@@ -104,7 +104,7 @@ struct Losses {
 }
 
 /// Returns the error for an operation whose file was deleted or modified by another program.
-fn disturbed() -> io::Error {
+fn interference_error() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, "another program has deleted or changed a file")
 }
 
@@ -196,7 +196,7 @@ impl FileGuard {
 
     /// Reports problems that will affect the next start: a moved data directory or an unrepaired loss. Called after the
     /// final checks.
-    pub(crate) fn report_end(&self) {
+    pub(crate) fn report_at_shutdown(&self) {
         if let Some(warning) = lock(&self.losses).move_warning.take() {
             tracing::warn!("{warning}");
         }
@@ -347,7 +347,7 @@ impl FileGuard {
 
     /// Checks whether an error was caused by another program modifying the directory, and so does not indicate a disk
     /// failure.
-    fn is_disturbance(&self, error: &io::Error) -> bool {
+    fn is_interference(&self, error: &io::Error) -> bool {
         use io::ErrorKind::{AlreadyExists, DirectoryNotEmpty, IsADirectory, PermissionDenied, ResourceBusy};
         is_absent(error)
             || matches!(error.kind(), AlreadyExists | DirectoryNotEmpty | IsADirectory | ResourceBusy)
@@ -358,7 +358,7 @@ impl FileGuard {
     /// the core retries later.
     fn error(&self, what: &str, path: &DataPath, error: &io::Error) -> DiskError {
         let mut converted = path.error(what, error);
-        if self.is_disturbance(error) {
+        if self.is_interference(error) {
             converted.kind = DiskErrorKind::Full;
         }
         converted

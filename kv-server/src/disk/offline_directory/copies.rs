@@ -23,7 +23,7 @@ pub(super) fn next_directory(data: &Path) -> PathBuf {
 
 /// Durably copies the subdirectories `parts` of `data` into the new directory `place`. Each copy is named after the
 /// last component of its path.
-pub(super) fn keep(data: &Path, parts: &[PathBuf], place: &Path) -> Result<(), DiskError> {
+pub(super) fn preserve(data: &Path, parts: &[PathBuf], place: &Path) -> Result<(), DiskError> {
     let set_aside = data.join(SET_ASIDE);
     let made = fs::create_dir_all(&set_aside).and_then(|()| fs::create_dir(place));
     made.map_err(|error| disk_error("make", place, &error))?;

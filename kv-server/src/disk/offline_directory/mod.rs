@@ -108,8 +108,8 @@ impl OfflineDirectory {
     }
 
     /// Copies the subdirectories `parts` of the data directory at `path` to [`Self::aside`].
-    pub(crate) fn keep(&self, path: &Path, parts: &[PathBuf]) -> Result<(), DiskError> {
-        if parts.is_empty() { Ok(()) } else { copies::keep(path, parts, &self.aside) }
+    pub(crate) fn preserve(&self, path: &Path, parts: &[PathBuf]) -> Result<(), DiskError> {
+        if parts.is_empty() { Ok(()) } else { copies::preserve(path, parts, &self.aside) }
     }
 
     /// Opens the WAL and checkpoint directories under `path` for writing, creating them if they are missing.

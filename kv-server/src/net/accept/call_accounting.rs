@@ -499,7 +499,7 @@ mod tests {
         assert_eq!(counts(&mut asked, &[7; 600]), 600);
         assert_eq!(counts(&mut asked, &[7; 399]), 999);
         assert_eq!(counts(&mut asked, &[7, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 7]), 1);
-        assert_eq!((connection.partial_bytes(), connection.whole_bytes()), (1, 3 + 5 + 1_000 + 5 + 5));
+        assert_eq!((connection.partial_bytes(), connection.complete_bytes()), (1, 3 + 5 + 1_000 + 5 + 5));
 
         drop(asked);
         assert_eq!((memory.request_bytes(), connection.partial_bytes()), (own, 0));

@@ -267,7 +267,7 @@ mod tests {
         (status.code(), detail.kind(), detail.outcome())
     }
 
-    async fn ended(ends: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
+    async fn termination_detail(ends: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
         error_detail(ends.run(std::future::pending()).await.headers())
     }
 
@@ -275,17 +275,26 @@ mod tests {
     async fn a_call_that_is_ended_says_whether_it_may_have_taken_effect() {
         let write = call("Put", Some("1m"));
         let read = call("Get", Some("1m"));
-        assert_eq!(ended(&write).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied));
+        assert_eq!(
+            termination_detail(&write).await,
+            (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied)
+        );
         write.call.set_begun();
-        assert_eq!(ended(&write).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::Unknown));
+        assert_eq!(
+            termination_detail(&write).await,
+            (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::Unknown)
+        );
         read.call.set_begun();
-        assert_eq!(ended(&read).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied));
+        assert_eq!(
+            termination_detail(&read).await,
+            (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied)
+        );
 
         let patient = call("Put", None);
         patient.call.set_begun();
         patient.closing.cancel();
         patient.call.connection().close();
-        assert_eq!(ended(&patient).await, (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown));
+        assert_eq!(termination_detail(&patient).await, (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown));
     }
 
     #[tokio::test]

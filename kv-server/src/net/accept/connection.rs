@@ -145,7 +145,7 @@ impl AsyncRead for Connection {
             if let Some(read_buffer) = &mut connection.read_buffer {
                 read_buffer.record_read(bytes);
             }
-            if connection.upload.record_read(bytes, connection.state.whole_bytes()) {
+            if connection.upload.record_read(bytes, connection.state.complete_bytes()) {
                 connection.state.report_progress();
             }
             if let Some(rate_limiter) = &mut connection.rate_limiter {

@@ -30,7 +30,7 @@ impl ReadBuffer {
     }
 
     pub(super) fn record_read(&mut self, bytes: usize) {
-        let whole_bytes = self.connection.whole_bytes();
+        let whole_bytes = self.connection.complete_bytes();
         if std::mem::replace(&mut self.whole_bytes, whole_bytes) != whole_bytes {
             self.read_bytes = 0;
         }

@@ -199,7 +199,7 @@ impl ConnectionState {
     }
 
     /// Returns the total size of all messages that were received completely on this connection.
-    pub(crate) fn whole_bytes(&self) -> u64 {
+    pub(crate) fn complete_bytes(&self) -> u64 {
         self.whole_bytes.load(Ordering::Relaxed)
     }
 

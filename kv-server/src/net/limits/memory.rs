@@ -209,10 +209,10 @@ impl PortMemory {
             return !self.is_near_limit_with(reserved + unsent_bytes + bytes);
         }
         self.bytes() + self.request_bytes() + reserved + bytes <= self.bytes_max / 8 * 7
-            || (reserved == 0 && self.takes_overdraft())
+            || (reserved == 0 && self.try_take_overdraft())
     }
 
-    fn takes_overdraft(&self) -> bool {
+    fn try_take_overdraft(&self) -> bool {
         let now = Instant::now();
         let mut next = lock(&self.next_overdraft);
         let is_due = now >= *next;

@@ -306,7 +306,7 @@ impl Poll {
     }
 
     /// Returns whether the poll's watch is still open.
-    pub(crate) fn is_wanted(&self) -> bool {
+    pub(crate) fn is_watch_open(&self) -> bool {
         !self.mailbox.is_closed.load(Ordering::Relaxed)
     }
 
@@ -334,7 +334,7 @@ impl Poll {
     /// Delivers the poll's result to its watch's mailbox. If there is no memory for the result, queues the poll to be
     /// resent instead.
     pub(crate) fn answer(mut self: Box<Self>, result: Result<Answer, Error>) {
-        if !self.is_wanted() {
+        if !self.is_watch_open() {
             return;
         }
 
@@ -387,7 +387,7 @@ mod tests {
         )
     }
 
-    fn long_change() -> Box<Changes> {
+    fn large_change() -> Box<Changes> {
         change(MIB)
     }
 
@@ -417,13 +417,13 @@ mod tests {
             Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
         };
         let mailboxes: Vec<_> = connections.iter().map(open).collect();
-        mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(long_change())))));
+        mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(large_change())))));
         assert!(memory.bytes() <= 4 * MIB);
         assert!(!connections.iter().any(|connection| connection.is_aborted()));
         let mut times = 0;
         while let Some(MailboxItem::Retry(poll)) = mailboxes[19].take() {
             times += 1;
-            poll.answer(Ok(Answer::Changes(Some(long_change()))));
+            poll.answer(Ok(Answer::Changes(Some(large_change()))));
         }
         assert_eq!(times, DEFERRALS_MAX);
     }
@@ -450,7 +450,7 @@ mod tests {
         let backlog = Backlog::new(Some(&ConnectionState::open(&memory, None)));
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
-        let changes = long_change();
+        let changes = large_change();
         for _ in 0..12 {
             poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
         }

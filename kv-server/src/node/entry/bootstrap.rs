@@ -89,7 +89,7 @@ impl BootstrapDriver {
         tracing::info!("the cluster already exists without this data directory; joining it under a new id");
         self.shared.identity.set_node(NodeId(0));
         let (config, own, entropy) = &*self.as_joiner;
-        let joining = JoinDriver::begin(config, self.directory.successor(), *entropy, &self.shared, own);
+        let joining = JoinDriver::begin(config, self.directory.clone_handle(), *entropy, &self.shared, own);
         joining.map_err(|failure| self.shared.stop.fail_with(failure)).ok()
     }
 

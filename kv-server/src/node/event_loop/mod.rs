@@ -338,7 +338,7 @@ impl EventLoop {
             }
             Some(node) => {
                 // A node without peers can't transfer its leaderships, so its shutdown does not wait for that.
-                let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_undecided());
+                let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_uncommitted_async());
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
                 self.inputs.extend(self.busy.tick());
                 self.inputs.push(Input::HoldLevel(self.shared.peering.hold.holds()));

@@ -73,10 +73,10 @@ impl Readiness {
     /// Returns why the node is not ready, or `None` if it is. `lagging` is a shard whose local replica has not caught
     /// up, if any.
     fn check(&mut self, shards: &[ShardStatus], lagging: Option<ShardId>, has_addresses: bool) -> Option<String> {
-        if self.has_been_ready && shards.iter().any(|shard| problem(shard).is_none()) {
+        if self.has_been_ready && shards.iter().any(|shard| not_serving_reason(shard).is_none()) {
             return None;
         }
-        let serves_not = shards.iter().find_map(|shard| Some((shard.shard, problem(shard)?)));
+        let serves_not = shards.iter().find_map(|shard| Some((shard.shard, not_serving_reason(shard)?)));
         let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
         let unready = match serves_not.or_else(lags) {
             Some((shard, what)) => Some(format!("the replica of shard {shard} {what}")),
@@ -97,7 +97,7 @@ fn predecessor(node: &Node) -> Option<NodeId> {
 }
 
 /// Returns why a replica is not serving requests, or `None` if it is.
-fn problem(shard: &ShardStatus) -> Option<&'static str> {
+fn not_serving_reason(shard: &ShardStatus) -> Option<&'static str> {
     if shard.quarantined {
         Some("is out of service")
     } else if !shard.live {

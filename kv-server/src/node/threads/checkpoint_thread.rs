@@ -123,7 +123,7 @@ fn run(
         }
 
         // Restart the loop after a pause, so that jobs that arrived in the meantime are submitted before the next step.
-        let can_wait = worker.can_wait();
+        let can_wait = worker.can_be_throttled();
         let began = Instant::now();
         if can_wait && let Some(pause) = throttle.take() {
             thread::sleep(pause);

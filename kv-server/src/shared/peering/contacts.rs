@@ -98,7 +98,7 @@ pub(crate) struct PeerContacts {
 impl PeerContacts {
     /// Returns the signal that makes the main connection to `peer` reconnect, so that its padded handshake tests the
     /// network path again.
-    pub(crate) fn recheck(&self, peer: NodeId) -> Arc<Notify> {
+    pub(crate) fn reconnect_signal(&self, peer: NodeId) -> Arc<Notify> {
         Arc::clone(lock(&self.rechecks).entry(peer).or_default())
     }
 

@@ -54,7 +54,7 @@ impl KnownUsers {
         self.enforced.subscribe()
     }
 
-    pub(crate) fn meter(&self, user: UserId) -> Option<Arc<UserRateLimiter>> {
+    pub(crate) fn rate_limiter(&self, user: UserId) -> Option<Arc<UserRateLimiter>> {
         lock(&self.meters).get(&user).cloned()
     }
 

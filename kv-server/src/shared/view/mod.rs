@@ -137,7 +137,7 @@ impl ClusterView {
     }
 
     /// Waits until the shard map no longer contains `node` with the given incarnation.
-    pub(crate) async fn until_no_member(&self, node: NodeId, incarnation: Incarnation) {
+    pub(crate) async fn until_not_member(&self, node: NodeId, incarnation: Incarnation) {
         let is_gone = |map: &CheckedMap| map.node(node).is_none_or(|known| known.incarnation != incarnation);
         let mut maps = self.map.subscribe();
         // The sender lives as long as `self`, so this only returns once the condition holds.

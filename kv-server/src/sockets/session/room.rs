@@ -63,7 +63,7 @@ impl Reader {
             (CursorLocation::Inside(_) | CursorLocation::Outside, None) => Box::pin(self.catch_up()).await?,
             (CursorLocation::End | CursorLocation::Ahead, None) => self.wait().await,
             (CursorLocation::End, Some(failure)) => return Err(failure.clone()),
-            (_, Some(_)) => return Err(Box::pin(self.own_failure()).await),
+            (_, Some(_)) => return Err(Box::pin(self.failure_at_cursor()).await),
         }
         Ok(())
     }
@@ -92,7 +92,7 @@ impl Reader {
             self.feed.last_error.borrow().as_ref().filter(|(time, _)| Some(*time) != self.reported).cloned();
         let Some((time, failure)) = unreported else { return self.feed.changed.notified().await };
         self.reported = Some(time);
-        self.stream.report(failure).await;
+        self.stream.report_transient_error(failure).await;
     }
 
     /// Reads one batch of messages directly from the cluster and sends it to the client.
@@ -140,7 +140,7 @@ impl Reader {
 
     /// Returns the error to report when the feed failed at a different position than this reader's. The feed's error
     /// may not apply: after a restore, the reader's history may be the valid one.
-    async fn own_failure(&self) -> Failure {
+    async fn failure_at_cursor(&self) -> Failure {
         match self.subscriber().await {
             Err(error) if !error.may_pass() => error.into(),
             _ => Failure::new(ErrorKind::Unavailable, "the room's feed has ended; subscribe from the last position"),

@@ -211,7 +211,7 @@ impl Stream {
     /// Reports a transient error to the client and backs off, or returns a fatal error.
     pub(super) async fn handle_error(&self, interruption: SourceError) -> Result<()> {
         match interruption {
-            SourceError::Transient(failure) => self.report(failure).await,
+            SourceError::Transient(failure) => self.report_transient_error(failure).await,
             SourceError::Fatal(failure) => return Err(failure),
         }
         sleep(ERROR_BACKOFF).await;
@@ -219,7 +219,7 @@ impl Stream {
     }
 
     /// Sends the client a notification about a transient error.
-    pub(super) async fn report(&self, failure: Failure) {
+    pub(super) async fn report_transient_error(&self, failure: Failure) {
         let turn = self.caller.outbox.turn().await;
         let (notification, count) = self.notification(&[events::transient_error(&self.caller.redact(failure))]);
         self.send(turn, notification, count);

@@ -9,7 +9,7 @@ use super::{cluster, event};
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Returns a key's value, and its remaining TTL in hours, rounded up.
-async fn held(client: &Client, key: &str) -> (String, Option<u64>) {
+async fn value_and_ttl_hours(client: &Client, key: &str) -> (String, Option<u64>) {
     let entry = client.ttl(key).await.unwrap().unwrap();
     (super::text(&entry.value), entry.ttl.map(|left| left.as_secs().div_ceil(3_600)))
 }
@@ -17,24 +17,24 @@ async fn held(client: &Client, key: &str) -> (String, Option<u64>) {
 async fn single_writes(client: &Client) {
     let revision = client.put("one", "a").ttl(2 * HOUR).await.unwrap().revision.unwrap();
     let revision = client.put("one", "b").keep_ttl().if_revision(revision).await.unwrap().revision.unwrap();
-    assert_eq!(held(client, "one").await, ("b".into(), Some(2)));
+    assert_eq!(value_and_ttl_hours(client, "one").await, ("b".into(), Some(2)));
     assert_eq!(client.remove_ttl("one").if_revision(revision.next()).await.unwrap_err().kind(), ErrorKind::Conflict);
     assert_eq!(client.remove_ttl("one").await.unwrap().revision, Some(revision));
-    assert_eq!(held(client, "one").await, ("b".into(), None));
+    assert_eq!(value_and_ttl_hours(client, "one").await, ("b".into(), None));
     assert_eq!(client.remove_ttl("new").await.unwrap_err().kind(), ErrorKind::Conflict);
     client.put("new", "a").keep_ttl().await.unwrap();
-    assert_eq!(held(client, "new").await, ("a".into(), None));
+    assert_eq!(value_and_ttl_hours(client, "new").await, ("a".into(), None));
 }
 
 async fn updates(client: &Client) {
     client.update("updated", |_| "a").keep_ttl().ttl(2 * HOUR).await.unwrap();
     client.update("updated", |_| "b").keep_ttl().ttl(5 * HOUR).await.unwrap();
-    assert_eq!(held(client, "updated").await, ("b".into(), Some(2)));
+    assert_eq!(value_and_ttl_hours(client, "updated").await, ("b".into(), Some(2)));
     client.update("updated", |_| "c").ttl(3 * HOUR).await.unwrap();
     client.update("updated", |_| "d").keep_ttl().await.unwrap();
-    assert_eq!(held(client, "updated").await, ("d".into(), Some(3)));
+    assert_eq!(value_and_ttl_hours(client, "updated").await, ("d".into(), Some(3)));
     client.update("updated", |_| "e").await.unwrap();
-    assert_eq!(held(client, "updated").await, ("e".into(), None));
+    assert_eq!(value_and_ttl_hours(client, "updated").await, ("e".into(), None));
 }
 
 async fn transactions(client: &Client) {
@@ -46,7 +46,7 @@ async fn transactions(client: &Client) {
         let all = keys.iter().fold(Transaction::new(), |all, (key, _)| all.put_keeping_ttl(key, "new"));
         client.transact(all).await.unwrap();
         for (key, hours) in &keys {
-            assert_eq!(held(client, key).await, ("new".into(), Some(u64::from(*hours))));
+            assert_eq!(value_and_ttl_hours(client, key).await, ("new".into(), Some(u64::from(*hours))));
         }
     }
     let interactive = client.transaction(async |txn| {
@@ -57,11 +57,11 @@ async fn transactions(client: &Client) {
     });
     interactive.await.unwrap();
     for (key, hours) in [("many/1", Some(1)), ("many/2", Some(7)), ("many/3", None)] {
-        assert_eq!(held(client, key).await, ("last".into(), hours));
+        assert_eq!(value_and_ttl_hours(client, key).await, ("last".into(), hours));
     }
 }
 
-async fn a_kept_deadline_comes(client: &Client) {
+async fn a_kept_ttl_expires(client: &Client) {
     let mut watching = client.watch(Keys::key("short")).await.unwrap();
     let revision = client.put("short", "a").ttl(Duration::from_millis(500)).await.unwrap().revision.unwrap();
     // On a slow machine, the key may already have expired.
@@ -74,6 +74,6 @@ async fn a_kept_deadline_comes(client: &Client) {
 async fn deadlines_are_kept_and_removed() {
     let (_cluster, client) = cluster().await;
     for client in [&MemoryKv::new().client(), &client] {
-        tokio::join!(single_writes(client), updates(client), transactions(client), a_kept_deadline_comes(client));
+        tokio::join!(single_writes(client), updates(client), transactions(client), a_kept_ttl_expires(client));
     }
 }

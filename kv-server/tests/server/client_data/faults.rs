@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use kv_client::{Client, ErrorKind, Event, Keys, Transaction, admin::Rights};
 use kv_server::testing::TestCluster;
 
-use crate::client_data::{PATIENCE, cluster, event, keys, put, put_all, soon, text};
+use crate::client_data::{PATIENCE, cluster, event, keys, put, put_all, text, with_timeout};
 
 /// Checks that a watch and a lock survive a node failure. The test does not know which node serves the watch, so it
 /// kills and restarts each node, one after another.
@@ -46,7 +46,7 @@ async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
     assert!(!guard.is_lost());
     assert!(!waiter.is_finished());
     guard.release().await.unwrap();
-    soon(waiter).await.unwrap().unwrap().release().await.unwrap();
+    with_timeout(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -55,9 +55,9 @@ async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_
     let (mut cluster, client) = cluster().await;
     let guard = client.lock("{cut}.lock").ttl(Duration::from_secs(2)).await.unwrap();
     (1..=2).for_each(|node| cluster.kill(node).unwrap());
-    soon(guard.lost()).await;
+    with_timeout(guard.lost()).await;
     (1..=2).for_each(|node| cluster.restart(node).unwrap());
-    let next = soon(client.lock("{cut}.lock")).await.unwrap();
+    let next = with_timeout(client.lock("{cut}.lock")).await.unwrap();
     assert!(guard.is_lost());
     assert!(next.token() > guard.token());
     let late = client.transact(Transaction::new().fence(&guard).put("{cut}.data", "v")).await;
@@ -163,7 +163,7 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
             }
         }
     };
-    let mut watching = soon(lost).await;
+    let mut watching = with_timeout(lost).await;
 
     let mut listed = Vec::new();
     loop {
@@ -187,13 +187,13 @@ async fn over_tls_a_watch_ends_when_its_user_loses_the_right() {
     let client = connect().token(user.token.reveal()).connect().await.unwrap();
     assert_eq!(client.watch(..).await.unwrap_err().kind(), ErrorKind::Denied);
     assert_eq!(client.scan(..).await.unwrap_err().kind(), ErrorKind::Denied);
-    assert_eq!(soon(client.lock("other")).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(with_timeout(client.lock("other")).await.unwrap_err().kind(), ErrorKind::Denied);
     let mut watching = client.watch_prefix("app/").await.unwrap();
     client.put("app/a", "v").await.unwrap();
     assert_eq!(put(&mut watching).await.key, "app/a");
     admin.set_rights("app", Rights::default().write("other/")).await.unwrap();
     let error = loop {
-        if let Err(error) = soon(watching.next()).await.unwrap() {
+        if let Err(error) = with_timeout(watching.next()).await.unwrap() {
             break error;
         }
     };

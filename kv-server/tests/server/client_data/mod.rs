@@ -52,13 +52,13 @@ async fn connect(cluster: &TestCluster) -> Client {
     Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
 }
 
-async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
+async fn with_timeout<T>(future: impl IntoFuture<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future).await.expect("it happens in time")
 }
 
 /// Waits for the next watch event, skipping progress notifications.
 async fn event(watching: &mut Watching) -> Event {
-    soon(async {
+    with_timeout(async {
         loop {
             match watching.next().await.unwrap().unwrap() {
                 Event::Progress(_) => {}

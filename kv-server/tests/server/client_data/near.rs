@@ -9,7 +9,7 @@ use kv_client::{Client, ClientBuilder, Consistency, ErrorKind, Read, Transaction
 use kv_server::testing::TestCluster;
 use tokio::time::sleep;
 
-use crate::client_data::{PATIENCE, cluster, soon, text};
+use crate::client_data::{PATIENCE, cluster, text, with_timeout};
 
 const BOUND: Duration = Duration::from_millis(800);
 const PAUSE: Duration = Duration::from_millis(10);
@@ -21,7 +21,7 @@ fn cached(cluster: &TestCluster) -> ClientBuilder {
 
 /// Reads `key` repeatedly until a near-cache hit returns `value`, and returns that read.
 async fn hit(client: &Client, key: &str, value: Option<&str>) -> Read {
-    soon(async {
+    with_timeout(async {
         loop {
             let hits = client.near_cache_statistics().hits;
             let read = client.get(key).read().await.unwrap();
@@ -130,7 +130,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
         hit(&client, key, held).await;
     }
     writer.renew(&keys[0], Duration::from_millis(1)).await.unwrap();
-    soon(async {
+    with_timeout(async {
         while writer.get(&keys[0]).await.unwrap().is_some() {
             sleep(PAUSE).await;
         }
@@ -180,7 +180,7 @@ async fn a_user_who_loses_the_right_loses_the_cache_and_one_with_a_part_of_the_p
     hit(&client, "near/b", None).await;
     admin.set_rights("app", Rights::default().write("near/b")).await.unwrap();
     let for_ever = Consistency::Bounded(Duration::MAX);
-    soon(async {
+    with_timeout(async {
         while client.near_cache_statistics().failures == 0 || client.get("near/a").consistency(for_ever).await.is_ok() {
             client.get("near/b").await.unwrap();
             sleep(PAUSE).await;

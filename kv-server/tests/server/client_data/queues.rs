@@ -11,7 +11,7 @@ use kv_core::level::Level;
 use kv_server::testing::until;
 
 use super::{
-    topics::{HOUR, MOMENT, consumer, create, delivery, depth, message, refused},
+    topics::{HOUR, MOMENT, assert_refused, consumer, create, delivery, depth, message},
     *,
 };
 
@@ -37,9 +37,9 @@ async fn a_delayed_message_comes_after_later_ones(client: &Client) {
     assert_eq!((soon.text().unwrap(), soon.offset), ("soon", 0));
     assert!(soon.time < Some(far));
 
-    refused(topic.publish("more").await, ErrorKind::Full, "2 of its messages are delayed");
-    refused(topic.publish("never").delay(Duration::MAX).await, ErrorKind::Invalid, "a delay must be between");
-    refused(topic.publish(vec![0; (1 << 20) - 32]).delay(HOUR).await, ErrorKind::Invalid, "less 64 bytes");
+    assert_refused(topic.publish("more").await, ErrorKind::Full, "2 of its messages are delayed");
+    assert_refused(topic.publish("never").delay(Duration::MAX).await, ErrorKind::Invalid, "a delay must be between");
+    assert_refused(topic.publish(vec![0; (1 << 20) - 32]).delay(HOUR).await, ErrorKind::Invalid, "less 64 bytes");
     let status = topic.describe().await.unwrap();
     assert_eq!((status.messages(), status.delayed()), (1, 2));
 }
@@ -51,7 +51,7 @@ async fn an_id_stores_once_in_any_number_of_partitions(client: &Client) {
         let again = topic.publish("b").id("order-17").await.unwrap();
         assert_eq!((again.partition, again.offset, again.is_duplicate), (first.partition, 0, true));
     }
-    refused(topic.publish("c").id("").await, ErrorKind::Invalid, "1 to 128 bytes");
+    assert_refused(topic.publish("c").id("").await, ErrorKind::Invalid, "1 to 128 bytes");
     assert_eq!(depth(&topic).await, 1);
 }
 
@@ -61,7 +61,7 @@ async fn a_publish_without_a_key_passes_over_full_partitions(client: &Client) {
     for _ in 0..4 {
         topic.publish("c").await.unwrap();
     }
-    refused(topic.publish("d").await, ErrorKind::Full, "is full");
+    assert_refused(topic.publish("d").await, ErrorKind::Full, "is full");
 }
 
 async fn postponed_messages_stop_nothing_and_a_purge_finds_them_all(client: &Client) {
@@ -84,7 +84,7 @@ async fn postponed_messages_stop_nothing_and_a_purge_finds_them_all(client: &Cli
     assert_eq!(delivery(&mut consumer(&topic, "g").await).await.value, "up");
 }
 
-async fn dead_messages_have_reasons_and_are_tended_one_by_one(client: &Client) {
+async fn dead_messages_have_reasons_and_are_managed_individually(client: &Client) {
     let options = TopicOptions::queue().groups(["g"]).max_attempts(2).backoff(MOMENT, MOMENT).ordered();
     let topic = create(client, "tended", options.clone()).await;
     assert_eq!(topic.describe().await.unwrap().options, options);
@@ -169,7 +169,7 @@ async fn all(client: &Client) {
     Box::pin(an_id_stores_once_in_any_number_of_partitions(client)).await;
     Box::pin(a_publish_without_a_key_passes_over_full_partitions(client)).await;
     Box::pin(postponed_messages_stop_nothing_and_a_purge_finds_them_all(client)).await;
-    Box::pin(dead_messages_have_reasons_and_are_tended_one_by_one(client)).await;
+    Box::pin(dead_messages_have_reasons_and_are_managed_individually(client)).await;
     Box::pin(readers_begin_at_an_offset_or_a_time(client)).await;
     Box::pin(a_dropped_consumer_costs_its_unread_messages_no_attempt(client)).await;
     Box::pin(no_error_advises_to_delete_a_topic_that_is_in_order(client)).await;
@@ -230,13 +230,13 @@ async fn a_cluster_held_at_level_3_keeps_its_topics_and_refuses_the_rest() {
     topic.configure(&TopicOptions::queue()).await.unwrap();
 
     let advice = "`kv upgrade finish`";
-    refused(topic.publish("late").delay(HOUR).await, ErrorKind::Invalid, advice);
-    refused(topic.publish("once").id("id").await, ErrorKind::Invalid, advice);
-    refused(job.fail(Nack::new("hopeless").dead()).await, ErrorKind::Invalid, advice);
-    refused(topic.purge().await, ErrorKind::Invalid, advice);
-    refused(topic.group("g").rewind(Start::Oldest).await, ErrorKind::Invalid, advice);
-    refused(topic.configure(&TopicOptions::default().backoff(HOUR, HOUR)).await, ErrorKind::Invalid, advice);
-    refused(client.topic("new").create(TopicOptions::default().ordered()).await, ErrorKind::Invalid, advice);
+    assert_refused(topic.publish("late").delay(HOUR).await, ErrorKind::Invalid, advice);
+    assert_refused(topic.publish("once").id("id").await, ErrorKind::Invalid, advice);
+    assert_refused(job.fail(Nack::new("hopeless").dead()).await, ErrorKind::Invalid, advice);
+    assert_refused(topic.purge().await, ErrorKind::Invalid, advice);
+    assert_refused(topic.group("g").rewind(Start::Oldest).await, ErrorKind::Invalid, advice);
+    assert_refused(topic.configure(&TopicOptions::default().backoff(HOUR, HOUR)).await, ErrorKind::Invalid, advice);
+    assert_refused(client.topic("new").create(TopicOptions::default().ordered()).await, ErrorKind::Invalid, advice);
     assert_eq!(client.scan_prefix("topics/").await.unwrap().len(), 4, "settings, head, group and message");
     assert!(topic.describe().await.unwrap().options.is_queue);
 }

@@ -7,7 +7,7 @@ use kv_server::testing::TestCluster;
 use tempfile::TempDir;
 
 use crate::{
-    client_data::{PATIENCE, cluster, connect, one_node, put_all, soon},
+    client_data::{PATIENCE, cluster, connect, one_node, put_all, with_timeout},
     support::copy,
 };
 
@@ -79,7 +79,7 @@ async fn of_two_holders_with_one_token_only_the_present_one_commits() {
     for (client, guard) in [(&client, &fenced), (&other, &fenced), (&client, &free)] {
         let error = write(client, guard).await.unwrap_err();
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Conflict, Outcome::NotApplied), "{error}");
-        soon(guard.lost()).await;
+        with_timeout(guard.lost()).await;
     }
     assert_eq!(other.get("{a}data").await.unwrap(), None);
     assert_eq!(released.release().await.unwrap_err().kind(), ErrorKind::Conflict);
@@ -108,7 +108,7 @@ async fn a_near_cache_forgets_a_value_whose_revision_was_given_again() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
-    soon(hit("lost")).await;
+    with_timeout(hit("lost")).await;
     restore(&mut cluster, &backup).await;
-    soon(hit("restored")).await;
+    with_timeout(hit("restored")).await;
 }

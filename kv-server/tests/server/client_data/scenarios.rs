@@ -11,7 +11,7 @@ use std::{
 
 use kv_client::{Client, ErrorKind, Event, Keys, Outcome, Revision, Transaction, Txn, VALUE_BYTES_MAX, WatchToken};
 
-use crate::client_data::{PATIENCE, event, keys, put, put_all, soon, text};
+use crate::client_data::{PATIENCE, event, keys, put, put_all, text, with_timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -24,7 +24,7 @@ pub(crate) async fn all(client: &Client) {
         interactive_transactions(client),
         transfers_keep_their_sum(client),
         watches(client),
-        a_listing_resumes_behind_every_event(client),
+        a_listing_resumes_after_every_event(client),
         locks(client),
         contenders_hold_a_lock_one_at_a_time(client),
         elections(client),
@@ -192,7 +192,7 @@ async fn watches(client: &Client) {
 
 /// Checks that a watch with an initial listing can be resumed after any event. While the keys change, the watch is
 /// replaced after every event, and each new watch must continue exactly where the previous one stopped.
-async fn a_listing_resumes_behind_every_event(client: &Client) {
+async fn a_listing_resumes_after_every_event(client: &Client) {
     let all: Vec<_> = (0..10).map(|number| format!("list/{number}")).collect();
     put_all(client, &all, "old").await;
     let mut watching = client.watch_prefix("list/").initial().await.unwrap();
@@ -235,7 +235,7 @@ async fn locks(client: &Client) {
     write(&first).await.unwrap();
 
     // An operator breaks the lock. The former holder can then neither write nor release the next holder's lock.
-    let (second, _) = tokio::join!(soon(lock()), async { client.delete("{lock}.lock").await.unwrap() });
+    let (second, _) = tokio::join!(with_timeout(lock()), async { client.delete("{lock}.lock").await.unwrap() });
     let second = second.unwrap();
     assert!(second.token() > first.token());
     assert!(write(&first).await.unwrap_err().to_string().contains("is no longer held"));
@@ -251,8 +251,8 @@ async fn locks(client: &Client) {
 
     let lost = second.lost();
     drop(second);
-    soon(lost).await;
-    soon(lock()).await.unwrap().release().await.unwrap();
+    with_timeout(lost).await;
+    with_timeout(lock()).await.unwrap().release().await.unwrap();
     assert_eq!(client.get("{lock}.lock").await.unwrap(), None);
 }
 
@@ -270,14 +270,14 @@ async fn contenders_hold_a_lock_one_at_a_time(client: &Client) {
         })
     };
     for contender in (0..6).map(contender).collect::<Vec<_>>() {
-        soon(contender).await.unwrap();
+        with_timeout(contender).await.unwrap();
     }
 }
 
 async fn elections(client: &Client) {
     let election = client.election("election");
     let mut leaders = election.observe().await.unwrap();
-    let mut next = async || soon(leaders.next()).await.unwrap().unwrap().map(|leader| text(&leader.value));
+    let mut next = async || with_timeout(leaders.next()).await.unwrap().unwrap().map(|leader| text(&leader.value));
     assert_eq!(next().await, None);
     let first = election.campaign("one").ttl(HOUR).await.unwrap();
     let second = tokio::spawn(election.campaign("two").ttl(HOUR).into_future());
@@ -286,7 +286,7 @@ async fn elections(client: &Client) {
     first.release().await.unwrap();
     assert_eq!([next().await, next().await], [None, Some("two".into())]);
     let second = second.await.unwrap().unwrap();
-    let late = soon(election.observe().await.unwrap().next()).await.unwrap().unwrap();
+    let late = with_timeout(election.observe().await.unwrap().next()).await.unwrap().unwrap();
     assert_eq!(late.unwrap().revision, second.token());
 }
 

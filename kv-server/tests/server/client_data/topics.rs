@@ -31,11 +31,11 @@ pub(super) async fn consumer(topic: &Topic, group: &str) -> Consumer {
 }
 
 pub(super) async fn delivery(consumer: &mut Consumer) -> Delivery {
-    soon(consumer.next()).await.unwrap().unwrap()
+    with_timeout(consumer.next()).await.unwrap().unwrap()
 }
 
 pub(super) async fn message(subscriber: &mut Subscriber) -> Message {
-    match soon(subscriber.next()).await {
+    match with_timeout(subscriber.next()).await {
         Some(Ok(Received::Message(message))) => message,
         other => panic!("{other:?}"),
     }
@@ -50,7 +50,7 @@ async fn value(client: &Client, key: &str) -> String {
 }
 
 #[track_caller]
-pub(super) fn refused<T: std::fmt::Debug>(result: kv_client::Result<T>, kind: ErrorKind, words: &str) {
+pub(super) fn assert_refused<T: std::fmt::Debug>(result: kv_client::Result<T>, kind: ErrorKind, words: &str) {
     let error = result.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (kind, Outcome::NotApplied), "{error:?}");
     assert!(error.to_string().contains(words), "{error:?}");
@@ -91,8 +91,8 @@ async fn limits_refuse_or_drop(client: &Client) {
     let queue = create(client, "full", TopicOptions::queue().max_messages(2).group("quick").group("slow")).await;
     queue.publish_batch(["a", "b"]).await.unwrap();
     delivery(&mut consumer(&queue, "quick").await).await.ack().await.unwrap();
-    refused(queue.publish("c").await, ErrorKind::Full, "slowest group is slow, with 2 waiting");
-    refused(queue.publish_batch(["c"; 3]).await, ErrorKind::Invalid, "lower limits");
+    assert_refused(queue.publish("c").await, ErrorKind::Full, "slowest group is slow, with 2 waiting");
+    assert_refused(queue.publish_batch(["c"; 3]).await, ErrorKind::Invalid, "lower limits");
     assert!(queue.group("slow").remove().await.unwrap());
     assert_eq!(queue.publish("c").await.unwrap().offset, 2);
 
@@ -119,7 +119,7 @@ async fn a_message_comes_again_until_it_is_dead(client: &Client) {
     first.extend(MOMENT).await.unwrap();
     let second = delivery(&mut consumer).await;
     assert_eq!((second.offset, second.attempts()), (0, 2));
-    refused(first.ack().await, ErrorKind::Conflict, "taken it back");
+    assert_refused(first.ack().await, ErrorKind::Conflict, "taken it back");
     let ids = [first.id(), second.id().to_string().parse().unwrap()];
     assert_eq!(group.settle(ids, Verdict::RetryAfter(HOUR)).await.unwrap(), [first.id()]);
     assert_eq!(group.dead().await.unwrap().try_collect::<Vec<_>>().await.unwrap(), [(*first).clone()]);
@@ -134,14 +134,14 @@ async fn a_transaction_publishes_or_acknowledges_with_its_writes(client: &Client
     let topic = create(client, "outbox", TopicOptions::queue().max_messages(2)).await;
     let writing = |value| (0..8).fold(Transaction::new(), |all, key| all.put(format!("order/{key}"), value));
 
-    refused(
+    assert_refused(
         client.transact(writing("no").publish(&topic, "no").require_absent("topics/outbox/settings")).await,
         ErrorKind::Conflict,
         "requirement",
     );
     let committed = client.transact(writing("placed").publish(&topic, "a").publish(&topic, "b")).await.unwrap();
     assert_eq!(committed.published.unwrap().offset, 0);
-    refused(client.transact(writing("no").publish(&topic, "c")).await, ErrorKind::Full, "no group");
+    assert_refused(client.transact(writing("no").publish(&topic, "c")).await, ErrorKind::Full, "no group");
 
     let slow = topic.consume("g").visibility(MOMENT).claim(PATIENCE).await.unwrap().remove(0);
     let mut consumer = consumer(&topic, "g").await;
@@ -151,9 +151,9 @@ async fn a_transaction_publishes_or_acknowledges_with_its_writes(client: &Client
         txn.ack(&slow);
         Ok(())
     });
-    refused(late.await, ErrorKind::Conflict, "taken it back");
+    assert_refused(late.await, ErrorKind::Conflict, "taken it back");
 
-    refused(
+    assert_refused(
         client.transact(writing("no").ack(&both[0]).publish(&topic, "no")).await,
         ErrorKind::Invalid,
         "one partition",
@@ -187,7 +187,7 @@ async fn increments_commit_with_their_transaction(client: &Client) {
 
     let all = (0..8).rev().fold(Transaction::new(), |all, key| all.increment(format!("total/{key}"), 1));
     for key in 0..8 {
-        refused(
+        assert_refused(
             client.transact(all.clone().increment(format!("sale/{}", key + 1), 1)).await,
             ErrorKind::Invalid,
             "no counter",
@@ -227,12 +227,12 @@ async fn a_deleted_topic_ends_its_readers_and_leaves_nothing(client: &Client) {
     assert_eq!(client.scan_prefix("topics/gone/").await.unwrap(), []);
     topic.create(TopicOptions::default()).await.unwrap();
     assert_eq!(publisher.publish("anew").await.unwrap().offset, 0);
-    refused(held.ack().await, ErrorKind::NotFound, "was deleted");
-    refused(soon(consumer.next()).await.unwrap(), ErrorKind::NotFound, "was deleted");
-    refused(soon(subscriber.next()).await.unwrap(), ErrorKind::NotFound, "was deleted");
+    assert_refused(held.ack().await, ErrorKind::NotFound, "was deleted");
+    assert_refused(with_timeout(consumer.next()).await.unwrap(), ErrorKind::NotFound, "was deleted");
+    assert_refused(with_timeout(subscriber.next()).await.unwrap(), ErrorKind::NotFound, "was deleted");
     assert!(consumer.next().await.is_none());
     assert!(subscriber.next().await.is_none());
-    refused(topic.subscribe().from(subscriber.position().clone()).await, ErrorKind::HistoryLost, "created anew");
+    assert_refused(topic.subscribe().from(subscriber.position().clone()).await, ErrorKind::HistoryLost, "created anew");
 }
 
 async fn a_restored_topic_voids_deliveries_and_positions(client: &Client) {
@@ -245,24 +245,24 @@ async fn a_restored_topic_voids_deliveries_and_positions(client: &Client) {
     message(&mut subscriber).await;
     try_join_all(backup.into_iter().map(|entry| client.put(entry.key, entry.value).into_future())).await.unwrap();
     topic.publish_batch(["other", "next"]).await.unwrap();
-    refused(soon(subscriber.next()).await.unwrap(), ErrorKind::HistoryLost, "restored");
-    refused(held.ack().await, ErrorKind::Conflict, "taken it back");
+    assert_refused(with_timeout(subscriber.next()).await.unwrap(), ErrorKind::HistoryLost, "restored");
+    assert_refused(held.ack().await, ErrorKind::Conflict, "taken it back");
     assert_eq!(delivery(&mut consumer(&topic, "g").await).await.value, "kept");
 }
 
 async fn mistakes_are_refused_with_their_cause(client: &Client) {
     let topic = client.topic("odd");
-    refused(topic.publish("m").await, ErrorKind::NotFound, "there is no topic odd");
-    refused(topic.consume("g").await, ErrorKind::NotFound, "there is no topic odd");
-    refused(client.topic("a/b").publish("m").await, ErrorKind::Invalid, "no name");
-    refused(topic.create(TopicOptions::default().partitions(65)).await, ErrorKind::Invalid, "1 to 64");
+    assert_refused(topic.publish("m").await, ErrorKind::NotFound, "there is no topic odd");
+    assert_refused(topic.consume("g").await, ErrorKind::NotFound, "there is no topic odd");
+    assert_refused(client.topic("a/b").publish("m").await, ErrorKind::Invalid, "no name");
+    assert_refused(topic.create(TopicOptions::default().partitions(65)).await, ErrorKind::Invalid, "1 to 64");
     client.put("topics/taken/note", "").await.unwrap();
-    refused(client.topic("taken").create(TopicOptions::default()).await, ErrorKind::Invalid, "in the way");
+    assert_refused(client.topic("taken").create(TopicOptions::default()).await, ErrorKind::Invalid, "in the way");
     topic.create(TopicOptions::queue()).await.unwrap();
     assert!(!topic.create_if_absent(TopicOptions::default()).await.unwrap());
-    refused(topic.publish(vec![0; 1 << 20]).await, ErrorKind::Invalid, "the limit is 1 MiB");
-    refused(topic.publish_batch(["m"; 129]).await, ErrorKind::Invalid, "at most 128");
-    refused(topic.group("none").retry_dead().await, ErrorKind::NotFound, "no such group");
+    assert_refused(topic.publish(vec![0; 1 << 20]).await, ErrorKind::Invalid, "the limit is 1 MiB");
+    assert_refused(topic.publish_batch(["m"; 129]).await, ErrorKind::Invalid, "at most 128");
+    assert_refused(topic.group("none").retry_dead().await, ErrorKind::NotFound, "no such group");
     topic.publish_batch([vec![], vec![1; (1 << 20) - 16]]).await.unwrap();
     client.delete("topics/odd/{odd/0}m/00000000000000000000").await.unwrap();
     assert_eq!((delivery(&mut consumer(&topic, "g").await).await.offset, depth(&topic).await), (1, 1));
@@ -272,7 +272,7 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
         assert!(matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1), "{claimed:?}");
     }
     client.put("topics/odd/{odd/0}head", "mine").await.unwrap();
-    refused(topic.publish("m").await, ErrorKind::Invalid, "is corrupt");
+    assert_refused(topic.publish("m").await, ErrorKind::Invalid, "is corrupt");
     topic.delete().await.unwrap();
 
     topic.create(TopicOptions::default().partitions(2)).await.unwrap();
@@ -281,7 +281,7 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     for in_part in [topic.configure(&TopicOptions::queue()).await, topic.delete().await] {
         assert_eq!(in_part.unwrap_err().outcome(), Outcome::Unknown);
     }
-    refused(topic.create_if_absent(TopicOptions::default()).await, ErrorKind::NotFound, "delete it again");
+    assert_refused(topic.create_if_absent(TopicOptions::default()).await, ErrorKind::NotFound, "delete it again");
     client.delete_prefix("topics/odd/").await.unwrap();
 }
 

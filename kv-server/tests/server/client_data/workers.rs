@@ -17,7 +17,7 @@ use kv_client::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    topics::{HOUR, create, depth, refused},
+    topics::{HOUR, assert_refused, create, depth},
     *,
 };
 
@@ -30,7 +30,7 @@ async fn queue(kv: &MemoryKv, jobs: &[&'static str]) -> Topic {
 }
 
 /// Returns a worker's delivery counts by outcome: done, failed, released and lost.
-fn ends(worked: Worked) -> [u64; 4] {
+fn outcome_counts(worked: Worked) -> [u64; 4] {
     [worked.done, worked.failed, worked.released, worked.lost]
 }
 
@@ -47,7 +47,7 @@ async fn long_jobs_run_side_by_side_and_once() {
     };
 
     let (one, other) = tokio::try_join!(worker(), worker()).unwrap();
-    assert_eq!([ends(one), ends(other)], [[4, 0, 0, 0]; 2]);
+    assert_eq!([outcome_counts(one), outcome_counts(other)], [[4, 0, 0, 0]; 2]);
     assert_eq!((began.elapsed().as_secs(), depth(&topic).await), (121, 0));
 }
 
@@ -63,7 +63,7 @@ async fn an_error_a_panic_and_a_hanging_job_fail_with_their_reasons() {
             _ => Ok(()),
         }
     });
-    assert_eq!(ends(work.hold(60 * SECOND).until_idle(Duration::ZERO).await.unwrap()), [1, 4, 0, 0]);
+    assert_eq!(outcome_counts(work.hold(60 * SECOND).until_idle(Duration::ZERO).await.unwrap()), [1, 4, 0, 0]);
 
     let dead: Vec<_> = topic.group("g").dead().await.unwrap().try_collect().await.unwrap();
     let reasons: Vec<_> = dead.into_iter().map(|message| message.reason.unwrap()).collect();
@@ -77,7 +77,7 @@ async fn a_stop_drains_and_gives_the_rest_back() {
         sleep(job.text()?.parse::<u32>()? * SECOND).await;
         Ok(())
     });
-    assert_eq!(ends(work.concurrency(2).stop(sleep(SECOND)).drain(5 * SECOND).await.unwrap()), [1, 0, 1, 0]);
+    assert_eq!(outcome_counts(work.concurrency(2).stop(sleep(SECOND)).drain(5 * SECOND).await.unwrap()), [1, 0, 1, 0]);
 
     let left = topic.consume("g").batch(3).claim(Duration::ZERO).await.unwrap();
     assert_eq!(Vec::from_iter(left.iter().map(|job| (job.offset, job.attempts))), [(1, 1), (2, 1)]);
@@ -97,7 +97,7 @@ async fn a_job_that_ends_during_an_outage_does_not_run_again() {
     });
 
     kv.fail(Failure::new(ErrorKind::Unavailable).times(3));
-    assert_eq!(ends(work.stop(sleep(HOUR)).await.unwrap()), [1, 0, 0, 0]);
+    assert_eq!(outcome_counts(work.stop(sleep(HOUR)).await.unwrap()), [1, 0, 0, 0]);
     assert_eq!((runs.load(Ordering::Relaxed), depth(&topic).await), (1, 0));
 }
 
@@ -122,7 +122,7 @@ async fn a_lost_delivery_cancels_its_handler_and_a_settled_one_does_not() {
         }
     });
 
-    assert_eq!(ends(work.grace(SECOND).limit(2).await.unwrap()), [1, 0, 0, 1]);
+    assert_eq!(outcome_counts(work.grace(SECOND).limit(2).await.unwrap()), [1, 0, 0, 1]);
     assert_eq!(*said.lock().unwrap(), [false, true]);
 }
 
@@ -130,13 +130,13 @@ async fn a_lost_delivery_cancels_its_handler_and_a_settled_one_does_not() {
 async fn a_worker_ends_with_its_topic_and_refuses_a_wrong_number_of_jobs() {
     let topic = queue(&MemoryKv::new(), &["job"]).await;
     let work = || topic.consume("g").work(|_| pending());
-    refused(work().concurrency(0).await, ErrorKind::Invalid, "1 to 1024");
+    assert_refused(work().concurrency(0).await, ErrorKind::Invalid, "1 to 1024");
 
     let deleting = async {
         sleep(SECOND).await;
         topic.delete().await.unwrap();
     };
-    refused(tokio::join!(work().concurrency(2).into_future(), deleting).0, ErrorKind::NotFound, "was deleted");
+    assert_refused(tokio::join!(work().concurrency(2).into_future(), deleting).0, ErrorKind::NotFound, "was deleted");
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,7 +155,7 @@ async fn a_worker_with_a_free_slot_does_not_take_its_own_job_again() {
             }
             async { Ok(()) }
         });
-        assert_eq!(ends(work.concurrency(2).stop(sleep(60 * SECOND)).await.unwrap()), [1, 0, 0, 0]);
+        assert_eq!(outcome_counts(work.concurrency(2).stop(sleep(60 * SECOND)).await.unwrap()), [1, 0, 0, 0]);
         topic.publish("job").await.unwrap();
     }
 }

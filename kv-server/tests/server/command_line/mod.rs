@@ -23,7 +23,7 @@ fn run(arguments: &[&str]) -> Output {
 }
 
 /// Runs kv-server with the given arguments, and asserts that it exits with `code` and that its stderr contains `says`.
-pub(crate) fn refused(arguments: &[&str], code: i32, says: &str) {
+pub(crate) fn assert_refused(arguments: &[&str], code: i32, says: &str) {
     let ran = run(arguments);
     let said = String::from_utf8_lossy(&ran.stderr);
     assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {said}");
@@ -52,7 +52,7 @@ fn the_name_of_a_file_is_escaped_in_errors() {
         assert!(said.contains(r"a\x1b[2J\nb"), "{line}: {said}");
         assert!(!said.contains('\x1b'), "{line}: {said}");
     }
-    refused(&["serve", "a\rb"], 2, r"a\rb");
+    assert_refused(&["serve", "a\rb"], 2, r"a\rb");
 }
 
 #[test]
@@ -66,31 +66,39 @@ fn configuration_errors_are_reported() {
     let with = |more: &[&'static str]| [&one[..], more].concat();
 
     fs::write(file, "node = 1\nreplicaton = 3\n").unwrap();
-    refused(&["serve", "--config", file], 2, "did you mean `replication`?");
+    assert_refused(&["serve", "--config", file], 2, "did you mean `replication`?");
     fs::write(file, "node = 1\nshards = \"many\"\n").unwrap();
-    refused(&["serve", "--config", file], 2, "line 2");
-    refused(&["serve", "--config", "/nowhere/kv.toml"], 2, "/nowhere/kv.toml");
-    refused(&["serve"], 2, "--node");
-    refused(&["serve", "--node", "1"], 2, "--cluster");
-    refused(&["serve", "--node", "4", "--cluster", "1=127.0.0.1:1", "--data", data], 2, "node 4 is not in the cluster");
-    refused(&["serve", "--node", "1", "--cluster", "1=localhost", "--data", data], 2, "ID=HOST:PORT");
-    refused(&with(&["--shards", "0"]), 2, "0 shards");
-    refused(&with(&["--durability", "perhaps"]), 2, "sync or async");
-    refused(&with(&["--peer-listen", "127.0.0.1:0", "--client", "0.0.0.0:0"]), 2, "--insecure");
-    refused(&with(&["--frobnicate"]), 2, "--frobnicate");
-    refused(&["serve", "--join", "1=127.0.0.1:1", "--data", data], 2, "HOST:PORT");
-    refused(&["serve", "--join", "127.0.0.1:1", "--peer", "127.0.0.1:2"], 2, "--data");
-    refused(&["serve", "--join", "127.0.0.1:1", "--data", data], 2, "--peer HOST:PORT");
-    refused(&with(&["--join", "127.0.0.1:2"]), 2, "only one of them");
+    assert_refused(&["serve", "--config", file], 2, "line 2");
+    assert_refused(&["serve", "--config", "/nowhere/kv.toml"], 2, "/nowhere/kv.toml");
+    assert_refused(&["serve"], 2, "--node");
+    assert_refused(&["serve", "--node", "1"], 2, "--cluster");
+    assert_refused(
+        &["serve", "--node", "4", "--cluster", "1=127.0.0.1:1", "--data", data],
+        2,
+        "node 4 is not in the cluster",
+    );
+    assert_refused(&["serve", "--node", "1", "--cluster", "1=localhost", "--data", data], 2, "ID=HOST:PORT");
+    assert_refused(&with(&["--shards", "0"]), 2, "0 shards");
+    assert_refused(&with(&["--durability", "perhaps"]), 2, "sync or async");
+    assert_refused(&with(&["--peer-listen", "127.0.0.1:0", "--client", "0.0.0.0:0"]), 2, "--insecure");
+    assert_refused(&with(&["--frobnicate"]), 2, "--frobnicate");
+    assert_refused(&["serve", "--join", "1=127.0.0.1:1", "--data", data], 2, "HOST:PORT");
+    assert_refused(&["serve", "--join", "127.0.0.1:1", "--peer", "127.0.0.1:2"], 2, "--data");
+    assert_refused(&["serve", "--join", "127.0.0.1:1", "--data", data], 2, "--peer HOST:PORT");
+    assert_refused(&with(&["--join", "127.0.0.1:2"]), 2, "only one of them");
     for level in ["verbose", "nonsense=", "info,kv_server=much", ""] {
-        refused(&with(&["--log-level", level]), 2, "error, warn, info or debug");
+        assert_refused(&with(&["--log-level", level]), 2, "error, warn, info or debug");
     }
     assert!(!PathBuf::from(data).exists(), "nothing was touched");
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let cluster = format!("1={address}");
-    refused(&["serve", "--node", "1", "--cluster", &cluster, "--data", data], 5, "stop the process that uses it");
+    assert_refused(
+        &["serve", "--node", "1", "--cluster", &cluster, "--data", data],
+        5,
+        "stop the process that uses it",
+    );
 }
 
 #[test]
@@ -192,7 +200,7 @@ impl Running {
     }
 
     /// Waits for the process to exit without blocking other tasks, and returns its exit code.
-    pub(crate) async fn ended(&mut self) -> Option<i32> {
+    pub(crate) async fn wait_for_exit(&mut self) -> Option<i32> {
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
                 return status.code();
@@ -240,7 +248,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         running.terminate();
-        running.ended().await
+        running.wait_for_exit().await
     };
     let code = tokio::select! {
         _ = futures_util::future::join_all((0..16).map(write)) => panic!("the load has no end"),
@@ -258,7 +266,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
 }
 
 /// Returns the `serve` arguments for a single-node cluster that stores its data in `data` and logs at trace level.
-fn alone(data: &Path) -> Vec<&str> {
+fn single_node_args(data: &Path) -> Vec<&str> {
     let words =
         "--node 1 --cluster 1=127.0.0.1:1 --peer-listen 127.0.0.1:0 --client 127.0.0.1:0 --http 127.0.0.1:0 --shards 1";
     words.split(' ').chain(["--log-level", "trace", "--data", data.to_str().unwrap()]).collect()
@@ -268,7 +276,7 @@ fn alone(data: &Path) -> Vec<&str> {
 async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal_is_closed() {
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();
-    let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
+    let (mut running, addresses) = Running::serve_into(&single_node_args(directory.path()), writer);
     // Stdout is already closed. Close the reading end of stderr too.
     drop(reader);
     running.signal("-HUP");
@@ -277,7 +285,7 @@ async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal
         client.put("hello", number.to_string()).await.unwrap();
     }
     running.terminate();
-    assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
+    assert_eq!(tokio::time::timeout(PATIENCE, running.wait_for_exit()).await.unwrap(), Some(0));
 }
 
 #[tokio::test]
@@ -285,7 +293,7 @@ async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal
 async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();
-    let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
+    let (mut running, addresses) = Running::serve_into(&single_node_args(directory.path()), writer);
     let client = connect(&addresses[0]).await;
 
     // The node logs at trace level and nothing reads the pipe, so it eventually drops log lines.
@@ -310,7 +318,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     client.put("hello", "world").await.unwrap();
     running.terminate();
     assert!(until("transferring leaderships and shutting down").await, "the last of it gets out");
-    assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
+    assert_eq!(tokio::time::timeout(PATIENCE, running.wait_for_exit()).await.unwrap(), Some(0));
 }
 
 /// Returns the value of the `kv_log_lines_lost_total` metric from the node at the given HTTP address.
@@ -331,7 +339,7 @@ async fn a_node_without_a_founded_cluster_stops_at_once() {
     let data = directory.path().join("data");
     let (mut running, _, errors) = Running::serve(&[&fixed[..], &["--data", data.to_str().unwrap()]].concat());
     running.terminate();
-    assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
+    assert_eq!(tokio::time::timeout(PATIENCE, running.wait_for_exit()).await.unwrap(), Some(0));
     let said: Vec<_> = errors.collect();
     assert!(said.iter().any(|line| line.contains("its cluster is not bootstrapped yet")), "{said:?}");
     assert!(!said.iter().any(|line| line.contains("in time")), "it has waited: {said:?}");
@@ -364,11 +372,11 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
         let status = client.status().await.unwrap();
         assert_eq!(status.nodes.iter().map(|node| node.node.0).collect::<Vec<_>>(), [1, 2]);
         joined.terminate();
-        assert_eq!(tokio::time::timeout(PATIENCE, joined.ended()).await.unwrap(), Some(0));
+        assert_eq!(tokio::time::timeout(PATIENCE, joined.wait_for_exit()).await.unwrap(), Some(0));
     }
     // Restart at the same address with an empty data directory, as if the machine had lost its disk.
     let (mut wiped, _, mut errors) = Running::serve(&[&joins[..], &[&lost]].concat());
-    assert_eq!(tokio::time::timeout(PATIENCE, wiped.ended()).await.unwrap(), Some(3));
+    assert_eq!(tokio::time::timeout(PATIENCE, wiped.wait_for_exit()).await.unwrap(), Some(3));
     assert!(errors.any(|line| line.contains("is its disk mounted?")), "it says why");
 }
 
@@ -407,7 +415,7 @@ async fn a_second_signal_ends_it_at_once() {
     leading.terminate();
     assert!(errors.any(|line| line.contains("transferring leaderships and shutting down")), "it says what it does");
     leading.terminate();
-    let code = tokio::time::timeout(PATIENCE, leading.ended()).await.unwrap();
+    let code = tokio::time::timeout(PATIENCE, leading.wait_for_exit()).await.unwrap();
     assert_eq!(code, Some(1), "not in order");
 }
 

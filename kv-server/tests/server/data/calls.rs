@@ -6,12 +6,12 @@ use kv_server::testing::until;
 use tonic::Code;
 
 use crate::{
-    data::support::{cluster, node, patient},
+    data::support::{cluster, node, with_deadline},
     support::metric,
 };
 
 fn get(key: &Bytes) -> tonic::Request<v1::GetRequest> {
-    patient(v1::GetRequest { key: key.clone(), ..Default::default() })
+    with_deadline(v1::GetRequest { key: key.clone(), ..Default::default() })
 }
 
 #[tokio::test]
@@ -22,12 +22,14 @@ async fn a_key_is_put_for_a_time_and_renewed_through_every_node() {
         let mut kv = node(&cluster, id).await;
         let key = Bytes::from(format!("ttl-{id}"));
         let renew = |ttl_ms, if_revision| {
-            patient(v1::RenewRequest { key: key.clone(), ttl_ms, if_revision, ..Default::default() })
+            with_deadline(v1::RenewRequest { key: key.clone(), ttl_ms, if_revision, ..Default::default() })
         };
         assert_eq!(kv.renew(renew(1, 0)).await.unwrap_err().code(), Code::FailedPrecondition);
         let put = Some(v1::PutRequest { key: key.clone(), value: "v".into(), ..Default::default() });
-        let written =
-            kv.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000, keep_ttl: false })).await.unwrap();
+        let written = kv
+            .put_with_ttl(with_deadline(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000, keep_ttl: false }))
+            .await
+            .unwrap();
         let revision = written.into_inner().revision.unwrap();
         assert_eq!(kv.renew(renew(1, revision + 1)).await.unwrap_err().code(), Code::FailedPrecondition);
         kv.renew(renew(7_200_000, revision)).await.unwrap();
@@ -45,7 +47,7 @@ async fn a_key_is_put_for_a_time_and_renewed_through_every_node() {
 async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     let (cluster, _) = cluster(5, 4, |_| {}).await;
     let key = Bytes::from("{a}count");
-    let open = patient(v1::OpenSessionRequest { key: key.clone() });
+    let open = with_deadline(v1::OpenSessionRequest { key: key.clone() });
     let session = node(&cluster, 1).await.open_session(open).await.unwrap().into_inner().session;
 
     let stamp = |sequence| Some(v1::SessionStamp { session, sequence, floor: 1 });
@@ -61,19 +63,21 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     for id in cluster.nodes() {
         let mut kv = node(&cluster, id).await;
         let add = v1::IncrementRequest { key: key.clone(), by: -5, ttl_ms: 0, session: stamp(1) };
-        let counted = kv.increment(patient(add)).await.unwrap().into_inner();
+        let counted = kv.increment(with_deadline(add)).await.unwrap().into_inner();
         let Some(Outcome::Committed(committed)) =
-            kv.transact(patient(transaction(stamp(2)))).await.unwrap().into_inner().outcome
+            kv.transact(with_deadline(transaction(stamp(2)))).await.unwrap().into_inner().outcome
         else {
             panic!("it is committed")
         };
         let put = Some(v1::PutRequest { key: "{a}3".into(), session: stamp(3), ..Default::default() });
-        let written =
-            kv.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000, keep_ttl: false })).await.unwrap();
+        let written = kv
+            .put_with_ttl(with_deadline(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000, keep_ttl: false }))
+            .await
+            .unwrap();
         let renew = v1::RenewRequest { key: "{a}3".into(), ttl_ms: 3_600_000, session: stamp(4), ..Default::default() };
-        kv.renew(patient(renew)).await.unwrap();
+        kv.renew(with_deadline(renew)).await.unwrap();
         let unmet = Outcome::Unmet(v1::Unmet { requirement: 0, current: committed.revisions[0] });
-        assert_eq!(kv.transact(patient(transaction(None))).await.unwrap().into_inner().outcome, Some(unmet));
+        assert_eq!(kv.transact(with_deadline(transaction(None))).await.unwrap().into_inner().outcome, Some(unmet));
         outcomes.push((counted, committed, written.into_inner().revision));
     }
 
@@ -86,7 +90,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     );
 
     let add = v1::IncrementRequest { key: "{a}1".into(), by: 1, ..Default::default() };
-    let refusal = node(&cluster, 2).await.increment(patient(add)).await.unwrap_err();
+    let refusal = node(&cluster, 2).await.increment(with_deadline(add)).await.unwrap_err();
     assert_eq!(refusal.code(), Code::InvalidArgument, "{refusal}");
     assert!(refusal.message().contains("no counter"), "{refusal}");
 }
@@ -101,7 +105,7 @@ async fn a_node_that_is_cut_off_from_the_leader_passes_calls_on_through_a_third(
             let mut kv = node(&cluster, id).await;
             let key = Bytes::from(format!("{one}-{id}"));
             let put = v1::PutRequest { key: key.clone(), value: "v".into(), ..Default::default() };
-            until(async || kv.put(patient(put.clone())).await.is_ok()).await;
+            until(async || kv.put(with_deadline(put.clone())).await.is_ok()).await;
             assert_eq!(kv.get(get(&key)).await.unwrap().into_inner().entry.unwrap().value, "v");
         }
         cluster.heal();

@@ -7,7 +7,7 @@ use kv_proto::{
 };
 use kv_server::testing::until;
 
-use super::support::{cluster, node, patient};
+use super::support::{cluster, node, with_deadline};
 
 /// Fills 48 sessions with 1 MB of previous values each on a node with the given memory budget. Returns the number of
 /// sessions that expired in the process.
@@ -18,7 +18,7 @@ async fn sessions_expired_with(budget_mib: usize) -> usize {
     let fill_session = async |number: u32| {
         let key = format!("key/{number}");
         let open = v1::OpenSessionRequest { key: key.clone().into() };
-        let opened = until(async || node.clone().open_session(patient(open.clone())).await.ok()).await;
+        let opened = until(async || node.clone().open_session(with_deadline(open.clone())).await.ok()).await;
         for sequence in 1..=250 {
             let put = v1::PutRequest {
                 key: key.clone().into(),
@@ -28,7 +28,7 @@ async fn sessions_expired_with(budget_mib: usize) -> usize {
                 ..Default::default()
             };
             // Errors other than an expired session are caused by backpressure, so retry them.
-            let has_expired = until(async || match node.clone().put(patient(put.clone())).await {
+            let has_expired = until(async || match node.clone().put(with_deadline(put.clone())).await {
                 Ok(_) => Some(false),
                 Err(status) => (from_details(status.details())?.kind() == ErrorKind::SessionExpired).then_some(true),
             });

@@ -15,7 +15,7 @@ use tonic::{
 };
 
 use crate::{
-    data::support::{cluster, fill, node, patient, prefix},
+    data::support::{cluster, fill, node, prefix, with_deadline},
     support::{data_files, metric, random_value, start_cluster, until_layout},
 };
 
@@ -23,7 +23,7 @@ type Kv = KvClient<Channel>;
 
 async fn call(kv: &mut Kv, id: &str, action: Action) -> Result<v1::SnapshotResponse, Status> {
     let request = v1::SnapshotRequest { id: id.to_owned(), action: Some(action) };
-    Ok(kv.snapshot(patient(request)).await?.into_inner())
+    Ok(kv.snapshot(with_deadline(request)).await?.into_inner())
 }
 
 async fn open(kv: &mut Kv, keys: &str) -> Result<String, Status> {
@@ -40,7 +40,7 @@ fn scan_of(id: &str, keys: &str) -> v1::ScanRequest {
 }
 
 async fn keys(kv: &mut Kv, request: v1::ScanRequest) -> Result<Vec<Bytes>, Status> {
-    let mut pages = kv.scan(patient(request)).await?.into_inner();
+    let mut pages = kv.scan(with_deadline(request)).await?.into_inner();
     let mut keys = Vec::new();
     while let Some(page) = pages.message().await? {
         keys.extend(page.entries.into_iter().map(|entry| entry.key));
@@ -112,8 +112,8 @@ async fn a_scan_closes_its_own_snapshot_at_its_end_and_when_it_is_cancelled() {
     let all = fill(&client, "k/", 80, 100_000).await;
     let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
     let mut slow = KvClient::new(endpoint.initial_stream_window_size(65_535).connect().await.unwrap());
-    let cancelled = slow.scan(patient(scan_of("", "k/"))).await.unwrap();
-    let mut pages = slow.scan(patient(scan_of("", "k/"))).await.unwrap().into_inner();
+    let cancelled = slow.scan(with_deadline(scan_of("", "k/"))).await.unwrap();
+    let mut pages = slow.scan(with_deadline(scan_of("", "k/"))).await.unwrap().into_inner();
     until(async || metric(&cluster, 1, "kv_snapshots_open").await == 2.0).await;
     until(async || metric(&cluster, 1, "kv_write_hold_seconds_count{cause=\"snapshot\"}").await >= 2.0).await;
 

@@ -36,7 +36,7 @@ pub(crate) async fn node(cluster: &TestCluster, node: u64) -> KvClient<Channel> 
     KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap()
 }
 
-pub(crate) fn patient<M>(message: M) -> Request<M> {
+pub(crate) fn with_deadline<M>(message: M) -> Request<M> {
     let mut request = Request::new(message);
     request.set_timeout(PATIENCE);
     request

@@ -14,7 +14,7 @@ use kv_server::testing::{TestCluster, until};
 use tonic::{Code, Status, transport::Channel};
 
 use crate::{
-    data::support::{cluster, node, patient},
+    data::support::{cluster, node, with_deadline},
     support::{metric, scrape},
 };
 
@@ -23,17 +23,17 @@ async fn topics(cluster: &TestCluster, node: u64) -> TopicsClient<Channel> {
 }
 
 fn publish(values: Vec<Bytes>) -> tonic::Request<v1::PublishRequest> {
-    patient(v1::PublishRequest { topic: "t".into(), values, key: "k".into() })
+    with_deadline(v1::PublishRequest { topic: "t".into(), values, key: "k".into() })
 }
 
 fn subscribe(position: &str) -> tonic::Request<v1::SubscribeRequest> {
-    patient(v1::SubscribeRequest { topic: "t".into(), position: position.into() })
+    with_deadline(v1::SubscribeRequest { topic: "t".into(), position: position.into() })
 }
 
 async fn claim(mut node: TopicsClient<Channel>, wait_ms: u64) -> tonic::Result<Vec<v1::TopicDelivery>> {
     let request =
         v1::ClaimRequest { topic: "t".into(), group: "g".into(), count: 128, visibility_ms: 3_600_000, wait_ms };
-    Ok(node.claim(patient(request)).await?.into_inner().deliveries)
+    Ok(node.claim(with_deadline(request)).await?.into_inner().deliveries)
 }
 
 #[tokio::test]
@@ -43,12 +43,12 @@ async fn a_topic_lives_through_any_node() {
         let mut one = topics(&cluster, one).await;
         let mut other = topics(&cluster, other).await;
         let settings = Some(v1::TopicSettings { partitions: 4, messages_max: 2, ..Default::default() });
-        let create = || patient(v1::CreateTopicRequest { topic: "t".into(), settings: settings.clone() });
+        let create = || with_deadline(v1::CreateTopicRequest { topic: "t".into(), settings: settings.clone() });
         assert_eq!(one.publish(publish(vec!["a".into()])).await.unwrap_err().code(), Code::NotFound);
         one.create_topic(create()).await.unwrap();
         assert_eq!(other.create_topic(create()).await.unwrap_err().code(), Code::AlreadyExists);
         assert_eq!(
-            one.list_topics(patient(v1::ListTopicsRequest::default())).await.unwrap().into_inner().topics,
+            one.list_topics(with_deadline(v1::ListTopicsRequest::default())).await.unwrap().into_inner().topics,
             ["t"]
         );
 
@@ -71,7 +71,7 @@ async fn a_topic_lives_through_any_node() {
         let ids: Vec<_> = waiting.await.unwrap().unwrap().into_iter().map(|delivery| delivery.id).collect();
         let mut ack = async |ids: &[String], verdict| {
             let request = v1::AckRequest { topic: "t".into(), group: "g".into(), ids: ids.to_vec(), verdict };
-            other.ack(patient(request)).await.unwrap().into_inner().late
+            other.ack(with_deadline(request)).await.unwrap().into_inner().late
         };
         assert!(ack(&ids, Some(Verdict::ExtendMs(3_600_000))).await.is_empty());
         assert!(ack(&ids[1..], Some(Verdict::RetryAfterMs(0))).await.is_empty());
@@ -80,14 +80,17 @@ async fn a_topic_lives_through_any_node() {
             claim(one.clone(), 60_000).await.unwrap()[..],
             [v1::TopicDelivery { offset: 1, attempts: 2, .. }]
         ));
-        let state =
-            one.describe_topic(patient(v1::DescribeTopicRequest { topic: "t".into() })).await.unwrap().into_inner();
+        let state = one
+            .describe_topic(with_deadline(v1::DescribeTopicRequest { topic: "t".into() }))
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(
             (state.settings.unwrap().bytes_max, state.partitions.len(), state.groups[0].pending),
             (Some(1 << 30), 4, 1)
         );
 
-        let delete = || patient(v1::DeleteTopicRequest { topic: "t".into() });
+        let delete = || with_deadline(v1::DeleteTopicRequest { topic: "t".into() });
         one.delete_topic(delete()).await.unwrap();
         assert_eq!(until(async || resumed.message().await.err().ok_or("a beat")).await.code(), Code::NotFound);
         one.create_topic(create()).await.unwrap();
@@ -139,7 +142,7 @@ async fn readers_have_a_limit_and_free_their_place() {
 async fn an_append_with_a_session_is_stored_once_whichever_node_gets_it() {
     let (cluster, client) = cluster(2, 3, |_| {}).await;
     client.topic("t").create(TopicOptions::default()).await.unwrap();
-    let open = patient(v1::OpenSessionRequest { key: "topics/t/{t/0}head".into() });
+    let open = with_deadline(v1::OpenSessionRequest { key: "topics/t/{t/0}head".into() });
     let session = node(&cluster, 1).await.open_session(open).await.unwrap().into_inner().session;
     // One of the two nodes is not the leader. Alternate which node receives the first attempt.
     for (sequence, nodes) in [(1, [1, 2]), (2, [2, 1])] {
@@ -154,7 +157,8 @@ async fn an_append_with_a_session_is_stored_once_whichever_node_gets_it() {
                 ..Default::default()
             }),
         };
-        let run = async |at| node(&cluster, at).await.execute(patient(request.clone())).await.unwrap().into_inner();
+        let run =
+            async |at| node(&cluster, at).await.execute(with_deadline(request.clone())).await.unwrap().into_inner();
         assert_eq!(run(nodes[0]).await, run(nodes[1]).await);
         assert_eq!(client.topic("t").describe().await.unwrap().messages(), sequence);
         assert_eq!(client.get("{t/0}count").await.unwrap().unwrap().value, sequence.to_string());
@@ -216,7 +220,7 @@ async fn a_publish_with_an_id_is_stored_once_and_a_failure_keeps_its_reason() {
     let mut node = topics(&cluster, 1).await;
     let settings =
         Some(v1::TopicSettings { backoff_ms_min: 1, backoff_ms_max: 2, ordered: true, ..Default::default() });
-    node.create_topic(patient(v1::CreateTopicRequest { topic: "t".into(), settings })).await.unwrap();
+    node.create_topic(with_deadline(v1::CreateTopicRequest { topic: "t".into(), settings })).await.unwrap();
 
     let mut publish = async |delay_ms, id: &str| {
         let id = id.to_owned().into();
@@ -227,7 +231,7 @@ async fn a_publish_with_an_id_is_stored_once_and_a_failure_keeps_its_reason() {
             id,
             ..Default::default()
         };
-        let answer = node.publish_with(patient(request)).await.map_err(|status| status.code())?.into_inner();
+        let answer = node.publish_with(with_deadline(request)).await.map_err(|status| status.code())?.into_inner();
         Ok((answer.delayed, answer.duplicate))
     };
     assert_eq!(publish(0, "a").await, Ok((false, false)));
@@ -246,13 +250,13 @@ async fn a_publish_with_an_id_is_stored_once_and_a_failure_keeps_its_reason() {
             retry_after_ms: None,
             dead,
         };
-        assert!(node.fail(patient(request)).await.unwrap().into_inner().late.is_empty());
+        assert!(node.fail(with_deadline(request)).await.unwrap().into_inner().late.is_empty());
     }
     let dead = client.topic("t").group("g").dead().await.unwrap().next().await.unwrap().unwrap();
     assert_eq!(dead.reason.as_deref(), Some("no"));
 
     let state =
-        node.describe_topic(patient(v1::DescribeTopicRequest { topic: "t".into() })).await.unwrap().into_inner();
+        node.describe_topic(with_deadline(v1::DescribeTopicRequest { topic: "t".into() })).await.unwrap().into_inner();
     assert_eq!((state.partitions[0].messages, state.partitions[0].delayed), (1, 1));
     assert!(state.settings.unwrap().ordered);
 }
@@ -322,7 +326,7 @@ async fn a_forwarded_publish_with_an_id_waits_for_a_slow_leader() {
     for node in cluster.nodes() {
         cluster.faults(node).unwrap().slow_log(Duration::from_micros(SILENCE_TIMEOUT_MICROS * 3 / 2));
     }
-    let published = follower.publish_with(patient(publish_with_id("a"))).await.unwrap().into_inner();
+    let published = follower.publish_with(with_deadline(publish_with_id("a"))).await.unwrap().into_inner();
     assert!(!published.duplicate, "the node sent the publish twice");
 }
 
@@ -334,7 +338,7 @@ async fn only_a_publish_with_an_id_may_be_retried_after_an_unknown_outcome() {
     let mut without_id = with_id.clone();
     let mut kv = node(&cluster, 1).await;
     // This caches the topic's layout, so the publishes below need no read.
-    with_id.publish_with(patient(publish_with_id("first"))).await.unwrap();
+    with_id.publish_with(with_deadline(publish_with_id("first"))).await.unwrap();
 
     // Set no deadline, so that the calls fail on the node's default timeout and not in the client library.
     cluster.faults(1).unwrap().stall_log();
@@ -348,7 +352,7 @@ async fn only_a_publish_with_an_id_may_be_retried_after_an_unknown_outcome() {
     assert_eq!(outcome_and_veto(&anonymous.unwrap_err()), (v1::Outcome::Unknown, true));
 
     cluster.faults(1).unwrap().resume_log();
-    assert!(with_id.publish_with(patient(publish_with_id("a"))).await.unwrap().into_inner().duplicate);
+    assert!(with_id.publish_with(with_deadline(publish_with_id("a"))).await.unwrap().into_inner().duplicate);
 }
 
 #[tokio::test]
@@ -356,10 +360,10 @@ async fn a_rejected_retry_keeps_its_code_but_has_an_unknown_outcome() {
     let (cluster, _client) = cluster(1, 1, |_| {}).await;
     let mut node = topics(&cluster, 1).await;
 
-    let first = node.publish_with(patient(publish_with_id("a"))).await.unwrap_err();
+    let first = node.publish_with(with_deadline(publish_with_id("a"))).await.unwrap_err();
     assert_eq!((first.code(), outcome_and_veto(&first)), (Code::NotFound, (v1::Outcome::NotApplied, false)));
 
-    let mut retry = patient(publish_with_id("a"));
+    let mut retry = with_deadline(publish_with_id("a"));
     retry.metadata_mut().insert("grpc-previous-rpc-attempts", 1.into());
     let retry = node.publish_with(retry).await.unwrap_err();
     assert_eq!((retry.code(), outcome_and_veto(&retry)), (Code::NotFound, (v1::Outcome::Unknown, false)));

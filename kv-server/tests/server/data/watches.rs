@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tonic::{Code, Request, codec::CompressionEncoding, transport::Endpoint};
 
 use crate::{
-    data::support::{PATIENCE, Watches, cluster, fill, node, patient, sorted_keys, watch},
+    data::support::{PATIENCE, Watches, cluster, fill, node, sorted_keys, watch, with_deadline},
     support::metric,
 };
 
@@ -45,7 +45,7 @@ async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others(
     client.delete("k/1").await.unwrap();
     node(&cluster, 1)
         .await
-        .put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 1, keep_ttl: false }))
+        .put_with_ttl(with_deadline(v1::PutWithTtlRequest { put, ttl_ms: 1, keep_ttl: false }))
         .await
         .unwrap();
 
@@ -133,7 +133,7 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
     own.start(watch(1, "k/")).await;
     until(async || metric(&cluster, stopped, "kv_requests_outstanding").await > count as f64).await;
     let put = v1::PutRequest { key: "beside".into(), ..Default::default() };
-    node(&cluster, other).await.put(patient(put)).await.unwrap();
+    node(&cluster, other).await.put(with_deadline(put)).await.unwrap();
 
     cluster.server(stopped).unwrap().shutdown();
     let end = loop {

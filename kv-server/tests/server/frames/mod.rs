@@ -10,7 +10,7 @@ pub(crate) const WINDOW_UPDATE: u8 = 8;
 
 /// Returns the bytes that open an HTTP/2 client connection: the preface, an empty SETTINGS frame, and an
 /// acknowledgement of the server's settings.
-pub(crate) fn greeting() -> Vec<u8> {
+pub(crate) fn handshake() -> Vec<u8> {
     [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &frame(SETTINGS, 0, 0, &[])[..], &frame(SETTINGS, 1, 0, &[])].concat()
 }
 

@@ -14,7 +14,7 @@ fn shared_with(reply: &Reply) -> Option<&str> {
 async fn no_data_is_served_unless_it_is_switched_on() {
     let (cluster, caller) = start_with(1, |config| config.http_data = false).await;
     for request in ["PUT /v1/keys/k", "GET /v1/keys/k", "GET /v1/keys", "GET /v1/watch"] {
-        caller.ask(request).await.refused(403, "--http-data");
+        caller.ask(request).await.assert_refused(403, "--http-data");
     }
     assert_eq!(cluster.client().await.unwrap().get("k").await.unwrap(), None);
     caller.ask("GET /ready").await.expect(200);
@@ -42,7 +42,7 @@ async fn only_known_names_and_origins_are_served() {
     for (headers, says) in refusals {
         let page = caller.with(headers).with("access-control-request-method: PUT");
         for request in ["GET /v1/keys/k", "DELETE /v1/keys/k", "OPTIONS /v1/keys/k", "GET /v1/keys", "GET /v1/watch"] {
-            assert_eq!(shared_with(&page.ask(request).await.refused(403, says)), None);
+            assert_eq!(shared_with(&page.ask(request).await.assert_refused(403, says)), None);
         }
         page.ask("GET /health").await.expect(200);
     }

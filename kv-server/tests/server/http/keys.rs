@@ -50,11 +50,11 @@ async fn a_post_adds_to_a_counter_and_a_refused_one_changes_nothing() {
     let counted = caller.ask("POST /v1/keys?key=n&increment=-7&timeout=60").await.expect(200);
     assert_eq!(counted.json()["value"], -2);
     for wrong in ["", "1.5", "one", "9223372036854775808"] {
-        caller.ask(&format!("POST /v1/keys/n?increment={wrong}")).await.refused(400, "whole number");
+        caller.ask(&format!("POST /v1/keys/n?increment={wrong}")).await.assert_refused(400, "whole number");
     }
     caller.ask("POST /v1/keys/n?increment=-9223372036854775807&timeout=60").await.expect(400);
-    caller.send("POST /v1/keys/n?increment=1", "5").await.refused(400, "no body");
-    caller.with("if-none-match: *").ask("POST /v1/keys/n?increment=1").await.refused(400, "no condition");
+    caller.send("POST /v1/keys/n?increment=1", "5").await.assert_refused(400, "no body");
+    caller.with("if-none-match: *").ask("POST /v1/keys/n?increment=1").await.assert_refused(400, "no condition");
     // A form on any web page can send a POST without a CORS preflight.
     caller.with("origin: https://other.example.com").ask("POST /v1/keys/n?increment=1").await.expect(403);
     let read = caller.ask("GET /v1/keys/n").await.expect(200);
@@ -75,7 +75,7 @@ async fn a_header_shows_the_time_to_live_and_its_renewal() {
     assert_eq!(left().await, "none");
     let knowing = caller.with("if-none-match: *");
     assert_eq!(knowing.ask("GET /v1/keys/n?with_ttl").await.expect(304).header("kv-ttl-ms"), Some("none"));
-    knowing.ask("GET /v1/keys/n?with_ttl&wait=1s").await.refused(400, "leave one out");
+    knowing.ask("GET /v1/keys/n?with_ttl&wait=1s").await.assert_refused(400, "leave one out");
     assert_eq!(caller.ask("GET /v1/keys/absent?with_ttl").await.expect(404).header("kv-ttl-ms"), None);
 }
 
@@ -89,13 +89,13 @@ async fn a_deadline_is_kept_set_and_removed() {
     let at_kept = caller.with(&format!("if-match: {}", kept.header("etag").unwrap()));
     assert_eq!(at_kept.ask("PATCH /v1/keys/k?ttl=7d").await.expect(200).json(), kept.json());
     assert!(left().await > Some(3_600_000));
-    caller.with("if-match: \"999\"").ask("PATCH /v1/keys/k?ttl=none").await.refused(412, "did not hold");
+    caller.with("if-match: \"999\"").ask("PATCH /v1/keys/k?ttl=none").await.assert_refused(412, "did not hold");
     caller.ask("PATCH /v1/keys/k?ttl=none").await.expect(200);
     assert_eq!(left().await, None);
     caller.ask("PATCH /v1/keys/absent?ttl=none").await.expect(404);
-    caller.ask("PATCH /v1/keys/k").await.refused(400, "only the deadline");
-    caller.send("PATCH /v1/keys/k?ttl=1h", "3").await.refused(400, "takes no body");
-    caller.ask("PUT /v1/keys/k?ttl=1h&keep_ttl").await.refused(400, "both");
+    caller.ask("PATCH /v1/keys/k").await.assert_refused(400, "only the deadline");
+    caller.send("PATCH /v1/keys/k?ttl=1h", "3").await.assert_refused(400, "takes no body");
+    caller.ask("PUT /v1/keys/k?ttl=1h&keep_ttl").await.assert_refused(400, "both");
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn a_write_happens_only_if_its_condition_holds() {
     let tag = first.header("etag").unwrap();
     let revision = first.json()["revision"].clone();
 
-    let conflict = create.send("PUT /v1/keys/k", "2").await.refused(412, "did not hold").json();
+    let conflict = create.send("PUT /v1/keys/k", "2").await.assert_refused(412, "did not hold").json();
     assert_eq!((&conflict["kind"], &conflict["current"]), (&json!("ERROR_KIND_CONFLICT"), &revision));
 
     for known in ["*".to_owned(), tag.to_owned(), format!("\"99\", W/{tag}")] {
@@ -117,17 +117,17 @@ async fn a_write_happens_only_if_its_condition_holds() {
     let at_first = caller.with(&format!("if-match: {tag}"));
     let second = at_first.send("PUT /v1/keys/k", "3").await.expect(200);
     for request in ["PUT /v1/keys/k", "PUT /v1/keys/k?ttl=1h", "DELETE /v1/keys/k", "GET /v1/keys/k"] {
-        at_first.ask(request).await.refused(412, "did not hold");
+        at_first.ask(request).await.assert_refused(412, "did not hold");
     }
 
     let now = second.header("etag").unwrap();
-    caller.with(&format!("if-match: W/{tag}")).ask("DELETE /v1/keys/k").await.refused(412, "did not hold");
+    caller.with(&format!("if-match: W/{tag}")).ask("DELETE /v1/keys/k").await.assert_refused(412, "did not hold");
     let many = [format!("{now}, {now}"), format!("{now}\r\nif-match: {now}")];
     for wrong in many.iter().map(String::as_str).chain(["*", "", "2", "\"+2\"", "\"ä\""]) {
-        caller.with(&format!("if-match: {wrong}")).ask("DELETE /v1/keys/k").await.refused(400, "one ETag");
+        caller.with(&format!("if-match: {wrong}")).ask("DELETE /v1/keys/k").await.assert_refused(400, "one ETag");
     }
-    caller.with("if-none-match: \"99\"").ask("PUT /v1/keys/k").await.refused(400, "only with *");
-    create.with(&format!("if-match: {now}")).ask("PUT /v1/keys/k").await.refused(400, "both");
+    caller.with("if-none-match: \"99\"").ask("PUT /v1/keys/k").await.assert_refused(400, "only with *");
+    create.with(&format!("if-match: {now}")).ask("PUT /v1/keys/k").await.assert_refused(400, "both");
 
     assert_eq!(caller.with(&format!("if-none-match: {tag}")).ask("GET /v1/keys/k").await.expect(200).text(), "3");
     caller.with(&format!("if-match: W/{now}")).ask("DELETE /v1/keys/k").await.expect(200);
@@ -138,7 +138,7 @@ async fn a_write_happens_only_if_its_condition_holds() {
 async fn if_match_with_a_star_needs_the_key_at_any_revision() {
     let (_cluster, caller) = start(1).await;
     let if_present = caller.with("if-match: *");
-    if_present.send("PUT /v1/keys/k?timeout=60", "0").await.refused(412, "did not hold");
+    if_present.send("PUT /v1/keys/k?timeout=60", "0").await.assert_refused(412, "did not hold");
     if_present.ask("PATCH /v1/keys/k?ttl=1h&timeout=60").await.expect(404);
     if_present.ask("GET /v1/keys/k?timeout=60").await.expect(404);
 
@@ -202,13 +202,17 @@ async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
         ("GET /v1/watch?key=k&prefix=k", 400, "leave one out"),
         ("GET /v1/watch?from=b&to=a", 400, "empty"),
     ] {
-        assert_eq!(caller.ask(request).await.refused(status, says).json()["kind"], "ERROR_KIND_INVALID", "{request}");
+        assert_eq!(
+            caller.ask(request).await.assert_refused(status, says).json()["kind"],
+            "ERROR_KIND_INVALID",
+            "{request}"
+        );
     }
 
-    caller.ask(&format!("PUT /v1/keys/{}", "k".repeat(4_097))).await.refused(400, "4096");
-    caller.send("DELETE /v1/keys/k", "if=1").await.refused(400, "no body");
-    caller.with("content-range: bytes 0-0/9").send("PUT /v1/keys/k", "a").await.refused(400, "whole");
-    caller.with("content-encoding: gzip").send("PUT /v1/keys/k", "a").await.refused(415, "Content-Encoding");
+    caller.ask(&format!("PUT /v1/keys/{}", "k".repeat(4_097))).await.assert_refused(400, "4096");
+    caller.send("DELETE /v1/keys/k", "if=1").await.assert_refused(400, "no body");
+    caller.with("content-range: bytes 0-0/9").send("PUT /v1/keys/k", "a").await.assert_refused(400, "whole");
+    caller.with("content-encoding: gzip").send("PUT /v1/keys/k", "a").await.assert_refused(415, "Content-Encoding");
 
     let listed = caller.ask("GET /v1/keys").await.json();
     assert_eq!(listed, json!({"entries": [{"key": "k", "value": "before", "revision": 1}], "next": null}));
@@ -262,7 +266,7 @@ async fn behind_a_proxy_the_next_page_is_relative_and_can_still_be_appended_to_t
         assert_eq!(reply.json()["next"], "?limit=1&after=a");
     }
     assert_eq!(caller.ask("GET /?limit=1&after=a").await.expect(200).json()["entries"][0]["key"], "b");
-    caller.with("origin: https://other.example").ask("GET /?after=a").await.refused(403, "--http-origins");
+    caller.with("origin: https://other.example").ask("GET /?after=a").await.assert_refused(403, "--http-origins");
 }
 
 #[tokio::test]

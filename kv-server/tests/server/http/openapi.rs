@@ -93,7 +93,7 @@ async fn each_path_takes_the_described_methods_and_parameters_and_no_others() {
                 continue;
             }
 
-            let problem = reply.refused(400, "no parameter `zzz`").json();
+            let problem = reply.assert_refused(400, "no parameter `zzz`").json();
             let (_, list) = problem["detail"].as_str().unwrap().split_once("it takes ").unwrap();
             let taken: BTreeSet<_> = list.split(", ").filter(|name| *name != "none").collect();
             described.extend(path.starts_with("/v1/keys/").then_some("key"));

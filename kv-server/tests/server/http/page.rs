@@ -7,7 +7,7 @@ use kv_server::testing::{TestCluster, until};
 
 use crate::http::{
     support::{Caller, Connection, start, start_with, with_data},
-    users::added,
+    users::add_user,
 };
 
 pub(super) async fn open(caller: &Caller, screen: &str) -> Connection {
@@ -25,7 +25,7 @@ async fn keep_reading(client: Client) {
 }
 
 /// Reads the web UI's event stream until a screen contains `words`, and returns that screen's HTML.
-pub(super) async fn shows(stream: &mut Connection, words: &str) -> String {
+pub(super) async fn read_until_shown(stream: &mut Connection, words: &str) -> String {
     until(async || {
         let html = stream.event().await.data["html"].as_str().unwrap().to_owned();
         if html.contains(words) { Ok(html) } else { Err(html) }
@@ -37,7 +37,7 @@ pub(super) async fn shows(stream: &mut Connection, words: &str) -> String {
 async fn it_is_off_by_default_and_opens_neither_keys_nor_other_sites() {
     let (_cluster, caller) = start(1).await;
     assert!(caller.ask("GET /").await.expect(404).text().contains("--ui"));
-    caller.ask("GET /ui/events").await.refused(403, "--ui");
+    caller.ask("GET /ui/events").await.assert_refused(403, "--ui");
 
     let (cluster, caller) = start_with(1, |config| {
         config.ui = true;
@@ -46,14 +46,14 @@ async fn it_is_off_by_default_and_opens_neither_keys_nor_other_sites() {
     .await;
     let frame = caller.ask("GET /").await.expect(200);
     assert!(frame.header("content-security-policy").unwrap().starts_with("default-src 'none'; script-src 'self';"));
-    caller.ask("GET /v1/keys").await.refused(403, "--http-data");
-    caller.with("host: other.example").ask("GET /ui/events").await.refused(403, "--http-hosts");
-    caller.with("origin: http://other.example").ask("GET /ui/events").await.refused(403, "--http-origins");
-    caller.ask("GET /ui/events?screen=all").await.refused(400, "overview");
+    caller.ask("GET /v1/keys").await.assert_refused(403, "--http-data");
+    caller.with("host: other.example").ask("GET /ui/events").await.assert_refused(403, "--http-hosts");
+    caller.with("origin: http://other.example").ask("GET /ui/events").await.assert_refused(403, "--http-origins");
+    caller.ask("GET /ui/events?screen=all").await.assert_refused(400, "overview");
     let mut hot = open(&caller, "hot").await;
     let client = cluster.client().await.unwrap();
     tokio::spawn(keep_reading(client));
-    assert!(!shows(&mut hot, "<meter").await.contains("secret"));
+    assert!(!read_until_shown(&mut hot, "<meter").await.contains("secret"));
     // An open UI page must not delay the node's shutdown.
     cluster.server(1).unwrap().shutdown();
     assert!(hot.rest().await.ends_with(b"0\r\n\r\n"));
@@ -68,9 +68,9 @@ async fn it_works_without_any_leader_and_shows_markup_as_text() {
     })
     .await;
     (2..=3).for_each(|node| cluster.kill(node).unwrap());
-    shows(&mut open(&caller, "overview").await, "kv-server recover").await;
-    shows(&mut open(&caller, "shards&node=2").await, "meta shard: no leader").await;
-    assert!(!shows(&mut open(&caller, "nodes").await, "&#60;script&#62;3").await.contains("<script"));
+    read_until_shown(&mut open(&caller, "overview").await, "kv-server recover").await;
+    read_until_shown(&mut open(&caller, "shards&node=2").await, "meta shard: no leader").await;
+    assert!(!read_until_shown(&mut open(&caller, "nodes").await, "&#60;script&#62;3").await.contains("<script"));
 }
 
 #[tokio::test]
@@ -85,14 +85,14 @@ async fn a_user_sees_the_cluster_with_the_right_to_monitor_and_only_its_own_pref
     let client = cluster.client().await.unwrap();
     nobody.ask("GET /").await.expect(200);
     nobody.ask("GET /ui/events").await.expect(401);
-    added(&cluster, "reader", Rights::default().read("own/")).await.ask("GET /ui/events").await.expect(403);
-    let monitor = added(&cluster, "monitor", Rights::default().read("own/").monitor()).await;
-    until(async || !shows(&mut open(&monitor, "overview").await, "").await.contains("node-silent")).await;
+    add_user(&cluster, "reader", Rights::default().read("own/")).await.ask("GET /ui/events").await.expect(403);
+    let monitor = add_user(&cluster, "monitor", Rights::default().read("own/").monitor()).await;
+    until(async || !read_until_shown(&mut open(&monitor, "overview").await, "").await.contains("node-silent")).await;
 
     let mut hot = open(&monitor, "hot").await;
     let admin = client.admin();
     tokio::spawn(keep_reading(client));
-    assert!(!shows(&mut hot, "own/").await.contains("secret"));
+    assert!(!read_until_shown(&mut hot, "own/").await.contains("secret"));
     admin.revoke_user("monitor").await.unwrap();
     assert!(hot.rest().await.ends_with(b"0\r\n\r\n"));
 }

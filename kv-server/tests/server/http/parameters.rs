@@ -25,10 +25,10 @@ async fn a_refusal_names_the_parameter() {
         ("POST /v1/topics/t/ack?group=g", "retry_after", "9000w"),
         ("POST /v1/topics/t/fail?group=g", "retry_after", "9000w"),
     ] {
-        caller.ask(&format!("{request}&{name}={value}")).await.refused(400, &format!("`{name}`"));
+        caller.ask(&format!("{request}&{name}={value}")).await.assert_refused(400, &format!("`{name}`"));
     }
     for request in ["GET /v1/watch", "GET /v1/topics/t/events"] {
-        caller.with("last-event-id: x").ask(request).await.refused(400, "Last-Event-ID");
+        caller.with("last-event-id: x").ask(request).await.assert_refused(400, "Last-Event-ID");
     }
-    caller.send("POST /v1/topics/t/ack?group=g", "x").await.refused(400, "the body");
+    caller.send("POST /v1/topics/t/ack?group=g", "x").await.assert_refused(400, "the body");
 }

@@ -37,7 +37,7 @@ async fn waits_leave_room_for_short_requests_and_probes_and_no_connection_is_cut
         let mut watch = caller.begin("GET /v1/watch?key=k", "").await;
         match watch.reply().await {
             reply if reply.status == 200 => watches.push(watch),
-            reply => break reply.refused(429, "at a time"),
+            reply => break reply.assert_refused(429, "at a time"),
         }
     };
 
@@ -92,13 +92,13 @@ async fn a_body_that_is_too_long_or_cut_short_writes_nothing() {
     let (_cluster, caller) = start(1).await;
     let chunked = caller.with("transfer-encoding: chunked");
     let long = "v".repeat(MIB + 1);
-    caller.send("PUT /v1/keys/k", &long).await.refused(413, "1048576");
-    chunked.send("PUT /v1/keys/k", format!("100001\r\n{long}\r\n0\r\n\r\n")).await.refused(413, "1048576");
+    caller.send("PUT /v1/keys/k", &long).await.assert_refused(413, "1048576");
+    chunked.send("PUT /v1/keys/k", format!("100001\r\n{long}\r\n0\r\n\r\n")).await.assert_refused(413, "1048576");
     for announced in ["content-length: 1048577\r\nexpect: 100-continue", "content-length: 99999999999"] {
-        let reply = caller.with(announced).ask("PUT /v1/keys/k").await.refused(413, "1048576");
+        let reply = caller.with(announced).ask("PUT /v1/keys/k").await.assert_refused(413, "1048576");
         assert_eq!(reply.header("connection"), Some("close"));
     }
-    chunked.send("PUT /v1/keys/k", "1\r\nv\r\nno number\r\n").await.refused(400, "truncated");
+    chunked.send("PUT /v1/keys/k", "1\r\nv\r\nno number\r\n").await.assert_refused(400, "truncated");
     let half = caller.with("content-length: 900000").begin("PUT /v1/keys/k", &long[..500_000]).await;
     until(async || caller.metric("kv_asking_bytes").await >= 500_000.0).await;
     drop(half);
@@ -135,11 +135,11 @@ async fn a_node_that_stops_answers_what_it_has_begun_and_ends_what_only_waits() 
     slow.head().await.expect(100);
     cluster.server(1).unwrap().shutdown();
     assert_eq!(watch.event().await.data["kind"], "ERROR_KIND_NO_QUORUM");
-    wait.reply().await.refused(503, "shutting down");
+    wait.reply().await.assert_refused(503, "shutting down");
     let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch", "").await;
     page.reply().await.expect(200);
     assert_eq!(page.event().await.name, "failed");
-    caller.ask("PUT /v1/keys/late").await.refused(503, "shutting down");
+    caller.ask("PUT /v1/keys/late").await.assert_refused(503, "shutting down");
     slow.write(b"v").await;
     // The only node no longer accepts writes, but the client still learns that its write was not applied.
     let reply = slow.reply().await;

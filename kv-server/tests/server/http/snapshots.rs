@@ -39,7 +39,7 @@ async fn the_pages_of_a_snapshot_are_of_one_moment_and_the_last_closes_it() {
         ("GET /v1/keys?snapshot=true".to_owned(), "begin with only consistency=snapshot"),
         ("GET /v1/keys/a/1?consistency=snapshot".to_owned(), "only a scan or a listing"),
     ] {
-        one.ask(&request).await.refused(400, says);
+        one.ask(&request).await.assert_refused(400, says);
     }
     let second = other.ask(&next).await.expect(200).json();
     assert_eq!(values(&second), ["3", "4"]);
@@ -57,7 +57,7 @@ async fn the_pages_of_a_snapshot_are_of_one_moment_and_the_last_closes_it() {
         assert_eq!(caller.metric("kv_snapshots_lost_total").await, 0.0);
     }
     until(async || one.ask(&next).await.status != 200).await;
-    let gone = other.ask(&next).await.refused(410, "open a new snapshot");
+    let gone = other.ask(&next).await.assert_refused(410, "open a new snapshot");
     assert_eq!(gone.json()["kind"], "ERROR_KIND_HISTORY_LOST");
 }
 
@@ -80,7 +80,7 @@ async fn abandoned_first_pages_give_way_to_new_snapshots() {
     let _second_export = client.snapshot(Keys::prefix("a/")).await.unwrap();
 
     for oldest in &second_pages[..2] {
-        one.ask(oldest).await.refused(410, "open a new snapshot");
+        one.ask(oldest).await.assert_refused(410, "open a new snapshot");
     }
     one.ask(&second_pages[67]).await.expect(200);
     assert_eq!(export.count(Keys::prefix("a/")).await.unwrap().keys, 5);

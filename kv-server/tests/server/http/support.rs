@@ -235,7 +235,7 @@ impl Reply {
     /// Asserts that the response is a `problem+json` error with the given status, that its detail contains `says`, and
     /// that it reports the request as not applied.
     #[track_caller]
-    pub(crate) fn refused(self, status: u16, says: &str) -> Self {
+    pub(crate) fn assert_refused(self, status: u16, says: &str) -> Self {
         assert_eq!(
             (self.status, self.header("content-type")),
             (status, Some("application/problem+json")),

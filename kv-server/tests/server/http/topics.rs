@@ -9,9 +9,9 @@ use kv_server::testing::{TestCluster, until};
 use serde_json::{Value, json};
 
 use crate::http::{
-    page::{open, shows},
+    page::{open, read_until_shown},
     support::{Caller, Connection, MIB, PATIENCE, start, with_data},
-    users::added,
+    users::add_user,
 };
 
 /// Connects a client, and waits until the cluster's feature level supports all topic commands.
@@ -50,9 +50,9 @@ async fn a_condition_that_can_not_be_checked_is_refused_and_changes_nothing() {
     client_of(&cluster).await;
     let if_absent = caller.with("if-none-match: *");
     let if_present = caller.with("if-match: *");
-    if_present.ask("PUT /v1/topics/t?timeout=60").await.refused(400, "If-Match");
+    if_present.ask("PUT /v1/topics/t?timeout=60").await.assert_refused(400, "If-Match");
     if_absent.ask("PUT /v1/topics/t?groups=g&timeout=60").await.expect(201);
-    if_absent.ask("PUT /v1/topics/t?timeout=60").await.refused(409, "exists already");
+    if_absent.ask("PUT /v1/topics/t?timeout=60").await.assert_refused(409, "exists already");
 
     for request in [
         "DELETE /v1/topics/t",
@@ -65,8 +65,8 @@ async fn a_condition_that_can_not_be_checked_is_refused_and_changes_nothing() {
         "GET /v1/keys",
         "GET /v1/watch",
     ] {
-        caller.with("if-match: \"7\"").ask(request).await.refused(400, "If-Match");
-        if_absent.ask(request).await.refused(400, "If-None-Match");
+        caller.with("if-match: \"7\"").ask(request).await.assert_refused(400, "If-Match");
+        if_absent.ask(request).await.assert_refused(400, "If-None-Match");
     }
 
     let state = caller.with("if-none-match: \"7\"").ask("GET /v1/topics/t?timeout=60").await.expect(200).json();
@@ -85,7 +85,7 @@ async fn messages_are_published_followed_claimed_and_acknowledged() {
     let text = "a\n\nid: b";
     assert_eq!(post(&caller, "?key=k", text).await, json!({ "partition": 0, "offset": 0 }));
     post(&caller, "?", "\0").await;
-    caller.ask("POST /v1/topics/t?timeout=60").await.refused(429, "slowest group is g");
+    caller.ask("POST /v1/topics/t?timeout=60").await.assert_refused(429, "slowest group is g");
     let first = events.event().await;
     assert_eq!(first.name, "message", "{first:?}");
     assert_eq!(first.data["value"], text, "{first:?}");
@@ -107,7 +107,7 @@ async fn messages_are_published_followed_claimed_and_acknowledged() {
     caller.ask("DELETE /v1/topics/t?timeout=60").await.expect(204);
     assert_eq!(late.event().await.data["status"], 404);
     caller.ask("PUT /v1/topics/t?timeout=60").await.expect(201);
-    back.ask("GET /v1/topics/t/events?timeout=60").await.refused(410, "created anew");
+    back.ask("GET /v1/topics/t/events?timeout=60").await.assert_refused(410, "created anew");
 }
 
 #[tokio::test]
@@ -135,13 +135,13 @@ async fn mistakes_and_foreign_pages_change_nothing() {
         ("POST", "t/ack?group=g", "null", 400, "not a delivery id"),
         ("POST", "t/ack?group=g&extend=1&retry_after=1", "", 400, "both"),
     ] {
-        caller.send(&format!("{method} /v1/topics/{rest}&timeout=60"), body).await.refused(status, says);
+        caller.send(&format!("{method} /v1/topics/{rest}&timeout=60"), body).await.assert_refused(status, says);
     }
 
-    caller.with("content-encoding: gzip").ask("POST /v1/topics/t").await.refused(415, "Content-Encoding");
+    caller.with("content-encoding: gzip").ask("POST /v1/topics/t").await.assert_refused(415, "Content-Encoding");
     for header in ["origin: https://other.example.com", "origin: null", "sec-fetch-site: cross-site"] {
         for request in ["POST /v1/topics/t", "POST /v1/topics/t/claim?group=g", "GET /v1/topics/t/events"] {
-            caller.with(header).ask(request).await.refused(403, "--http-origins");
+            caller.with(header).ask(request).await.assert_refused(403, "--http-origins");
         }
     }
 
@@ -154,15 +154,15 @@ async fn a_reader_may_only_subscribe_and_the_page_shows_it_no_other_topic() {
     let (cluster, client) = with_users(2).await;
     client.topic("secret").create(TopicOptions::default()).await.unwrap();
     let callers = [
-        added(&cluster, "other", Rights::default().write("topics/secret/")).await,
-        added(&cluster, "reader", Rights::default().read("topics/t/").monitor()).await,
-        added(&cluster, "writer", Rights::default().write("topics/t/")).await,
+        add_user(&cluster, "other", Rights::default().write("topics/secret/")).await,
+        add_user(&cluster, "reader", Rights::default().read("topics/t/").monitor()).await,
+        add_user(&cluster, "writer", Rights::default().write("topics/t/")).await,
     ];
 
     let mut events = subscribe(&callers[1], "now").await;
     post(&callers[2], "?", "news").await;
     assert_eq!(events.event().await.data["value"], "news");
-    assert!(!shows(&mut open(&callers[1], "topics").await, "<code>t</code>").await.contains("secret"));
+    assert!(!read_until_shown(&mut open(&callers[1], "topics").await, "<code>t</code>").await.contains("secret"));
 
     let claimed = post(&callers[2], "/claim?group=g", "").await;
     for (request, body, statuses) in [
@@ -186,7 +186,7 @@ async fn a_reader_may_only_subscribe_and_the_page_shows_it_no_other_topic() {
 async fn a_revocation_and_a_stop_end_subscriptions_and_claims() {
     let (cluster, client) = with_users(1).await;
     for (groups, name) in [(1, "revoked"), (2, "kept")] {
-        let user = added(&cluster, name, Rights::default().write("topics/t/")).await;
+        let user = add_user(&cluster, name, Rights::default().write("topics/t/")).await;
         let mut events = subscribe(&user, "now").await;
         let mut claim = user.begin(&format!("POST /v1/topics/t/claim?group={name}&wait=1m&timeout=60"), "").await;
         until(async || {
@@ -207,7 +207,7 @@ async fn a_revocation_and_a_stop_end_subscriptions_and_claims() {
 async fn a_claim_may_need_more_operations_than_its_user_has_in_a_second() {
     let (cluster, client) = with_users(1).await;
     client.topic("t").publish_batch(["m"; 40]).await.unwrap();
-    let user = added(&cluster, "slow", Rights::default().write("topics/t/")).await;
+    let user = add_user(&cluster, "slow", Rights::default().write("topics/t/")).await;
     client.admin().limit_user("slow", Limits { operations: Some(30), ..Limits::default() }).await.unwrap();
     assert_eq!(post(&user, "/claim?group=g&count=40", "").await["deliveries"][39]["offset"], 39);
 }
@@ -216,10 +216,10 @@ async fn a_claim_may_need_more_operations_than_its_user_has_in_a_second() {
 async fn ids_delays_and_failures_work_over_http() {
     let (cluster, caller) = start(1).await;
     let client = client_of(&cluster).await;
-    caller.ask("PUT /v1/topics/t?backoff=1m..1s&timeout=60").await.refused(400, "must not be longer");
+    caller.ask("PUT /v1/topics/t?backoff=1m..1s&timeout=60").await.assert_refused(400, "must not be longer");
     caller.ask("PUT /v1/topics/t?queue&backoff=1ms..2ms&dedup_window=1h&timeout=60").await.expect(201);
-    caller.ask("POST /v1/topics/t?delay=6000w&timeout=60").await.refused(400, "a delay must be between");
-    caller.ask("POST /v1/topics/t?id=&timeout=60").await.refused(400, "1 to 128 bytes");
+    caller.ask("POST /v1/topics/t?delay=6000w&timeout=60").await.assert_refused(400, "a delay must be between");
+    caller.ask("POST /v1/topics/t?id=&timeout=60").await.assert_refused(400, "1 to 128 bytes");
 
     assert_eq!(post(&caller, "?id=a", "job").await, json!({ "partition": 0, "offset": 0 }));
     assert_eq!(post(&caller.with("idempotency-key: a"), "?", "job").await["duplicate"], true);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::http::{
     support::{Caller, MIB, Reply, start, start_with, with_data},
-    users::added,
+    users::add_user,
 };
 
 const TRANSACT: &str = "POST /v1/transact?timeout=60";
@@ -30,7 +30,7 @@ async fn all_steps_happen_or_none() {
         "increment": [{"key": "n", "by": "-5"}],
         "publish": [{"topic": "t", "value": "done"}],
     });
-    transact(&caller, steps.clone()).await.refused(404, "no topic t");
+    transact(&caller, steps.clone()).await.assert_refused(404, "no topic t");
 
     caller.ask("PUT /v1/topics/t?timeout=60").await.expect(201);
     let committed = transact(&caller, steps.clone()).await.expect(200).json();
@@ -38,7 +38,7 @@ async fn all_steps_happen_or_none() {
     assert_eq!(committed["revisions"][2], "0");
     assert_eq!(committed["published"]["offset"], "0");
 
-    let unmet = transact(&caller, steps).await.refused(412, "did not hold").json();
+    let unmet = transact(&caller, steps).await.assert_refused(412, "did not hold").json();
     assert_eq!(unmet["key64"], "/w==");
     assert_eq!(committed["revisions"][0], unmet["current"].to_string());
 
@@ -60,7 +60,7 @@ async fn revisions_and_increments_may_be_integers() {
         "increment": [{"key": "low", "by": i64::MIN}, {"key": "high", "by": i64::MAX}],
     });
     transact(&caller, steps.clone()).await.expect(200);
-    transact(&caller, steps).await.refused(412, "did not hold");
+    transact(&caller, steps).await.assert_refused(412, "did not hold");
 
     assert_eq!(caller.ask("GET /v1/keys/low?timeout=60").await.text(), i64::MIN.to_string());
     assert_eq!(caller.ask("GET /v1/keys/high?timeout=60").await.text(), i64::MAX.to_string());
@@ -92,10 +92,13 @@ async fn bad_input_is_named_and_writes_nothing() {
         (r#""publish":[{"topic":"a b","value":""}]"#, "`publish[0]`, `topic`"),
         (r#""get":[]} {"#, "not JSON"),
     ] {
-        caller.send(TRANSACT, format!(r#"{{"put":[{{"key":"a","value":"1"}}],{more}}}"#)).await.refused(400, says);
+        caller
+            .send(TRANSACT, format!(r#"{{"put":[{{"key":"a","value":"1"}}],{more}}}"#))
+            .await
+            .assert_refused(400, says);
     }
     for (body, says) in [("", "not JSON"), ("[]", "object"), ("{}", "empty"), (&"[".repeat(1_000), "not JSON")] {
-        caller.send(TRANSACT, body).await.refused(400, says);
+        caller.send(TRANSACT, body).await.assert_refused(400, says);
     }
     for (header, status, says) in [
         ("if-match: \"7\"", 400, "`require`"),
@@ -103,9 +106,9 @@ async fn bad_input_is_named_and_writes_nothing() {
         ("idempotency-key: 7", 400, "Idempotency-Key"),
         ("content-encoding: gzip", 415, "Content-Encoding"),
     ] {
-        caller.with(header).send(TRANSACT, PUT).await.refused(status, says);
+        caller.with(header).send(TRANSACT, PUT).await.assert_refused(status, says);
     }
-    caller.send("PUT /v1/transact", PUT).await.refused(405, "POST");
+    caller.send("PUT /v1/transact", PUT).await.assert_refused(405, "POST");
 
     caller.ask("GET /v1/keys/a?timeout=60").await.expect(404);
 }
@@ -121,21 +124,21 @@ async fn steps_bodies_and_answers_have_limits() {
             "put": each(|key| json!({"key": key, "value": "", "ttl": "1h", "keep_ttl": false})),
         })
     };
-    transact(&caller, of_keys(129)).await.refused(400, "128 keys");
-    transact(&caller, of_keys(500)).await.refused(400, "4096 values");
+    transact(&caller, of_keys(129)).await.assert_refused(400, "128 keys");
+    transact(&caller, of_keys(500)).await.assert_refused(400, "4096 values");
     transact(&caller, of_keys(128)).await.expect(200);
 
-    caller.send(TRANSACT, " ".repeat(MIB) + PUT).await.refused(413, "too large");
+    caller.send(TRANSACT, " ".repeat(MIB) + PUT).await.assert_refused(413, "too large");
     caller.put("long", "v".repeat(MIB)).await;
-    transact(&caller, json!({"get": vec![json!({"key": "long"}); 3]})).await.refused(400, "2 MiB");
+    transact(&caller, json!({"get": vec![json!({"key": "long"}); 3]})).await.assert_refused(400, "2 MiB");
 }
 
 #[tokio::test]
 async fn a_user_needs_the_right_for_every_step() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
     cluster.client().await.unwrap().topic("t").create(Default::default()).await.unwrap();
-    let user = added(&cluster, "user", Rights::default().write("a").read("seen").read("topics/")).await;
-    Caller::of(&cluster, 1).send(TRANSACT, PUT).await.refused(401, "");
+    let user = add_user(&cluster, "user", Rights::default().write("a").read("seen").read("topics/")).await;
+    Caller::of(&cluster, 1).send(TRANSACT, PUT).await.assert_refused(401, "");
 
     for (list, step) in [
         ("require", json!({"key": "secret", "revision": "0"})),
@@ -147,7 +150,7 @@ async fn a_user_needs_the_right_for_every_step() {
     ] {
         let mut steps = json!({"put": [{"key": "a", "value": "1"}]});
         steps[list] = json!([step]);
-        transact(&user, steps).await.refused(403, "user may not");
+        transact(&user, steps).await.assert_refused(403, "user may not");
     }
 
     user.ask("GET /v1/keys/a?timeout=60").await.expect(404);
@@ -158,7 +161,12 @@ async fn a_user_needs_the_right_for_every_step() {
 async fn only_pages_of_listed_origins_may_send_one() {
     let (_cluster, caller) = start_with(1, |config| config.http_origins = vec!["https://app.example".to_owned()]).await;
     for header in ["origin: https://other.example", "origin: null", "sec-fetch-site: cross-site"] {
-        caller.with(header).with("content-type: text/plain").send(TRANSACT, PUT).await.refused(403, "--http-origins");
+        caller
+            .with(header)
+            .with("content-type: text/plain")
+            .send(TRANSACT, PUT)
+            .await
+            .assert_refused(403, "--http-origins");
     }
     caller.ask("GET /v1/keys/a?timeout=60").await.expect(404);
 

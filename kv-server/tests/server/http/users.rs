@@ -5,7 +5,7 @@ use kv_server::testing::{TestCluster, until};
 
 use crate::http::support::{Caller, with_data};
 
-pub(super) async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
+pub(super) async fn add_user(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
     let made = cluster.client().await.unwrap().admin().add_user(name, rights).await.unwrap();
     Caller::of(cluster, 1).with(&format!("authorization: Bearer {}", made.token.reveal()))
 }
@@ -22,9 +22,9 @@ async fn each_caller_has_exactly_its_rights() {
     let callers = [
         nobody.clone(),
         nobody.with("authorization: Bearer kv_0"),
-        added(&cluster, "reader", Rights::default().read("a/")).await,
-        added(&cluster, "other", Rights::default().write("b/")).await,
-        added(&cluster, "writer", Rights::default().write("a/")).await,
+        add_user(&cluster, "reader", Rights::default().read("a/")).await,
+        add_user(&cluster, "other", Rights::default().write("b/")).await,
+        add_user(&cluster, "writer", Rights::default().write("a/")).await,
     ];
 
     for (request, statuses) in [
@@ -46,16 +46,16 @@ async fn each_caller_has_exactly_its_rights() {
             assert_eq!(reply.status, status, "{request}: {}", reply.text());
             assert_eq!(reply.header("www-authenticate"), (status == 401).then_some("Bearer"));
             if [401, 403].contains(&status) {
-                reply.refused(status, "");
+                reply.assert_refused(status, "");
             }
         }
     }
 
     let [.., reader, other, writer] = callers;
-    other.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10m").await.refused(403, "other may not");
+    other.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10m").await.assert_refused(403, "other may not");
     reader.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10ms").await.expect(404);
     writer.ask("GET /metrics").await.expect(403);
-    writer.without_tls().ask("PUT /v1/keys/a%2Fk").await.refused(401, "requires TLS");
+    writer.without_tls().ask("PUT /v1/keys/a%2Fk").await.assert_refused(401, "requires TLS");
     writer.with(&format!("origin: https://{}", writer.address)).ask("GET /v1/keys/a%2Fk").await.expect(404);
 
     // A preflight carries no token, and the page must be able to read why its request was rejected.
@@ -67,7 +67,7 @@ async fn each_caller_has_exactly_its_rights() {
 #[tokio::test]
 async fn a_revoked_user_loses_its_watch_its_wait_and_its_open_connection() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
-    let reader = added(&cluster, "reader", Rights::default().read("a/")).await;
+    let reader = add_user(&cluster, "reader", Rights::default().read("a/")).await;
     let mut wait = reader.with("if-none-match: \"0\"").begin("GET /v1/keys/a%2Fk?wait=10m", "").await;
     let (mut watch, _) = reader.watch("prefix=a/").await;
     let client = cluster.client().await.unwrap();
@@ -75,7 +75,7 @@ async fn a_revoked_user_loses_its_watch_its_wait_and_its_open_connection() {
     kept.reply().await.expect(404);
     client.admin().revoke_user("reader").await.unwrap();
     kept.send("GET /v1/keys/a%2Fk", b"").await;
-    kept.reply().await.refused(401, "revoked");
+    kept.reply().await.assert_refused(401, "revoked");
     assert!(kept.rest().await.is_empty());
     client.put("a/k", "secret").await.unwrap();
     assert_eq!(watch.event().await.name, "failed");
@@ -85,7 +85,7 @@ async fn a_revoked_user_loses_its_watch_its_wait_and_its_open_connection() {
 #[tokio::test]
 async fn the_ids_of_events_count_for_a_users_bytes() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
-    let reader = added(&cluster, "reader", Rights::default().read("a")).await;
+    let reader = add_user(&cluster, "reader", Rights::default().read("a")).await;
     let client = cluster.client().await.unwrap();
     let (_, begin) = reader.watch("key=a").await;
     futures_util::future::try_join_all((0..900).map(|_| client.put("a", "").into_future())).await.unwrap();

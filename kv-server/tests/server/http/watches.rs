@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::http::support::{Caller, Connection, Event, start, start_with};
 
-fn knowing(caller: &Caller, revision: u64) -> Caller {
+fn with_known_revision(caller: &Caller, revision: u64) -> Caller {
     caller.with(&format!("if-none-match: \"{revision}\""))
 }
 
@@ -21,7 +21,7 @@ async fn a_wait_misses_no_change_however_close_it_comes() {
     for round in 0..30_u64 {
         let waits = async {
             tokio::time::sleep(std::time::Duration::from_millis(round % 6)).await;
-            knowing(&reader, revision).ask("GET /v1/keys/k?wait=10m&timeout=60s").await.expect(200)
+            with_known_revision(&reader, revision).ask("GET /v1/keys/k?wait=10m&timeout=60s").await.expect(200)
         };
         let (reply, written) = tokio::join!(waits, writer.put("k", round.to_string()));
         assert_eq!((reply.text(), reply.header("etag")), (round.to_string(), Some(&*format!("\"{written}\""))));
@@ -32,10 +32,13 @@ async fn a_wait_misses_no_change_however_close_it_comes() {
 #[tokio::test]
 async fn a_wait_ends_with_its_time_or_with_the_end_of_its_key() {
     let (_cluster, caller) = start(1).await;
-    knowing(&caller, 0).ask("GET /v1/keys/k?wait=50ms").await.expect(404);
+    with_known_revision(&caller, 0).ask("GET /v1/keys/k?wait=50ms").await.expect(404);
     let revision = caller.put("k", "v").await;
-    knowing(&caller, revision).ask("GET /v1/keys/k?wait=50ms").await.expect(304);
-    knowing(&caller, revision).ask("GET /v1/keys/k?wait=1&consistency=stale").await.refused(400, "linearizably");
+    with_known_revision(&caller, revision).ask("GET /v1/keys/k?wait=50ms").await.expect(304);
+    with_known_revision(&caller, revision)
+        .ask("GET /v1/keys/k?wait=1&consistency=stale")
+        .await
+        .assert_refused(400, "linearizably");
     let mut until_absent = caller.with("if-none-match: *").begin("GET /v1/keys/k?wait=10m", "").await;
     caller.put("k%00", "another key").await;
     caller.put("k", "still there").await;
@@ -111,11 +114,11 @@ async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
             );
         }
     }
-    one.with(&format!("last-event-id: {begin}")).ask("GET /v1/watch?prefix=b/").await.refused(400, "other keys");
+    one.with(&format!("last-event-id: {begin}")).ask("GET /v1/watch?prefix=b/").await.assert_refused(400, "other keys");
     one.with(&format!("last-event-id: {}", &begin[4..]))
         .ask("GET /v1/watch?prefix=a/")
         .await
-        .refused(400, "not a watch token");
+        .assert_refused(400, "not a watch token");
 }
 
 #[tokio::test]

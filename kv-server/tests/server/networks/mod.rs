@@ -13,7 +13,7 @@ use kv_server::testing::{TestCluster, until};
 
 use self::proxy::Proxy;
 use crate::{
-    doctor::{finds, look},
+    doctor::{try_find_finding, wait_for_finding},
     support::{metric, random_value, start_cluster, until_layout},
 };
 
@@ -21,12 +21,12 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Starts a three-node cluster with one shard, whose peer traffic all passes through `proxy`.
-async fn behind(proxy: &Arc<Proxy>) -> (TestCluster, Client) {
+async fn cluster_behind(proxy: &Arc<Proxy>) -> (TestCluster, Client) {
     let mut proxied = BTreeMap::new();
     let starting = start_cluster(3, 1, |config| {
         config.settings.shards_per_node = 0;
         for (node, address) in &mut config.members {
-            *address = proxied.entry(*node).or_insert_with(|| proxy.before(address.clone())).clone();
+            *address = proxied.entry(*node).or_insert_with(|| proxy.listen_for(address.clone())).clone();
         }
     });
     let cluster = starting.await;
@@ -52,7 +52,7 @@ async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_th
         config.settings.hand_over_ticks = 10;
         for (node, address) in config.members.iter_mut().skip(1) {
             if config.node == NodeId(1) || config.node == *node {
-                *address = proxied.entry(*node).or_insert_with(|| proxy.before(address.clone())).clone();
+                *address = proxied.entry(*node).or_insert_with(|| proxy.listen_for(address.clone())).clone();
             }
         }
     });
@@ -65,7 +65,7 @@ async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_th
 
     proxy.loses_large_packets.store(true, SeqCst);
     client.put("key", random_value("key", 100_000)).deadline(PATIENCE).await.unwrap();
-    finds(&client, "links", "MTU").await;
+    wait_for_finding(&client, "links", "MTU").await;
 
     proxy.loses_large_packets.store(false, SeqCst);
     until_layout(&admin, |layout| layout.broken_links.is_empty()).await;
@@ -75,7 +75,7 @@ async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_th
 #[ignore = "slow"]
 async fn reset_connections_cost_no_leader_and_are_found() {
     let proxy = Arc::<Proxy>::default();
-    let (cluster, client) = behind(&proxy).await;
+    let (cluster, client) = cluster_behind(&proxy).await;
     let term = async || metric(&cluster, 1, r#"kv_shard_term{shard="1"}"#).await;
     let reset = async || {
         proxy.reset.notify_waiters();
@@ -94,7 +94,7 @@ async fn reset_connections_cost_no_leader_and_are_found() {
 
     until(async || {
         reset().await;
-        look(&client, "broken-connections", "closed while that node was running").await
+        try_find_finding(&client, "broken-connections", "closed while that node was running").await
     })
     .await;
 }
@@ -109,7 +109,7 @@ async fn leaders_that_are_cut_off_again_and_again_are_found() {
         client.put("key", "value").deadline(PATIENCE).await.unwrap();
         cluster.heal();
         until_layout(&client.admin(), |layout| layout.broken_links.is_empty()).await;
-        look(&client, "elections", "was disconnected").await
+        try_find_finding(&client, "elections", "was disconnected").await
     })
     .await;
 }
@@ -118,7 +118,7 @@ async fn leaders_that_are_cut_off_again_and_again_are_found() {
 async fn a_long_value_crosses_a_slow_link_once_in_each_direction() {
     let proxy = Arc::<Proxy>::default();
     let mut cluster = start_cluster(1, 1, |config| config.settings.shards_per_node = 0).await;
-    let address = proxy.before(cluster.addresses(1).unwrap().client.to_string());
+    let address = proxy.listen_for(cluster.addresses(1).unwrap().client.to_string());
     cluster.kill(1).unwrap();
     cluster.configure(1, |config| config.client_address = Some(address.clone())).unwrap();
     cluster.restart(1).unwrap();

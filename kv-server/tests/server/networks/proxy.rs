@@ -37,7 +37,7 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// Opens a local port that forwards connections to `target`, and returns the port's address.
-    pub(super) fn before(self: &Arc<Self>, target: String) -> String {
+    pub(super) fn listen_for(self: &Arc<Self>, target: String) -> String {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         port.set_nonblocking(true).unwrap();
         let address = port.local_addr().unwrap().to_string();
@@ -60,13 +60,13 @@ impl Proxy {
         let (from_caller, to_caller) = caller.split();
         let (from_callee, to_callee) = callee.split();
         tokio::select! {
-            ended = self.carry(from_caller, to_callee) => ended,
-            ended = self.carry(from_callee, to_caller) => ended,
+            ended = self.forward(from_caller, to_callee) => ended,
+            ended = self.forward(from_callee, to_caller) => ended,
             () = self.reset.notified() => Ok(()),
         }
     }
 
-    async fn carry(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
+    async fn forward(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
         let mut piece = vec![0; 16 * 1024];
         while let bytes @ 1.. = from.read(&mut piece).await? {
             while bytes > SMALL_BYTES_MAX && self.loses_large_packets.load(SeqCst) {

@@ -18,7 +18,7 @@ struct Hosts {
 }
 
 impl Hosts {
-    async fn founded(count: usize) -> (Self, Client) {
+    async fn bootstrap(count: usize) -> (Self, Client) {
         let ports = [(); 4].map(|()| [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
         let mut hosts =
             Self { directory: TempDir::new().unwrap(), ports, servers: Default::default(), cluster_id: None };
@@ -68,7 +68,7 @@ impl Hosts {
 #[tokio::test]
 #[ignore = "slow"]
 async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_founder_is_left() {
-    let (mut hosts, client) = Hosts::founded(3).await;
+    let (mut hosts, client) = Hosts::bootstrap(3).await;
     write_all(&client, 0..20).await;
     for (host, id) in [(0, 4), (1, 5), (2, 6), (0, 7)] {
         hosts.wipe(host);
@@ -87,7 +87,7 @@ async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_found
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_address() {
-    let (mut hosts, client) = Hosts::founded(3).await;
+    let (mut hosts, client) = Hosts::bootstrap(3).await;
     let admin = client.admin();
     let old = hosts.servers[0].as_ref().unwrap().node().unwrap();
 
@@ -108,7 +108,7 @@ async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_addres
 #[tokio::test]
 #[ignore = "slow"]
 async fn two_emptied_nodes_name_the_cause_and_do_not_quote_each_other() {
-    let (mut hosts, client) = Hosts::founded(3).await;
+    let (mut hosts, client) = Hosts::bootstrap(3).await;
     hosts.cluster_id = Some(client.status().await.unwrap().cluster);
     (0..2).for_each(|host| hosts.wipe(host));
     (0..2).for_each(|host| hosts.start(host).unwrap());
@@ -124,7 +124,7 @@ async fn two_emptied_nodes_name_the_cause_and_do_not_quote_each_other() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() {
-    let (mut hosts, client) = Hosts::founded(3).await;
+    let (mut hosts, client) = Hosts::bootstrap(3).await;
     hosts.start_as(3, 2).unwrap();
     hosts.waits_with(3, "a member has this address").await;
     hosts.servers[2] = None;
@@ -139,7 +139,7 @@ async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() 
 #[tokio::test]
 #[ignore = "slow"]
 async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_cluster() {
-    let (mut hosts, client) = Hosts::founded(4).await;
+    let (mut hosts, client) = Hosts::bootstrap(4).await;
     let cluster = client.status().await.unwrap().cluster;
     for cluster_id in [None, Some(cluster)] {
         hosts.cluster_id = cluster_id;

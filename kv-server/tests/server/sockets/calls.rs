@@ -7,7 +7,7 @@ use kv_client::{
 };
 
 use super::{
-    client::{lines, text, verdict},
+    client::{lines, summarize, text},
     support::{ADA, ALL, SECOND, TestServer, paused},
 };
 
@@ -221,7 +221,7 @@ fn invalid_parameters_are_refused_without_an_effect() {
 
         for call in lines(INVALID_CALLS) {
             let answer = socket.ask(call).await;
-            assert_eq!(verdict(&answer), "Invalid", "{call}");
+            assert_eq!(summarize(&answer), "Invalid", "{call}");
             assert_eq!(answer["error"]["code"], -32602, "{call}");
         }
         assert_eq!(server.entries().await, before);
@@ -261,7 +261,7 @@ fn only_a_backend_sees_the_clusters_own_text_for_an_outage() {
             server.kv.fail(Failure::new(ErrorKind::Unavailable).always());
 
             for report in [socket.ask(r#"get {"key":"profile/a"}"#).await, socket.event().await] {
-                assert_eq!(verdict(&report), "Unavailable");
+                assert_eq!(summarize(&report), "Unavailable");
                 assert_eq!(report.to_string().contains("a planned failure"), rights == ALL, "{report}");
             }
             server.kv.heal();

@@ -12,7 +12,7 @@ use kv_proto::v1::{op::Operation, result::Result as Answer};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::{Socket, verdict},
+    client::{Socket, summarize},
     slow_cluster::SlowCluster,
     support::{ADA, ALL, SECOND, TestServer, paused},
     tickets::login_for,
@@ -59,7 +59,7 @@ async fn increments(socket: &mut Socket, timeouts_secs: &[u64]) -> Vec<String> {
     for _ in timeouts_secs {
         let answer = socket.answer().await;
         let index = answer["id"].as_u64().unwrap() as usize - 2;
-        verdicts[index] = format!("{} {}", verdict(&answer), began.elapsed().as_secs());
+        verdicts[index] = format!("{} {}", summarize(&answer), began.elapsed().as_secs());
     }
     verdicts
 }

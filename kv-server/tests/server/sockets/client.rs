@@ -105,12 +105,12 @@ impl Socket {
     /// Sends a call, asserts that it succeeded, and returns its result.
     pub(super) async fn call(&mut self, call: &str) -> Value {
         let mut answer = self.ask(call).await;
-        assert_eq!(verdict(&answer), "ok", "{call:.200}: {answer}");
+        assert_eq!(summarize(&answer), "ok", "{call:.200}: {answer}");
         answer["result"].take()
     }
 
     /// Runs a test script with one `CALL -> EXPECTED` per line. `EXPECTED` is either a JSON pattern for the call's
-    /// result, or a summary of the response as returned by [`verdict`].
+    /// result, or a summary of the response as returned by [`summarize`].
     pub(super) async fn script(&mut self, script: &str) {
         for line in lines(script) {
             let (call, expected) = line.split_once(" -> ").unwrap();
@@ -120,13 +120,13 @@ impl Socket {
                     let fits = answer.get("result").is_some_and(|result| matches(result, &pattern));
                     assert!(fits, "{line:.300}: {answer}");
                 }
-                Err(_) => assert_eq!(verdict(&answer), expected, "{call:.200}: {answer}"),
+                Err(_) => assert_eq!(summarize(&answer), expected, "{call:.200}: {answer}"),
             }
         }
     }
 
     pub(super) async fn hello(&mut self, ticket: &str) -> String {
-        verdict(&self.ask(&format!(r#"hello {{"ticket":"{ticket}"}}"#)).await)
+        summarize(&self.ask(&format!(r#"hello {{"ticket":"{ticket}"}}"#)).await)
     }
 
     /// Subscribes to `topic`, and returns the position at which the subscription starts.
@@ -277,7 +277,7 @@ fn take_frame(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
 
 /// Summarizes a response or event as `ok`, or as its error kind. The error's outcome is appended unless it is
 /// `NotApplied`, for example `Timeout Unknown`.
-pub(super) fn verdict(answer: &Value) -> String {
+pub(super) fn summarize(answer: &Value) -> String {
     let Some(error) = answer.get("error") else { return "ok".to_owned() };
     assert_ne!(text(&error["message"]), "");
     let kind = text(&error["data"]["kind"]);

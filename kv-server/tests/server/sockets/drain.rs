@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    client::{UPGRADE, verdict},
+    client::{UPGRADE, summarize},
     slow_cluster::{SLOW_PUT, slow_server},
     support::{ADA, MOMENT, SECOND, TestServer, issue, paused},
 };
@@ -64,9 +64,9 @@ fn open_calls_are_answered_and_late_ones_are_refused() {
         socket.send(SLOW_PUT).await;
 
         socket.expect_quiet(2).await;
-        assert_eq!(verdict(&socket.ask(SLOW_PUT).await), "Unavailable");
+        assert_eq!(summarize(&socket.ask(SLOW_PUT).await), "Unavailable");
         assert!(!drain.is_finished());
-        assert_eq!(verdict(&socket.answer().await), "Timeout Unknown");
+        assert_eq!(summarize(&socket.answer().await), "Timeout Unknown");
         assert_eq!(socket.closed().await, 1012);
     });
 }
@@ -97,7 +97,7 @@ fn a_stream_that_is_still_opening_is_answered() {
         let _drain = drain(&server, Duration::ZERO).await;
         socket.expect_quiet(9).await;
 
-        assert_eq!(verdict(&socket.ask(r#"subscribe {"topic":"room.7"}"#).await), "Overloaded");
+        assert_eq!(summarize(&socket.ask(r#"subscribe {"topic":"room.7"}"#).await), "Overloaded");
         assert_eq!(socket.closed().await, 1012);
     });
 }

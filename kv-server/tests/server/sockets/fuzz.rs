@@ -16,7 +16,7 @@ use kv_judge::fuzz::{Target, mode, with_mode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    client::{CLOSE, ORIGIN, PING, TEXT, UPGRADE, frame, lines, request, text, verdict},
+    client::{CLOSE, ORIGIN, PING, TEXT, UPGRADE, frame, lines, request, summarize, text},
     support::{ADA, ALL, MOMENT, TestServer, issue, paused},
 };
 
@@ -101,7 +101,7 @@ fn the_bytes_of_a_connection() {
             }
             if mode == b'h' || said.starts_with("HTTP/1.1 101") {
                 socket.listen(MOMENT).await;
-                said += &format!("{:?} {:?}", socket.answers.front().map(verdict), socket.close_code);
+                said += &format!("{:?} {:?}", socket.answers.front().map(summarize), socket.close_code);
             }
         });
         said
@@ -176,8 +176,8 @@ async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
         let answer = socket.answer().await;
         received += &answer.to_string();
         // Only calls that pass validation are worth mutating further.
-        if verdict(&answer) != "Invalid" {
-            said += &format!("{} {} ", message.parse::<Value>().unwrap()["method"], verdict(&answer));
+        if summarize(&answer) != "Invalid" {
+            said += &format!("{} {} ", message.parse::<Value>().unwrap()["method"], summarize(&answer));
         }
     }
     socket.listen(MOMENT).await;

@@ -5,7 +5,7 @@ use kv_client::topics::TopicOptions;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::{DROPPED, PING, TEXT, UPGRADE, frame, request, verdict},
+    client::{DROPPED, PING, TEXT, UPGRADE, frame, request, summarize},
     support::{ADA, ALL, MOMENT, TestServer, issue, paused},
 };
 
@@ -76,7 +76,7 @@ fn the_longest_request_depends_on_the_ticket() {
             let mut socket = server.connect().await;
             socket.write(&[padded(&hello, 4096), padded(GET, limit)].concat()).await;
             assert_eq!(socket.answer().await["result"]["limits"]["request_bytes"], limit);
-            assert_eq!(verdict(&socket.answer().await), "ok");
+            assert_eq!(summarize(&socket.answer().await), "ok");
             socket.write(&padded(GET, limit + 1)).await;
             assert_eq!(socket.closed().await, 1009);
         }
@@ -104,7 +104,7 @@ fn a_users_sockets_share_its_rates() {
             // retry delay.
             sockets[0].call(r#"cancel {"stream":1}"#).await;
             let refusal = sockets[0].ask(call).await;
-            assert_eq!(verdict(&refusal), "Overloaded", "{call:.40}");
+            assert_eq!(summarize(&refusal), "Overloaded", "{call:.40}");
             server.login(&ADA.replace("ada", "bob")).await.call(GET).await;
             assert_eq!(server.connect().await.hello(&issue(&server.client, ADA).await).await, "Overloaded");
 
@@ -135,7 +135,7 @@ fn a_socket_has_a_limit_of_streams() {
             for _ in 0..limit {
                 socket.subscribe("room.7", "now").await;
             }
-            assert_eq!(verdict(&socket.ask(WATCH).await), "Overloaded");
+            assert_eq!(summarize(&socket.ask(WATCH).await), "Overloaded");
 
             socket.call(r#"cancel {"stream":3}"#).await;
             socket.call(WATCH).await;
@@ -181,7 +181,7 @@ fn a_user_leaves_unshared_streams_to_others() {
             sockets[number % 2].call(WATCH).await;
         }
         let mut third = server.login(ADA).await;
-        assert_eq!(verdict(&third.ask(WATCH).await), "Overloaded");
+        assert_eq!(summarize(&third.ask(WATCH).await), "Overloaded");
         server.login(&ADA.replace("ada", "bob")).await.call(WATCH).await;
 
         drop(sockets);

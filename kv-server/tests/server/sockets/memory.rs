@@ -4,7 +4,7 @@ use kv_client::topics::TopicOptions;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::{TEXT, UPGRADE, frame, text, verdict},
+    client::{TEXT, UPGRADE, frame, summarize, text},
     support::{ADA, ALL, MOMENT, PIPE_BYTES, SECOND, TestServer, paused},
 };
 
@@ -57,7 +57,7 @@ fn blocked_readers_hold_no_turn_to_catch_up() {
 fn the_largest_message_arrives_without_a_reconnect() {
     paused(async {
         let server = TestServer::with_room().await;
-        let small = server.beside(|limits| limits.memory_bytes = BUDGET).await;
+        let small = server.another_server(|limits| limits.memory_bytes = BUDGET).await;
         let early = [server.follow("now").await, small.follow("now").await];
         let value = "x".repeat((1 << 20) - 16);
         server.login(ALL).await.call(&format!(r#"publish {{"topic":"room.7","key":"","value":"{value}"}}"#)).await;
@@ -142,7 +142,7 @@ fn reads_that_were_admitted_together_stay_within_the_budget() {
             assert!(server.statistics().await.memory_bytes < BUDGET + 110_000, "{read}");
 
             for _ in 0..8 {
-                assert_eq!(verdict(&socket.answer().await), "ok");
+                assert_eq!(summarize(&socket.answer().await), "ok");
             }
             assert_eq!(socket.count("beat"), 8, "each long answer is announced");
         }

@@ -24,12 +24,12 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    client::{ORIGIN, Socket, UPGRADE, verdict},
+    client::{ORIGIN, Socket, UPGRADE, summarize},
     support::{ADA, issue, key_of},
 };
 use crate::{
-    command_line::{Running, SERVER, refused},
-    tls::support::{Caller, PATIENCE, client, made},
+    command_line::{Running, SERVER, assert_refused},
+    tls::support::{Caller, PATIENCE, client, generate_certificate},
 };
 
 struct Program {
@@ -102,7 +102,7 @@ async fn start_cluster() -> (TestCluster, String) {
 }
 
 fn new_certificate() -> String {
-    made(None, &["127.0.0.1"], |_| {})
+    generate_certificate(None, &["127.0.0.1"], |_| {})
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn a_server_works_within_its_users_rights_follows_its_certificate_and_drai
     reader.read_until(PATIENCE, |reader| reader.events.iter().any(|event| event["offset"] == "9")).await;
     reader.events.retain(|event| event["event"] != "trouble");
     reader.expect_messages(0..10).await;
-    assert_eq!(verdict(&writer.answer().await), "ok");
+    assert_eq!(summarize(&writer.answer().await), "ok");
 
     client.delete(key_of(&tickets[1])).await.unwrap();
     assert_eq!(writer.closed().await, 1008);
@@ -137,7 +137,7 @@ async fn a_server_works_within_its_users_rights_follows_its_certificate_and_drai
     reader.read_until(PATIENCE, |reader| reader.count("leave") > 0).await;
     assert_eq!(reader.count("leave"), 1);
     drop(reader);
-    assert_eq!(program.process.ended().await, Some(0));
+    assert_eq!(program.process.wait_for_exit().await, Some(0));
 
     let log = fs::read_to_string(program.directory.path().join("log")).unwrap();
     assert!(log.contains(r#""ada""#), "{log}");
@@ -197,6 +197,6 @@ fn wrong_settings_are_reported() {
         (&taken.to_string(), 5, "stop the process that uses it"),
     ] {
         let line = format!("sockets --endpoints {taken} --listen {flags}");
-        refused(&line.split(' ').collect::<Vec<_>>(), code, advice);
+        assert_refused(&line.split(' ').collect::<Vec<_>>(), code, advice);
     }
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    client::{Socket, text, verdict},
+    client::{Socket, summarize, text},
     support::{ADA, ALL, SECOND, TestServer, paused},
 };
 
@@ -63,7 +63,7 @@ fn a_resend_to_another_server_stores_the_message_once() {
             server.kv.fail(if was_stored { lost.after_the_fact() } else { lost });
             server.login(ADA).await.script(&format!("{FIRST} -> Timeout Unknown")).await;
 
-            let second = server.beside(|_| {}).await;
+            let second = server.another_server(|_| {}).await;
             let published = second.login(ADA).await.call(RESEND).await;
             assert_eq!(published["offset"], "0");
             assert_eq!(published["duplicate"], was_stored);
@@ -94,7 +94,7 @@ async fn send_batch(socket: &mut Socket, mut params: Value) -> Vec<String> {
     let describe = |answer: &Value| match answer.get("result") {
         Some(place) => format!("{}/{}", place["partition"], text(&place["offset"])),
         None if answer.is_null() => "untried".to_owned(),
-        None => verdict(answer),
+        None => summarize(answer),
     };
     socket.call(&format!("publish_batch {params}")).await["answers"].as_array().unwrap().iter().map(describe).collect()
 }

@@ -1,7 +1,7 @@
 //! Tests that a ticket allows exactly the calls that its permissions cover.
 
 use super::{
-    client::{lines, text, verdict},
+    client::{lines, summarize, text},
     support::{ADA, ALL, TestServer, paused},
 };
 
@@ -59,9 +59,9 @@ fn each_call_needs_its_right() {
                 let before = server.entries().await;
                 let answer = socket.ask(call).await;
                 if granted == "all" || granted.contains(needed) {
-                    assert_eq!(verdict(&answer), "ok", "{rights} {call}: {answer}");
+                    assert_eq!(summarize(&answer), "ok", "{rights} {call}: {answer}");
                 } else {
-                    assert_eq!(verdict(&answer), "Denied", "{rights} {call}: {answer}");
+                    assert_eq!(summarize(&answer), "Denied", "{rights} {call}: {answer}");
                     assert_eq!(server.entries().await, before, "{rights} {call}");
                 }
             }

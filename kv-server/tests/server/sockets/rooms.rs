@@ -10,7 +10,7 @@ use kv_core::topic::{Name, Partition};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::verdict,
+    client::summarize,
     support::{ADA, SECOND, TestServer, paused},
 };
 
@@ -56,7 +56,7 @@ fn each_start_works_with_and_without_a_running_feed() {
 
         let mut readers = Vec::new();
         for (from, first) in [("now", 140), ("start", 0), ("last:50", 90), ("last:500", 0), ("offset:7", 7)] {
-            for server in [&server, &server.beside(|_| {}).await] {
+            for server in [&server, &server.another_server(|_| {}).await] {
                 let socket = server.follow(from).await;
                 assert_eq!(socket.events.front(), None, "the answer comes first");
                 readers.push((socket, first));
@@ -78,7 +78,7 @@ fn a_reader_resumes_at_other_servers_even_before_its_first_message() {
         let mut position = server.login(ADA).await.subscribe("room.7", "now").await;
         for first in [0, 2, 4] {
             server.publish(first..first + 2).await;
-            let mut socket = server.beside(|_| {}).await.login(ADA).await;
+            let mut socket = server.another_server(|_| {}).await.login(ADA).await;
             assert_eq!(socket.subscribe("room.7", &position).await, position);
             position = socket.expect_messages(first..first + 2).await;
         }
@@ -114,7 +114,7 @@ fn a_feed_reports_an_outage_and_repeats_nothing_to_a_reader_ahead_of_it() {
         let mut waiting = server.follow("now").await;
         hide_message(&server, 0);
         server.publish(0..3).await;
-        assert_eq!(verdict(&waiting.expect(r#"{"event":"trouble","position":null}"#).await), "Unavailable");
+        assert_eq!(summarize(&waiting.expect(r#"{"event":"trouble","position":null}"#).await), "Unavailable");
 
         let mut ahead = server.follow(&end_of_room(&server).await.to_string()).await;
         server.publish(3..5).await;
@@ -221,7 +221,7 @@ fn a_topic_that_is_created_anew_ends_its_old_streams() {
         server.publish(0..3).await;
         server.follow("start").await.expect_messages(0..3).await;
 
-        assert_eq!(verdict(&old.expect(r#"{"event":"failed"}"#).await), "NotFound");
+        assert_eq!(summarize(&old.expect(r#"{"event":"failed"}"#).await), "NotFound");
         old.script(&format!(r#"subscribe {{"topic":"room.7","from":{position}}} -> HistoryLost"#)).await;
         old.expect_quiet(1).await;
         assert_eq!(server.statistics().await.streams, 0);

@@ -13,7 +13,7 @@ use kv_proto::v1::{self, op::Operation, result::Result as Answer};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::verdict,
+    client::summarize,
     support::{ADA, ALL, MOMENT, SECOND, TestServer, issue, key_of, paused},
     tickets::login_for,
 };
@@ -68,11 +68,11 @@ fn a_socket_has_a_limit_of_open_calls_which_end_at_their_timeout() {
             for _ in 0..limit {
                 socket.send(SLOW_PUT).await;
             }
-            assert_eq!(verdict(&socket.ask(SLOW_PUT).await), "Overloaded");
+            assert_eq!(summarize(&socket.ask(SLOW_PUT).await), "Overloaded");
             socket.call(r#"cancel {"stream":1}"#).await;
 
             for _ in 0..limit {
-                assert_eq!(verdict(&socket.answer().await), "Timeout Unknown");
+                assert_eq!(summarize(&socket.answer().await), "Timeout Unknown");
             }
             assert_eq!(began.elapsed().as_secs(), 30);
             socket.send(SLOW_PUT).await;
@@ -120,7 +120,7 @@ fn a_stream_that_is_cancelled_while_it_opens_gets_one_error() {
         socket.send(r#"subscribe {"topic":"room.7"}"#).await;
         socket.expect_quiet(1).await;
         socket.call(r#"cancel {"stream":2}"#).await;
-        assert_eq!(verdict(&socket.answer().await), "Invalid");
+        assert_eq!(summarize(&socket.answer().await), "Invalid");
         socket.expect_quiet(10).await;
     });
 }

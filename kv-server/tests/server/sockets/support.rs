@@ -108,7 +108,7 @@ impl TestServer {
     }
 
     /// Starts another test server on the same store, with its limits adjusted by `change`.
-    pub(super) async fn beside(&self, change: fn(&mut Limits)) -> Self {
+    pub(super) async fn another_server(&self, change: fn(&mut Limits)) -> Self {
         Self::on(&self.kv, self.kv.client(), change).await
     }
 

@@ -4,7 +4,7 @@ use kv_client::{ErrorKind, testing::Failure};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::{Socket, lines, verdict},
+    client::{Socket, lines, summarize},
     support::{ADA, ALL, SECOND, TestServer, issue, key_of, paused},
 };
 
@@ -37,7 +37,7 @@ const INVALID_RIGHTS: &str = r#"
 
 async fn expect_refusal(mut socket: Socket, ticket: &str, why: &str) {
     let answer = socket.ask(&format!(r#"hello {{"ticket":"{ticket}"}}"#)).await;
-    assert!(["Denied", "Invalid"].contains(&verdict(&answer).as_str()), "{why}: {answer}");
+    assert!(["Denied", "Invalid"].contains(&summarize(&answer).as_str()), "{why}: {answer}");
     assert!(!answer.to_string().contains(ticket), "{answer}");
     assert_eq!(socket.closed().await, 1008, "{why}");
 }
@@ -111,7 +111,7 @@ fn calls_wait_for_hello_and_a_second_hello_changes_no_right() {
         eager.send(&format!(r#"hello {{"ticket":"{}"}}"#, issue(&server.client, ADA).await)).await;
         eager.send(PUT).await;
         assert_eq!(eager.answer().await["result"]["user"], "ada");
-        assert_eq!(verdict(&eager.answer().await), "ok");
+        assert_eq!(summarize(&eager.answer().await), "ok");
 
         assert_eq!(eager.hello(&issue(&server.client, ALL).await).await, "Invalid");
         eager.script(r#"get {"key":"secret"} -> Denied"#).await;
@@ -200,7 +200,7 @@ fn without_its_watch_a_server_serves_as_long_as_it_can_read_tickets() {
     paused(async {
         let first = TestServer::start().await;
         first.kv.fail(Failure::new(ErrorKind::Unavailable).watches().always());
-        let server = first.beside(|_| {}).await;
+        let server = first.another_server(|_| {}).await;
         let mut socket = server.login(ADA).await;
         socket.expect_quiet(100).await;
         assert!(server.service.is_ready());
@@ -227,7 +227,7 @@ fn a_denial_of_the_servers_own_user_is_an_outage_to_pages() {
         server.kv.fail(Failure::new(ErrorKind::Denied).gets().always());
         backend.script(r#"get {"key":"profile/a"} -> Denied"#).await;
         page.script(r#"get {"key":"profile/a"} -> Unavailable"#).await;
-        assert_eq!(verdict(&page.expect(r#"{"event":"failed"}"#).await), "Unavailable");
+        assert_eq!(summarize(&page.expect(r#"{"event":"failed"}"#).await), "Unavailable");
 
         // Lost watch history makes the server reread all tickets.
         server.client.put("a", "1").await.unwrap();

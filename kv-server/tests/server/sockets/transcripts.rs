@@ -15,7 +15,7 @@ use kv_client::{
 use serde_json::Value;
 
 use super::{
-    client::{Socket, UPGRADE, text, verdict},
+    client::{Socket, UPGRADE, summarize, text},
     support::{ADA, MOMENT, TestServer, issue, paused},
 };
 
@@ -83,7 +83,7 @@ impl Member {
             self.confirmed.insert(self.unconfirmed.take().unwrap(), offset.parse().unwrap());
             self.duplicates += usize::from(answer["result"]["duplicate"] == true);
         }
-        let verdict = verdict(answer);
+        let verdict = summarize(answer);
         assert!(["ok", "Unavailable", "Overloaded"].contains(&verdict.trim_end_matches(" Unknown")), "{answer}");
         verdict == "ok"
     }
@@ -156,8 +156,8 @@ fn every_transcript_equals_the_topic() {
         println!("seed {seed}");
         paused(async {
             let roomy = TestServer::with_room().await;
-            let small = roomy.beside(|limits| limits.memory_bytes = 128 << 10).await;
-            let tiny = roomy.beside(|limits| limits.memory_bytes = 48 << 10).await;
+            let small = roomy.another_server(|limits| limits.memory_bytes = 128 << 10).await;
+            let tiny = roomy.another_server(|limits| limits.memory_bytes = 48 << 10).await;
             let mut members = Vec::new();
             for user in ["a", "b", "c", "d", "e", "f"] {
                 let ticket = issue(&roomy.client, &ADA.replace("ada", user)).await;

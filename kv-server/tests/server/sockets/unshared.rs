@@ -52,7 +52,7 @@ fn a_watch_resumes_after_each_token_or_says_that_history_is_lost() {
             if expected.contains("lost") {
                 server.kv.forget_history();
             }
-            let mut socket = server.beside(|_| {}).await.login(ADA).await;
+            let mut socket = server.another_server(|_| {}).await.login(ADA).await;
             socket.call(&format!(r#"watch {{"prefix":"profile/","keys_only":true,"after":{}}}"#, last["token"])).await;
             last = socket.expect(expected).await;
         }

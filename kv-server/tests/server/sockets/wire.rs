@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{
-    client::{BINARY, CLOSE, ORIGIN, PING, TEXT, UPGRADE, frame, lines, request, verdict},
+    client::{BINARY, CLOSE, ORIGIN, PING, TEXT, UPGRADE, frame, lines, request, summarize},
     support::{ADA, SECOND, TestServer, issue, paused},
 };
 
@@ -59,7 +59,7 @@ fn a_message_may_come_early_and_in_fragments() {
         let mut socket = server.dial().await;
         socket.write(&parts.concat()).await;
         socket.http("").await;
-        assert_eq!(verdict(&socket.answer().await), "ok");
+        assert_eq!(summarize(&socket.answer().await), "ok");
         assert_eq!(socket.pongs, [b"there?"]);
     });
 }

@@ -70,7 +70,7 @@ async fn a_user_past_its_limit_is_told_to_wait_and_others_are_not() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     let admin = admin(&cluster);
     let other = client(&cluster, "");
-    let app = Caller::added(&cluster, "app", Rights::default().read_all()).await;
+    let app = Caller::add_user(&cluster, "app", Rights::default().read_all()).await;
     let get = || app.request(v1::GetRequest { key: "k".into(), ..Default::default() });
     other.put("k", vec![0; 100_000]).await.unwrap();
     admin.limit_user("app", Limits { bytes: Some(10), ..Limits::default() }).await.unwrap();
@@ -80,7 +80,7 @@ async fn a_user_past_its_limit_is_told_to_wait_and_others_are_not() {
     assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
     assert!(refusal.metadata().contains_key("grpc-retry-pushback-ms"), "{refusal}");
     other.get("k").await.unwrap();
-    let monitor = Caller::added(&cluster, "monitor", Rights::default().monitor()).await;
+    let monitor = Caller::add_user(&cluster, "monitor", Rights::default().monitor()).await;
     let metrics = monitor.get(cluster.addresses(1).unwrap().http.unwrap(), "/metrics").await;
     for line in ["kv_requests_limited_total 1", "kv_requests_failed_total{kind=\"Overloaded\"} 1"] {
         assert!(metrics.lines().any(|found| found == line), "{line} is not in {metrics}");

@@ -20,7 +20,7 @@ use tokio::{task::JoinHandle, time::timeout};
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::tls::support::{Caller, PATIENCE, made, text_of};
+use crate::tls::support::{Caller, PATIENCE, generate_certificate, text_of};
 
 /// A background workload that continuously writes keys and reads them back. Any failed call fails the test.
 struct Load {
@@ -50,7 +50,7 @@ impl Load {
     }
 
     /// Waits until the workload has rewritten each of its 50 keys, or has failed.
-    async fn goes_on(&self) {
+    async fn wait_for_progress(&self) {
         let before = self.rounds.load(Ordering::Relaxed);
         until(async || self.task.is_finished() || self.rounds.load(Ordering::Relaxed) > before + 50).await;
     }
@@ -102,7 +102,7 @@ async fn a_cluster_goes_from_plain_to_required_node_by_node() {
         for node in 1..=3 {
             cluster.configure(node, |config| config.tls = Some(tls.clone())).unwrap();
             restart(&mut cluster, node).await;
-            load.goes_on().await;
+            load.wait_for_progress().await;
             single_calls(&cluster, caller).await;
         }
 
@@ -160,7 +160,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
     // Restart the nodes, so that peers and the client have to reconnect with the new files.
     for node in 1..=3 {
         restart(&mut cluster, node).await;
-        load.goes_on().await;
+        load.wait_for_progress().await;
     }
     load.end().await;
     assert_eq!(Caller::named(new.path(), &[]).metric(&cluster, 1, "kv_certificate_days_left").await.round(), 365.0);
@@ -199,7 +199,7 @@ async fn a_renewal_must_keep_the_host_that_clients_are_told() {
         TestCluster::start_encrypted_with(1, None, |config| config.client_address = Some("localhost:1".to_owned()));
     let cluster = start.await.unwrap();
     let directory = cluster.certificates().unwrap();
-    let text = made(Some(directory), &[NODE_NAME, "127.0.0.1"], |_| {});
+    let text = generate_certificate(Some(directory), &[NODE_NAME, "127.0.0.1"], |_| {});
     for name in ["node-localhost.pem", "node-localhost.key"] {
         fs::write(directory.join(name), &text).unwrap();
     }

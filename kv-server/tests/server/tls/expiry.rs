@@ -13,7 +13,7 @@ use kv_server::{
 };
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, SigningKey};
 
-use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made, text_of};
+use crate::tls::support::{Caller, PATIENCE, admin, certified, client, generate_certificate, text_of};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -42,7 +42,9 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
 
     until(async || {
         let end = SystemTime::now() + Duration::from_secs(2);
-        let brief = made(cluster.certificates(), &[NODE_NAME, "127.0.0.1"], |params| params.not_after = end.into());
+        let brief = generate_certificate(cluster.certificates(), &[NODE_NAME, "127.0.0.1"], |params| {
+            params.not_after = end.into()
+        });
         fs::write(&file, brief).unwrap();
         server.reload_certificates().is_ok()
     })

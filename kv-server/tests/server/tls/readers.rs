@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made};
+use crate::tls::support::{Caller, PATIENCE, admin, certified, client, generate_certificate};
 
 fn prefix(prefix: &'static str) -> Option<v1::KeyRange> {
     Some(v1::KeyRange { prefix: prefix.into(), ..Default::default() })
@@ -57,7 +57,7 @@ async fn watches_end_with_a_right_at_nodes_with_and_without_the_shard() {
     })
     .await
     .unwrap();
-    let app = Caller::added(&cluster, "app", Rights::default().read("a/").read("b/")).await;
+    let app = Caller::add_user(&cluster, "app", Rights::default().read("a/").read("b/")).await;
     let mut streams = [watch(&app, &cluster, 1, &["a/", "b/"]).await, watch(&app, &cluster, 2, &["a/", "b/"]).await];
     client(&cluster, "").put("a/1", "v").await.unwrap();
     for news in &mut streams {
@@ -79,7 +79,7 @@ async fn a_watch_from_before_authentication_needs_its_right_afterwards() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let name = |params: &mut rcgen::CertificateParams| params.distinguished_name.push(rcgen::DnType::CommonName, "app");
     let directory = cluster.certificates().unwrap();
-    let app = Caller::new(directory, Some(certified(&made(Some(directory), &["app"], name))));
+    let app = Caller::new(directory, Some(certified(&generate_certificate(Some(directory), &["app"], name))));
     let mut news = watch(&app, &cluster, 1, &["b/"]).await;
     until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     admin(&cluster).add_user("app", Rights::default().read("a/")).await.unwrap();
@@ -94,7 +94,7 @@ async fn a_watch_from_before_authentication_needs_its_right_afterwards() {
 #[tokio::test]
 async fn a_scan_waits_for_its_users_limit_and_ends_with_its_right() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
-    let app = Caller::added(&cluster, "app", Rights::default().read("a/")).await;
+    let app = Caller::add_user(&cluster, "app", Rights::default().read("a/")).await;
     for key in ["a/1", "a/2", "a/3"] {
         client(&cluster, "").put(key, vec![0; 600_000]).await.unwrap();
     }
@@ -114,7 +114,7 @@ async fn the_audit_names_ranges_and_each_key_of_a_transaction() {
     let path = directory.path().join("audit");
     let log = AuditLog::new(Some(path.clone()), Audited::Reads);
     let cluster = TestCluster::start_secure_with(1, None, |config| config.audit_log = Some(log.clone())).await.unwrap();
-    let app = Caller::added(&cluster, "app", Rights::default().write("a/")).await;
+    let app = Caller::add_user(&cluster, "app", Rights::default().write("a/")).await;
     let mut kv = app.kv(&cluster, 1).await;
 
     let transact = |read: &'static str, revision| {

@@ -16,7 +16,7 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
 
-use crate::tls::support::{Caller, admin, certified, made};
+use crate::tls::support::{Caller, admin, certified, generate_certificate};
 
 /// The expected access to each gRPC method. After the method's path, each row has three strings with one letter per
 /// client:
@@ -85,7 +85,7 @@ fn callers(cluster: &TestCluster) -> [Caller; 6] {
     [
         Caller::PLAIN,
         Caller::new(directory, None),
-        Caller::new(directory, Some(certified(&made(None, &[NODE_NAME, "127.0.0.1"], |_| {})))),
+        Caller::new(directory, Some(certified(&generate_certificate(None, &[NODE_NAME, "127.0.0.1"], |_| {})))),
         Caller::named(directory, &["127.0.0.1"]),
         Caller::named(directory, &[NODE_NAME, "127.0.0.2"]),
         Caller::named(directory, &[NODE_NAME, "127.0.0.1"]),
@@ -104,9 +104,9 @@ async fn users(cluster: &TestCluster) -> [Caller; 7] {
         Caller::new(directory, None),
         Caller::with_token(cluster, &format!("{most}{}", u8::from(last == "0"))),
         Caller::named(directory, &["admin"]),
-        Caller::added(cluster, "reader", none().read("a/").read("topics/t/")).await,
-        Caller::added(cluster, "writer", none().write("a/").write("topics/t/")).await,
-        Caller::added(cluster, "monitor", none().monitor()).await,
+        Caller::add_user(cluster, "reader", none().read("a/").read("topics/t/")).await,
+        Caller::add_user(cluster, "writer", none().write("a/").write("topics/t/")).await,
+        Caller::add_user(cluster, "monitor", none().monitor()).await,
         Caller::with_token(cluster, boss.reveal()),
     ]
 }
@@ -261,7 +261,7 @@ async fn every_method_answers_each_user_as_the_table_says() {
 async fn the_right_to_backups_allows_their_calls_and_no_others() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
-    let user = [Caller::added(&cluster, "nightly", Rights::default().backup()).await];
+    let user = [Caller::add_user(&cluster, "nightly", Rights::default().backup()).await];
     let port = cluster.addresses(1).unwrap().client;
     for (path, .., for_users) in TABLE {
         let is_of_backups = ["/RunSteps", "/NoteBackup"].iter().any(|name| path.ends_with(name));

@@ -39,8 +39,8 @@ async fn an_id_grants_nothing_and_the_audit_names_each_read() {
     });
     let cluster = start.await.unwrap();
     until_layout(&admin(&cluster), |layout| layout.level == Level::NEWEST.0).await;
-    let app = &Caller::added(&cluster, "app", Rights::default().read("a/")).await;
-    let other = &Caller::added(&cluster, "other", Rights::default().read("b/")).await;
+    let app = &Caller::add_user(&cluster, "app", Rights::default().read("a/")).await;
+    let other = &Caller::add_user(&cluster, "other", Rights::default().read("b/")).await;
     client(&cluster, "").put("a/1", "secret").await.unwrap();
 
     let mut kv = app.kv(&cluster, 1).await;
@@ -80,7 +80,7 @@ async fn an_opening_counts_for_each_shard() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 32).await.unwrap();
     until_layout(&admin(&cluster), |layout| layout.level == Level::NEWEST.0).await;
     for name in ["opener", "scanner"] {
-        let user = &Caller::added(&cluster, name, Rights::default().read("a/")).await;
+        let user = &Caller::add_user(&cluster, name, Rights::default().read("a/")).await;
         admin(&cluster).limit_user(name, Limits { operations: Some(2), ..Limits::default() }).await.unwrap();
         let mut kv = user.kv(&cluster, 1).await;
         if name == "opener" {

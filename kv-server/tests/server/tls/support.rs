@@ -35,7 +35,11 @@ pub(crate) fn admin(cluster: &TestCluster) -> Admin {
 
 /// Generates a certificate for `names`, and returns it with its key as one PEM text. The certificate is signed by the
 /// CA in `directory`, or self-signed if that is `None`.
-pub(crate) fn made(directory: Option<&Path>, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> String {
+pub(crate) fn generate_certificate(
+    directory: Option<&Path>,
+    names: &[&str],
+    change: impl FnOnce(&mut CertificateParams),
+) -> String {
     let mut params = CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     change(&mut params);
     let key = KeyPair::generate().unwrap();
@@ -81,7 +85,7 @@ impl Caller {
     /// Creates a TLS client that trusts the CA in `directory`, and presents a certificate for `names` signed by that
     /// CA.
     pub(crate) fn named(directory: &Path, names: &[&str]) -> Self {
-        Self::new(directory, Some(certified(&made(Some(directory), names, |_| {}))))
+        Self::new(directory, Some(certified(&generate_certificate(Some(directory), names, |_| {}))))
     }
 
     /// Creates a TLS client that authenticates with a bearer token and has no certificate.
@@ -90,7 +94,7 @@ impl Caller {
     }
 
     /// Adds a user to the cluster, and returns a client that authenticates with the new user's token.
-    pub(crate) async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Self {
+    pub(crate) async fn add_user(cluster: &TestCluster, name: &str, rights: Rights) -> Self {
         Self::with_token(cluster, admin(cluster).add_user(name, rights).await.unwrap().token.reveal())
     }
 
@@ -142,7 +146,7 @@ impl Caller {
 
     /// Sends a peer handshake using the framed peer protocol, and returns all bytes received until the connection
     /// closes.
-    pub(crate) async fn greet_by_frames(&self, address: SocketAddr, hello: v1::PeerHello) -> Vec<u8> {
+    pub(crate) async fn handshake_by_frames(&self, address: SocketAddr, hello: v1::PeerHello) -> Vec<u8> {
         let hello = v1::Envelope { content: Some(v1::envelope::Content::Hello(hello)) }.encode_to_vec();
         let mut stream = self.stream(address, "h2").await;
         let mut response = Vec::new();

@@ -45,9 +45,9 @@ async fn a_cached_layout_grants_no_right() {
         stub(caller, &cluster, 1).await.publish(caller.request(request)).await
     };
 
-    let owner = Caller::added(&cluster, "owner", Rights::default().write("topics/t/")).await;
-    let reader = Caller::added(&cluster, "reader", Rights::default().read("topics/t/")).await;
-    let without_settings = Caller::added(&cluster, "other", Rights::default().write("topics/t/{")).await;
+    let owner = Caller::add_user(&cluster, "owner", Rights::default().write("topics/t/")).await;
+    let reader = Caller::add_user(&cluster, "reader", Rights::default().read("topics/t/")).await;
+    let without_settings = Caller::add_user(&cluster, "other", Rights::default().write("topics/t/{")).await;
     for caller in [reader, without_settings] {
         publish(&owner).await.unwrap();
         assert_eq!(publish(&caller).await.unwrap_err().code(), Code::PermissionDenied);
@@ -83,7 +83,7 @@ async fn the_audit_of_reads_names_each_message_of_a_subscriber_at_any_node() {
     });
     let cluster = cluster.await.unwrap();
     let topic = create(&cluster).await;
-    let app = Caller::added(&cluster, "app", Rights::default().read("topics/t/")).await;
+    let app = Caller::add_user(&cluster, "app", Rights::default().read("topics/t/")).await;
 
     for node in [1, 2] {
         until(async || app.is_known(&cluster, node).await).await;

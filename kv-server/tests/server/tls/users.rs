@@ -69,7 +69,7 @@ async fn a_user_that_is_kept_goes_on_over_the_switch_and_no_other() {
 #[tokio::test]
 async fn rights_that_are_taken_away_end_open_streams() {
     let cluster = start(2).await;
-    let app = Caller::added(&cluster, "app", writes("a/")).await;
+    let app = Caller::add_user(&cluster, "app", writes("a/")).await;
     for revokes in [false, true] {
         let hello = Message::Hello(v1::Hello { protocol: kv_proto::PROTOCOL, ..Default::default() });
         let sent = stream::iter([v1::BatchRequestMessage { message: Some(hello) }]).chain(stream::pending());
@@ -95,7 +95,7 @@ async fn rights_that_are_taken_away_end_open_streams() {
 #[ignore = "slow"]
 async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_until_it_hears_another() {
     let mut cluster = start(3).await;
-    let app = Caller::added(&cluster, "app", writes("a/")).await;
+    let app = Caller::add_user(&cluster, "app", writes("a/")).await;
     let nobody = Caller::named(cluster.certificates().unwrap(), &[]);
     cluster.kill(3).unwrap();
     assert_eq!(admin(&cluster).revoke_user("app").await.unwrap().unconfirmed, [NodeId(3)]);
@@ -131,8 +131,8 @@ async fn a_damaged_file_of_users_opens_nothing_and_a_new_administrator_comes_thr
 #[tokio::test]
 async fn a_node_that_joins_has_the_users_and_a_session_stays_its_owners_through_it() {
     let mut cluster = start(1).await;
-    let owner = Caller::added(&cluster, "a", writes("k")).await;
-    let other = Caller::added(&cluster, "b", writes("k")).await;
+    let owner = Caller::add_user(&cluster, "a", writes("k")).await;
+    let other = Caller::add_user(&cluster, "b", writes("k")).await;
     let node = cluster.join().await.unwrap();
     assert!(!Caller::named(cluster.certificates().unwrap(), &[]).is_known(&cluster, node).await);
     let mut kv = owner.kv(&cluster, node).await;

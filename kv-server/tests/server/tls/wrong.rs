@@ -17,7 +17,7 @@ use rustls::{
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::tls::support::{Caller, PATIENCE, certified, made};
+use crate::tls::support::{Caller, PATIENCE, certified, generate_certificate};
 
 /// Returns certificates for `names` that fail verification against the CA in `directory`, each with a fragment of the
 /// expected error message.
@@ -26,15 +26,20 @@ fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {
     let own = Some(directory);
     Authority::open(foreign.path()).unwrap();
     vec![
-        (made(own, names, |params| params.not_after = date_time_ymd(1980, 1, 1)), "days ago; renew it"),
-        (made(own, names, |params| params.not_before = date_time_ymd(4000, 1, 1)), "check the clocks"),
+        (generate_certificate(own, names, |params| params.not_after = date_time_ymd(1980, 1, 1)), "days ago; renew it"),
+        (generate_certificate(own, names, |params| params.not_before = date_time_ymd(4000, 1, 1)), "check the clocks"),
         (
-            made(own, names, |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning]),
+            generate_certificate(own, names, |params| {
+                params.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning]
+            }),
             "another purpose",
         ),
-        (made(None, names, |_| {}), "not signed by a trusted authority"),
-        (made(None, names, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "self-signed"),
-        (made(Some(foreign.path()), names, |_| {}), "not signed by a trusted authority"),
+        (generate_certificate(None, names, |_| {}), "not signed by a trusted authority"),
+        (
+            generate_certificate(None, names, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)),
+            "self-signed",
+        ),
+        (generate_certificate(Some(foreign.path()), names, |_| {}), "not signed by a trusted authority"),
     ]
 }
 
@@ -72,7 +77,7 @@ async fn a_node_refuses_a_wrong_client() {
     for (text, cause) in invalid(directory, &[]) {
         assert_denied(ports.client, with(&text), cause).await;
     }
-    let valid = made(Some(directory), &[], |_| {});
+    let valid = generate_certificate(Some(directory), &[], |_| {});
     assert_denied(ports.client, None, "requires TLS").await;
     assert_denied(ports.client, Some(tls.clone()), "needs a certificate").await;
     assert_denied(ports.peer, with(&valid), "the port for peers").await;
@@ -85,7 +90,7 @@ async fn a_certificate_is_worth_nothing_without_its_key() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let directory = cluster.certificates().unwrap();
     let http = cluster.addresses(1).unwrap().http.unwrap();
-    let [valid, own] = [Some(directory), None].map(|signer| certified(&made(signer, &[], |_| {})));
+    let [valid, own] = [Some(directory), None].map(|signer| certified(&generate_certificate(signer, &[], |_| {})));
     // Try a valid certificate with the wrong key, and a self-signed certificate followed by a valid certificate in the
     // chain.
     for (chain, begins) in [(valid.cert.clone(), ""), ([own.cert.clone(), valid.cert.clone()].concat(), "HTTP/1.1 403")]
@@ -100,7 +105,8 @@ async fn a_certificate_is_worth_nothing_without_its_key() {
 async fn a_client_refuses_a_wrong_node() {
     let directory = tempfile::tempdir().unwrap();
     let tls = Some(Tls::new(Authority::open(directory.path()).unwrap().files().certificate));
-    let elsewhere = (made(Some(directory.path()), &[NODE_NAME, "127.0.0.2"], |_| {}), "does not name 127.0.0.1");
+    let elsewhere =
+        (generate_certificate(Some(directory.path()), &[NODE_NAME, "127.0.0.2"], |_| {}), "does not name 127.0.0.1");
     for (text, cause) in invalid(directory.path(), &[NODE_NAME, "127.0.0.1"]).into_iter().chain([elsewhere]) {
         assert_denied(impostor(&text).await, tls.clone(), cause).await;
     }
@@ -116,7 +122,7 @@ async fn a_node_refuses_a_wrong_peer_and_does_not_fall_back() {
     let plain = TestCluster::start(1).await.unwrap();
     let authority = Authority::open(directory.path()).unwrap();
     let own = authority.node(&["localhost"]).unwrap();
-    let no_node = made(Some(directory.path()), &["127.0.0.1"], |_| {});
+    let no_node = generate_certificate(Some(directory.path()), &["127.0.0.1"], |_| {});
     let join = vec![impostor(&no_node).await, plain.addresses(1).unwrap().peer.to_string()];
     let mut config = Config::joining(join, "127.0.0.1:1", directory.path().join("data"));
     config.peer_listen = Some("127.0.0.1:0".to_owned());
@@ -134,12 +140,13 @@ async fn frames_are_for_the_certificates_of_nodes_alone() {
     let cluster = TestCluster::start_secure(3).await.unwrap();
     let directory = cluster.certificates().unwrap();
     let peer = cluster.addresses(1).unwrap().peer;
-    let watcher = Caller::added(&cluster, "watcher", Rights::default().monitor()).await;
+    let watcher = Caller::add_user(&cluster, "watcher", Rights::default().monitor()).await;
     assert!(watcher.metric(&cluster, 1, "kv_peer_framed_connections_total").await > 0.0);
     for stranger in [Caller::PLAIN, Caller::new(directory, None), Caller::named(directory, &["127.0.0.1"])] {
-        assert_eq!(stranger.greet_by_frames(peer, Default::default()).await, b"");
+        assert_eq!(stranger.handshake_by_frames(peer, Default::default()).await, b"");
     }
-    let refusal = Caller::named(directory, &[NODE_NAME, "127.0.0.1"]).greet_by_frames(peer, Default::default()).await;
+    let refusal =
+        Caller::named(directory, &[NODE_NAME, "127.0.0.1"]).handshake_by_frames(peer, Default::default()).await;
     assert!(String::from_utf8_lossy(&refusal).contains("protocol"), "{refusal:?}");
 }
 
@@ -154,7 +161,7 @@ fn a_node_does_not_start_with_a_certificate_that_peers_would_refuse() {
         Config::new(NodeId(1), BTreeMap::from([(NodeId(1), "127.0.0.1:1".to_owned())]), directory.join("data"));
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     config.tls = Some(TlsConfig::new(&file, &file, authority.certificate));
-    let valid = |names: &[&str]| made(Some(directory), names, |_| {});
+    let valid = |names: &[&str]| generate_certificate(Some(directory), names, |_| {});
     let others = [
         (valid(&names[..1]), "does not name 127.0.0.1"),
         (valid(&names[1..]), "does not name kv-node"),

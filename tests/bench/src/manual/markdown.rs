@@ -61,7 +61,7 @@ pub(super) fn loss(figure: &str, kv: f64, peer: f64) -> Option<String> {
 
 /// Formats the values from several rounds as their median, followed by their range unless the minimum and maximum round
 /// to the same number.
-pub fn ranged(runs: &[f64]) -> String {
+pub fn median_with_range(runs: &[f64]) -> String {
     let [lowest, middle, highest] =
         [0.0, 0.5, 1.0].map(|share| quantile(runs, share).map_or(MISSING.to_owned(), rounded));
     if lowest == highest { middle } else { format!("{middle} ({lowest} to {highest})") }

@@ -11,7 +11,7 @@ use std::{fs, path::Path};
 use kv_judge::records::page::with_parts;
 
 use crate::{plots, results::Results};
-pub use markdown::ranged;
+pub use markdown::median_with_range;
 
 /// Path of the raw results of the put, get and failover benchmarks. Like all paths in this module, it is relative to
 /// the repository root.
@@ -38,7 +38,7 @@ fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
 
     let mut files = plots::files(&results).map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).to_vec();
     for path in PAGES {
-        let page = with_parts(&read(path)?, "measured", |name| steady::named(name, &results));
+        let page = with_parts(&read(path)?, "measured", |name| steady::render_section(name, &results));
         files.push((path.to_owned(), page.map_err(|error| format!("{path}: {error}"))?));
     }
     Ok(files)

@@ -1,7 +1,7 @@
 //! Renders the tables for the steady-state and failover benchmarks. A value that is missing from the results is shown
 //! as a dash.
 
-use super::markdown::{head, line, loss, ranged, setup, versioned_names};
+use super::markdown::{head, line, loss, median_with_range, setup, versioned_names};
 use crate::{
     fault::{self, Fault, P99_AFTER, P99_BEFORE},
     kind::Kind,
@@ -45,7 +45,7 @@ const WINDOWS: [Column; 5] = [
 ///
 /// # Errors
 /// Fails if the name is unknown.
-pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
+pub(super) fn render_section(name: &str, results: &Results) -> Result<String, String> {
     Ok(match name {
         "setup" => setup(results),
         "headline" => headline(results),
@@ -92,7 +92,8 @@ fn headline(results: &Results) -> String {
         ("longest put when a leader is killed under full load, ms", Fault::Kill),
         ("longest put when a leader's node freezes, ms", Fault::Freeze),
     ] {
-        let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &fault.figure(fault::LONGEST)));
+        let [kv, etcd] =
+            [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &fault.metric_name(fault::LONGEST)));
         text += &line(&[label, &kv, &etcd, "not measured"]);
     }
     text
@@ -115,11 +116,11 @@ fn table(results: &Results, workloads: &[Workload], kinds: &[Kind], columns: &[C
 fn failover(results: &Results) -> String {
     let mut text = head(&["", "kv", "etcd"]);
     for figure in [
-        Fault::Kill.figure(P99_BEFORE),
-        Fault::Kill.figure(fault::LONGEST),
-        Fault::Freeze.figure(fault::LONGEST),
-        Fault::SlowDisk.figure(P99_BEFORE),
-        Fault::SlowDisk.figure(P99_AFTER),
+        Fault::Kill.metric_name(P99_BEFORE),
+        Fault::Kill.metric_name(fault::LONGEST),
+        Fault::Freeze.metric_name(fault::LONGEST),
+        Fault::SlowDisk.metric_name(P99_BEFORE),
+        Fault::SlowDisk.metric_name(P99_AFTER),
     ] {
         let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &figure));
         text += &line(&[&figure, &kv, &etcd]);
@@ -147,10 +148,10 @@ fn losses(results: &Results) -> String {
 fn cell(results: &Results, workload: &Workload, kind: Kind, figure: &str) -> String {
     match (figure, results.runs(workload.name, kind, figure).unwrap_or_default()) {
         (BASE_MERGES, [count]) => number(*count, 0),
-        (_, runs) => ranged(runs),
+        (_, runs) => median_with_range(runs),
     }
 }
 
 fn failover_cell(results: &Results, kind: Kind, figure: &str) -> String {
-    ranged(results.runs(Series::OPERATIONS, kind, figure).unwrap_or_default())
+    median_with_range(results.runs(Series::OPERATIONS, kind, figure).unwrap_or_default())
 }

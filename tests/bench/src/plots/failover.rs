@@ -43,7 +43,7 @@ pub(super) fn plot(series: &[Series]) -> Plot {
 
 /// Returns the duration of a fault's timeline in seconds, including the healthy period before the fault.
 fn seconds(fault: Fault) -> f64 {
-    (HEALTHY + fault.lasts()).as_secs_f64()
+    (HEALTHY + fault.duration()).as_secs_f64()
 }
 
 /// Returns the timeline of the median run for a fault and system, ranking the runs by their highest put latency.
@@ -65,7 +65,7 @@ fn peak(timeline: &Series) -> (usize, f64) {
 fn axis(fault: Fault, left: f64, second: f64) -> String {
     let onset = left + HEALTHY.as_secs_f64() * second;
     let mut svg = text(onset, TOP - 12.0, "middle", "name", fault.name());
-    for after in 0..=fault.lasts().as_secs() {
+    for after in 0..=fault.duration().as_secs() {
         let x = onset + after as f64 * second;
         svg += &line("grid", x, TOP, x, BOTTOM);
         svg += &text(x, BOTTOM + 16.0, "middle", "tick", &after.to_string());

@@ -36,7 +36,7 @@ impl Counts {
         let mut clients = std::collections::HashSet::new();
         let mut keys = std::collections::HashSet::new();
         for transaction in &run.transactions {
-            counts.add(transaction.end());
+            counts.add(transaction.outcome());
             clients.insert(transaction.client);
             keys.extend(transaction.steps.iter().map(Step::key));
         }

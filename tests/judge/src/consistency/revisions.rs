@@ -58,7 +58,8 @@ pub fn check_monotonic_reads(operations: &[Operation], index: &Index) -> Result<
         // An absent key may have been deleted. The linearizability search decides whether that was possible.
         by.id == operation.id || entry.as_ref().is_none_or(|seen| seen.revision >= floor)
     };
-    match before_each_call(operations, index.keys.len(), |place| index.key_of[place], entry_revision, is_forward) {
+    match find_first_below_floor(operations, index.keys.len(), |place| index.key_of[place], entry_revision, is_forward)
+    {
         None => Ok(judged),
         Some((by, place)) => {
             let reason = "the second was called after the first was answered, and saw the key as it was before".into();
@@ -76,7 +77,7 @@ fn find_regression(operations: &[Operation], index: &Index) -> Option<RevisionVi
         }
         _ => true,
     };
-    let (by, place) = before_each_call(operations, index.groups, group, highest_reported, grows)?;
+    let (by, place) = find_first_below_floor(operations, index.groups, group, highest_reported, grows)?;
     let reason =
         "the second was called after the first was answered, in the same shard, and was given no higher revision"
             .into();
@@ -172,7 +173,7 @@ fn reported_in_order(
 /// Calls `judge` for each operation in invocation order, passing the highest revision reported in its group before its
 /// invocation and the operation that reported it. Returns the indexes of the first pair of operations for which `judge`
 /// returns `false`.
-fn before_each_call(
+fn find_first_below_floor(
     operations: &[Operation],
     groups: usize,
     group: impl Fn(usize) -> Option<usize>,

@@ -265,7 +265,7 @@ impl Coverage {
             }
         }
         for line in output.lines() {
-            if self.sentences.insert(kind(line)) {
+            if self.sentences.insert(hash_without_digits(line)) {
                 news = Some(line.to_owned());
             }
         }
@@ -274,7 +274,7 @@ impl Coverage {
 }
 
 /// Hashes an output line, ignoring its digits, so that lines that only differ in numbers have the same hash.
-fn kind(output: &str) -> u64 {
+fn hash_without_digits(output: &str) -> u64 {
     let words: Vec<u8> = output.bytes().filter(|byte| !byte.is_ascii_digit()).collect();
     xxh3_64(&words)
 }
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn what_differs_in_digits_is_one_kind() {
-        assert_eq!(kind("byte 3 of 7"), kind("byte 44 of 8"));
-        assert_ne!(kind("byte 3"), kind("bit 3"));
+        assert_eq!(hash_without_digits("byte 3 of 7"), hash_without_digits("byte 44 of 8"));
+        assert_ne!(hash_without_digits("byte 3"), hash_without_digits("bit 3"));
     }
 }

@@ -54,12 +54,12 @@ pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<(
         let (end, f, value) = if let Some(operation) = shown.get(place) {
             let (f, value) = function(operation, is_call, &values);
             match (key, operation.call.key()) {
-                (None, Some(own)) => (end(operation), f, format!("[{} {value}]", text(own))),
-                _ => (end(operation), f, value),
+                (None, Some(own)) => (outcome_of(operation), f, format!("[{} {value}]", text(own))),
+                _ => (outcome_of(operation), f, value),
             }
         } else {
             let transaction = &transactions[place - shown.len()];
-            (transaction.end(), ":txn", steps(transaction, is_call))
+            (transaction.outcome(), ":txn", steps(transaction, is_call))
         };
 
         if is_call {
@@ -94,7 +94,7 @@ fn is_shown(operation: &Operation, key: Option<&Name>) -> bool {
     !is_old && operation.call.key().is_some_and(is_asked)
 }
 
-fn end(operation: &Operation) -> OperationOutcome {
+fn outcome_of(operation: &Operation) -> OperationOutcome {
     match operation.answer() {
         None | Some(Answer::Accepted { .. } | Answer::Failed { outcome: Outcome::Unknown, .. }) => {
             OperationOutcome::Info
@@ -157,7 +157,9 @@ fn steps(transaction: &Transaction, is_call: bool) -> String {
     };
     let steps = transaction.steps.iter().map(|step| match step {
         Step::Append(key, element) => format!("[:append {} {}]", text(key), word(element)),
-        Step::Read(key, _) if is_call || transaction.end() != OperationOutcome::Ok => format!("[:r {} nil]", text(key)),
+        Step::Read(key, _) if is_call || transaction.outcome() != OperationOutcome::Ok => {
+            format!("[:r {} nil]", text(key))
+        }
         Step::Read(key, list) => {
             format!("[:r {} [{}]]", text(key), list.iter().map(word).collect::<Vec<_>>().join(" "))
         }

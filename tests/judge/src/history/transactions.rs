@@ -48,7 +48,7 @@ pub enum Element {
 impl Transaction {
     /// Returns the transaction's outcome, which is unknown if there was no response.
     #[must_use]
-    pub fn end(&self) -> OperationOutcome {
+    pub fn outcome(&self) -> OperationOutcome {
         self.completed.map_or(OperationOutcome::Info, |(_, end)| end)
     }
 
@@ -73,7 +73,7 @@ impl Transaction {
             Some(line) => format!("line {line}"),
             None => format!("client {} at {:.3} s", self.client, self.invoked.micros as f64 / 1e6),
         };
-        let outcome = match self.end() {
+        let outcome = match self.outcome() {
             OperationOutcome::Ok => "committed",
             OperationOutcome::Fail => "failed",
             OperationOutcome::Info => "outcome unknown",
@@ -86,7 +86,7 @@ impl Transaction {
     pub fn describe_steps(&self) -> Vec<String> {
         let words = self.steps.iter().map(|step| match step {
             Step::Append(key, element) => format!("append {element} to {key}"),
-            Step::Read(key, list) if self.end() == OperationOutcome::Ok => format!("read {key} = {}", shown(list)),
+            Step::Read(key, list) if self.outcome() == OperationOutcome::Ok => format!("read {key} = {}", shown(list)),
             Step::Read(key, _) => format!("read {key}"),
         });
         words.collect()

@@ -60,7 +60,7 @@ pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) 
     }
 
     body += "<h2>What was promised</h2>\n";
-    body += &promises(judged, outcome);
+    body += &guarantees(judged, outcome);
     body += "<h2>The run</h2>\n";
     body += &settings(run);
     body += "<p>This command checks the history again, without the findings beside it:</p>\n";
@@ -145,7 +145,7 @@ fn tiles(run: &Run, slices: &Slices) -> String {
     format!("<div class=\"tiles\">{}</div>\n", tiles.concat())
 }
 
-fn promises(judged: &CheckResults, outcome: &Outcome) -> String {
+fn guarantees(judged: &CheckResults, outcome: &Outcome) -> String {
     let mut rows = String::new();
     let mut row = |(class, sign), words: &str, detail: &str| {
         let words = escaped(words);

@@ -95,7 +95,7 @@ impl FileDisk for SimFileDisk {
     fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
         let mut inner = self.disk.inner.borrow_mut();
         inner.step()?;
-        inner.fail_names(to)?;
+        inner.count_directory_op(to)?;
         Ok(self.has_links && inner.tree.link(&Self::path(from), &Self::path(to)).is_some())
     }
 

@@ -192,7 +192,7 @@ impl SimDisk {
     }
 
     /// Lets the next `count` directory entry changes or directory syncs succeed, and makes the following one fail.
-    pub fn fail_names_after(&self, count: u64) {
+    pub fn fail_directory_op_after(&self, count: u64) {
         self.inner.borrow_mut().fail_names_after = Some(count);
     }
 
@@ -342,7 +342,7 @@ impl Inner {
     }
 
     /// Counts a directory entry change or directory sync, and returns an error if it is the one scheduled to fail.
-    fn fail_names(&mut self, path: &str) -> Result<(), DiskError> {
+    fn count_directory_op(&mut self, path: &str) -> Result<(), DiskError> {
         match &mut self.fail_names_after {
             Some(0) => {
                 self.fail_names_after = None;
@@ -371,7 +371,7 @@ impl Inner {
             done = if done.is_empty() { name.to_owned() } else { format!("{done}/{name}") };
             if self.tree.find(&done).is_none() {
                 self.step()?;
-                self.fail_names(&done)?;
+                self.count_directory_op(&done)?;
                 self.tree.create(&done, true).ok_or_else(|| not_found(&done))?;
             } else if durable.contains(&done) {
                 continue;
@@ -385,7 +385,7 @@ impl Inner {
     fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.step()?;
         if self.tree.find(path).is_none() {
-            self.fail_names(path)?;
+            self.count_directory_op(path)?;
             self.tree.create(path, false).ok_or_else(|| not_found(path))?;
         }
         self.counters.writes += 1;
@@ -426,7 +426,7 @@ impl Inner {
     fn sync_directory(&mut self, path: &str) -> Result<(), DiskError> {
         self.step()?;
         self.counters.syncs += 1;
-        self.fail_names(path)?;
+        self.count_directory_op(path)?;
         let inode = self.tree.find(path).ok_or_else(|| not_found(path))?;
         if !self.ignores_syncs {
             self.tree.sync_directory(inode);
@@ -436,13 +436,13 @@ impl Inner {
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
         self.step()?;
-        self.fail_names(from)?;
+        self.count_directory_op(from)?;
         self.tree.rename(from, to).ok_or_else(|| not_found(from))
     }
 
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {
         self.step()?;
-        self.fail_names(path)?;
+        self.count_directory_op(path)?;
         self.tree.remove(path).ok_or_else(|| not_found(path))
     }
 

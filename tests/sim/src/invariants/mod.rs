@@ -111,7 +111,7 @@ impl Checkers {
 
     /// Replaces the model and disables all other per-fact checkers. This is for a cluster that lost committed entries
     /// and continues without them.
-    pub fn judge_after_loss(&mut self, model: model::Model) {
+    pub fn reset_after_loss(&mut self, model: model::Model) {
         self.model = model;
         self.is_after_loss = true;
     }

@@ -61,7 +61,7 @@ fn every_judge_of_facts_is_asked() {
         // The reference model ignores unknown shards, so it needs a real layout.
         let layout = if property == "the model of the state" { model::tests::layout() } else { ShardMap::default() };
         let mut checkers = Checkers::new(BOUNDS, &layout);
-        let violation = judge(&facts, |at, fact| checkers.check(at, fact)).unwrap_err();
+        let violation = check_facts(&facts, |at, fact| checkers.check(at, fact)).unwrap_err();
         assert_eq!(violation.property, property, "{violation}");
     }
 }
@@ -71,7 +71,7 @@ fn every_judge_of_the_history_is_asked() {
     let facts = [put(2, 2, 1, "a"), put(3, 2, 2, "b")];
     let finish = |history: &str| {
         let mut checkers = Checkers::new(BOUNDS, &ShardMap::default());
-        judge(&facts, |at, fact| checkers.check(at, fact)).unwrap();
+        check_facts(&facts, |at, fact| checkers.check(at, fact)).unwrap();
         checkers.finish(&history.parse().unwrap(), 90, |_| ShardId(1))
     };
 

@@ -98,7 +98,7 @@ fn backups_under_faults_are_complete_and_tear_no_transaction() {
     // With the large seed, the forger sends a level 5 command to a level 4 cluster.
     let judged = (1..=6).chain([1_799_027_395]).map(|seed| {
         let mut plan = Plan::draw(seed, Options::default());
-        plan.aim_at_backups();
+        plan.focus_on_backups();
         let (report, _) = simulator::run(plan, Trace::new(None));
         assert_eq!(report.failure, None, "sim --backups --seed {seed}");
         report.counts.operations[&("backup", "ok")]
@@ -112,7 +112,7 @@ fn snapshots_under_faults_show_one_moment() {
     let mut unseen = vec!["cut", "one-tag", "read", "closed", "retried"];
     for seed in 1..=8 {
         let mut plan = Plan::draw(seed, Options::default());
-        plan.aim_at_snapshots();
+        plan.focus_on_snapshots();
         let (report, _) = simulator::run(plan, Trace::new(None));
         assert_eq!(report.failure, None, "sim --snapshots --seed {seed}");
         unseen.retain(|kind| !report.counts.operations.contains_key(&("snapshot", *kind)));
@@ -129,7 +129,7 @@ fn topics_under_faults_keep_their_promises() {
     // Seed 23 is included because few runs purge a message.
     for seed in (1..=8).chain([23]) {
         let mut plan = Plan::draw(seed, Options::default());
-        plan.aim_at_topics();
+        plan.focus_on_topics();
         let (report, _) = simulator::run(plan, Trace::new(None));
         assert_eq!(report.failure, None, "sim --topics --seed {seed}");
         unseen.retain(|kind| !report.counts.operations.contains_key(&("topic", *kind)));

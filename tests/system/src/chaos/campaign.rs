@@ -21,7 +21,7 @@ pub(crate) fn add(path: &Path, line: &ChaosRunRecord) -> Result<(), String> {
 }
 
 /// Returns a one-line, human-readable summary of all runs in the campaign file at `path`.
-pub(crate) fn sum(path: &Path) -> Result<String, String> {
+pub(crate) fn summarize(path: &Path) -> Result<String, String> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let sum = Sum::of(&read_all(&text).map_err(|error| format!("{}: {error}", path.display()))?);
     let of_kinds: Vec<_> = sum.faults.iter().map(|(name, count)| format!("{count} {name}")).collect();
@@ -78,7 +78,7 @@ mod tests {
         let line = ChaosRunRecord { secs: 120, operations: 10, faults, ..ChaosRunRecord::default() };
         add(&path, &line).unwrap();
         add(&path, &ChaosRunRecord { violations: vec!["lost".to_owned()], ..line }).unwrap();
-        let sum = sum(&path).unwrap();
+        let sum = summarize(&path).unwrap();
         assert_eq!(sum, "2 runs, 4 minutes, 20 operations, 6 faults (6 kill), 1 runs with violations");
     }
 }

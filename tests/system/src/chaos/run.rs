@@ -336,7 +336,7 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
 /// Runs the user's command, if there is one, and returns whether it succeeded. Fault injection stops when the command
 /// finishes.
 async fn run_application(world: &World, options: &Options, application: &Application) -> bool {
-    let lacks_faults = || options.min_faults.is_some_and(|least| world.faults_made() < least);
+    let lacks_faults = || options.min_faults.is_some_and(|least| world.faults_recorded() < least);
     let outcome = application.run(|| lacks_faults() && !world.is_stopping.get()).await;
     if !options.command.is_empty() {
         world.is_stopping.set(true);
@@ -345,7 +345,7 @@ async fn run_application(world: &World, options: &Options, application: &Applica
     match &outcome {
         Err(how) => world.record_problem(Kind::Application, how.clone()),
         Ok(()) if lacks_faults() => {
-            let made = world.faults_made();
+            let made = world.faults_recorded();
             world.record_problem(
                 Kind::Incomplete,
                 format!("the command met only {made} faults; raise --secs, or lower --every-ms"),
@@ -369,7 +369,7 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
         let began = Instant::now();
         while began.elapsed().as_secs() < options.secs()
             && !world.is_stopping.get()
-            && options.faults.is_none_or(|most| world.faults_made() < most)
+            && options.faults.is_none_or(|most| world.faults_recorded() < most)
         {
             sleep(Duration::from_millis(100)).await;
         }

@@ -94,7 +94,7 @@ impl Report {
         self.run.final_reads_from().ok_or("the run has no final reads")?;
         if let Some(path) = &options.campaign {
             campaign::add(path, &self.line(options, nemeses, world))?;
-            self.campaign = Some(campaign::sum(path)?);
+            self.campaign = Some(campaign::summarize(path)?);
         }
 
         match options.workloads()?.into_iter().find(|workload| !has_acknowledged_write(*workload, &self.run)) {
@@ -204,7 +204,7 @@ fn answers(run: &Run) -> BTreeMap<String, u64> {
     }
 
     for transaction in &run.transactions {
-        let name = match transaction.end() {
+        let name = match transaction.outcome() {
             OperationOutcome::Ok => "transaction/committed",
             OperationOutcome::Fail => "transaction/NotApplied",
             OperationOutcome::Info => "transaction/Unknown",
@@ -217,7 +217,7 @@ fn answers(run: &Run) -> BTreeMap<String, u64> {
 /// Returns whether `run` contains at least one acknowledged write from `workload`.
 fn has_acknowledged_write(workload: Workload, run: &Run) -> bool {
     if workload == Workload::Transactions {
-        let committed = run.transactions.iter().filter(|transaction| transaction.end() == OperationOutcome::Ok);
+        let committed = run.transactions.iter().filter(|transaction| transaction.outcome() == OperationOutcome::Ok);
         return committed.flat_map(|transaction| &transaction.steps).any(|step| matches!(step, Step::Append(..)));
     }
 

@@ -213,7 +213,7 @@ impl State {
         if read.revision < arc.last_change || has_newer {
             return;
         }
-        self.forget(key);
+        self.remove_entry(key);
         let bytes = bytes_of(key, read.entry.as_ref());
         let Some(room) = self.bytes_max.checked_sub(bytes) else { return };
         while self.statistics.bytes > room
@@ -231,7 +231,7 @@ impl State {
 
     /// Invalidates the cached entry for a key that has changed or may have changed.
     pub(super) fn invalidate(&mut self, key: &[u8]) {
-        self.statistics.invalidations += u64::from(self.forget(key));
+        self.statistics.invalidations += u64::from(self.remove_entry(key));
     }
 
     /// Clears all entries, revisions and task registrations. The caller must discard the replies to any in-flight
@@ -246,7 +246,7 @@ impl State {
         }
     }
 
-    fn forget(&mut self, key: &[u8]) -> bool {
+    fn remove_entry(&mut self, key: &[u8]) -> bool {
         let Some(cached) = self.entries.pop(key) else { return false };
         self.statistics.bytes -= bytes_of(key, cached.entry.as_ref());
         true

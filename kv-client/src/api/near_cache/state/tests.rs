@@ -157,11 +157,11 @@ impl World {
             value: Value::default(),
         };
         let changes = self.versions.iter().filter(is_told).map(event).collect();
-        Reply::Changes(Changes { changes, ..quiet(arc, revision.0) })
+        Reply::Changes(Changes { changes, ..no_changes(arc, revision.0) })
     }
 }
 
-fn quiet(arc: Arc, revision: u64) -> Changes {
+fn no_changes(arc: Arc, revision: u64) -> Changes {
     let shard = ShardId(1);
     let revision = Revision(revision);
     Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None }
@@ -198,7 +198,7 @@ fn answer(cache: &mut State, now: u64, reply: Reply) -> Option<Revision> {
 }
 
 fn at(revision: u64) -> Reply {
-    Reply::Changes(quiet(Arc::RING, revision))
+    Reply::Changes(no_changes(Arc::RING, revision))
 }
 
 fn absent(revision: u64) -> Read {

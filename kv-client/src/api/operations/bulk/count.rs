@@ -95,7 +95,7 @@ impl<'a, T> Count<'a, T> {
                 pages.push(page.map_ok(|page| (request, page)));
             }
             let Some((request, page)) = pages.try_next().await? else { return Ok((self.finish)(count.finish())) };
-            count.take(request, page)?;
+            count.handle_page(request, page)?;
             (self.on_progress.0)(count.keys());
         }
     }

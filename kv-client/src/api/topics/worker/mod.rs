@@ -30,7 +30,7 @@ use super::{
     BATCH_MAX, Consume, Delivery,
     claims::{Batch, Claims},
     invalid,
-    scheduler::{RETRY_DELAY, ended},
+    scheduler::{RETRY_DELAY, runtime_stopped_error},
 };
 use crate::{
     api::operations::Call,
@@ -363,7 +363,7 @@ impl Worker {
     }
 
     fn count(&mut self, end: std::result::Result<Result<JobOutcome>, JoinError>) -> Result<()> {
-        match end.map_err(|_| ended())?? {
+        match end.map_err(|_| runtime_stopped_error())?? {
             JobOutcome::Done => self.worked.done += 1,
             JobOutcome::Failed => self.worked.failed += 1,
             JobOutcome::Released => self.worked.released += 1,

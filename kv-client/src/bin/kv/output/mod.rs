@@ -57,7 +57,7 @@ impl Output {
     ///
     /// # Errors
     /// Fails for the same reasons as [`Output::bytes`].
-    pub(crate) async fn part(&self, bytes: Vec<u8>) -> Result<(), Exit> {
+    pub(crate) async fn write_chunk(&self, bytes: Vec<u8>) -> Result<(), Exit> {
         if bytes.is_empty() {
             return Ok(());
         }

@@ -100,15 +100,15 @@ fn a_store_that_refuses_or_hangs_gets_no_backup() {
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);
     for request in ["PUT running/", "PUT files/", "PUT hashes/", "PUT backups/"] {
-        s3.trouble(request, 0, Fault::Reject);
+        s3.inject_fault(request, 0, Fault::Reject);
         cluster.kv(&format!("backup {URL}")).fails(5, "AccessDenied");
         assert_eq!((cluster.backups(URL), s3.count("running/")), (0, 0));
     }
     s3.heal();
     cluster.ok(&format!("backup {URL}"));
-    s3.trouble("GET files/", 0, Fault::Reject);
+    s3.inject_fault("GET files/", 0, Fault::Reject);
     cluster.kv(&format!("backup verify {URL}")).fails(5, "AccessDenied");
-    s3.trouble("", 0, Fault::Hang);
+    s3.inject_fault("", 0, Fault::Hang);
     cluster.kv(&format!("backup {URL} --store-timeout 200ms")).fails(5, "no answer within 200ms");
     assert_eq!(s3.count("backups/"), 1);
 }

@@ -35,7 +35,7 @@ fn a_reader_that_can_not_note_damage_advises_a_full_backup_on_which_later_ones_b
         s3.write(&name, Some(s3.read(&name).into_iter().rev().collect()));
     }
 
-    s3.trouble("PUT", 0, Fault::Reject);
+    s3.inject_fault("PUT", 0, Fault::Reject);
     cluster.kv(&format!("backup verify {URL}")).fails(1, "take the next backup with --full");
     s3.heal();
 

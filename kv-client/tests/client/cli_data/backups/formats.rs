@@ -8,7 +8,7 @@ use ring::digest::{SHA256, digest};
 
 use super::{
     Cluster, backed_up, files,
-    interrupted::{ends, hanging},
+    interrupted::{assert_exits_with, spawn_until_stalled},
     json,
     s3::{S3, URL},
     until,
@@ -87,11 +87,11 @@ fn a_cluster_held_at_level_3_gets_format_1_also_if_the_level_rises_behind_the_cu
     cluster.ok(&format!("backup {URL}"));
     assert_eq!(formats(&s3), (1, 1));
 
-    let backup = hanging(&s3, &cluster, "backup", "PUT files/", 0);
+    let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 0);
     cluster.ok("upgrade finish");
     until(|| has_level(&cluster, Level::NEWEST));
     s3.heal();
-    ends(backup, 0, "");
+    assert_exits_with(backup, 0, "");
     assert_eq!(formats(&s3), (1, 1));
 }
 
@@ -103,11 +103,11 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
     cluster.ok(&format!("backup {URL}"));
 
     // This backup has already fetched the shard map and is blocked on acquiring the store's lock.
-    let backup = hanging(&s3, &cluster, "backup", "PUT running/", 0);
+    let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT running/", 0);
     cluster.ok("upgrade finish");
     until(|| has_level(&cluster, Level::NEWEST));
     s3.heal();
-    ends(backup, 0, "");
+    assert_exits_with(backup, 0, "");
     let (of_manifest, of_files) = formats(&s3);
     assert_eq!(of_files, 2);
     assert_eq!(of_manifest, of_files);

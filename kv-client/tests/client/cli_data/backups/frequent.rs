@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 
 use super::{
     Cluster,
-    interrupted::{ends, hanging},
+    interrupted::{assert_exits_with, spawn_until_stalled},
     json,
     pruning::rewrite,
     s3::{Fault, S3, URL},
@@ -39,14 +39,14 @@ fn a_failed_run_is_reported_and_repeated_and_a_signal_ends_the_series() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.ok("put price high");
-    s3.trouble("PUT backups/", 1, Fault::RespondAtFirst(1, "403 Forbidden", "AccessDenied"));
+    s3.inject_fault("PUT backups/", 1, Fault::RespondAtFirst(1, "403 Forbidden", "AccessDenied"));
 
     let series = cluster.spawn(&format!("backup {URL} --every 1ms --keep 2 -o json"), None);
     let removed: Vec<_> = (0..4).map(|_| json(&series.line())["removed"].as_u64().unwrap()).collect();
     assert_eq!(removed, [0, 0, 0, 2], "the run after the failure prunes, and then every second");
 
     series.signal(Signal::SIGTERM);
-    ends(series, 0, "this command tries again");
+    assert_exits_with(series, 0, "this command tries again");
     assert_eq!(cluster.ok(&format!("backup get {URL} price")), "high");
 }
 
@@ -54,16 +54,16 @@ fn a_failed_run_is_reported_and_repeated_and_a_signal_ends_the_series() {
 fn the_store_is_free_between_runs_and_after_a_signal_within_one() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
-    let interrupted = hanging(&s3, &cluster, "backup --every 1h", "PUT files/", 0);
+    let interrupted = spawn_until_stalled(&s3, &cluster, "backup --every 1h", "PUT files/", 0);
     interrupted.signal(Signal::SIGTERM);
-    ends(interrupted, 0, "");
+    assert_exits_with(interrupted, 0, "");
     s3.heal();
 
     let resting = cluster.spawn(&format!("backup {URL} --every 1h"), None);
     resting.line();
     cluster.back_up(URL);
     resting.signal(Signal::SIGINT);
-    ends(resting, 0, "");
+    assert_exits_with(resting, 0, "");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn runs_between_prunes_list_no_files_and_still_replace_one_that_was_cut_short() 
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 1000);
-    let series = hanging(&s3, &cluster, "backup --every 1ms -o json", "PUT backups/", 2);
+    let series = spawn_until_stalled(&s3, &cluster, "backup --every 1ms -o json", "PUT backups/", 2);
     let listings = s3.requests("GET /bucket?list-type=2&prefix=kv/hashes/");
     assert_eq!(listings, 2, "only the first run lists them, before and after its copies");
 
@@ -104,11 +104,11 @@ fn wrong_usage_and_a_denial_end_the_series() {
     let mut cluster = Cluster::of(TestCluster::start_secure_with(1, None, |config| config.shards = 1));
     let backup = format!("backup {} --every", cluster.path("store"));
     for (rest, cause) in [("0", "above 0"), ("1s --protect", "--protect"), ("1s --encrypt-to nobody", "public key")] {
-        ends(cluster.spawn(&format!("{backup} {rest}"), None), 2, cause);
+        assert_exits_with(cluster.spawn(&format!("{backup} {rest}"), None), 2, cause);
     }
 
     cluster.variables = vec![("KV_TOKEN", cluster.ok("user add app --all-keys").trim().to_owned())];
-    ends(cluster.spawn(&format!("{backup} 1s"), None), 7, "No backup was made");
+    assert_exits_with(cluster.spawn(&format!("{backup} 1s"), None), 7, "No backup was made");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_series_ends_once_the_cluster_was_recovered_without_its_nodes() {
     // The future date keeps this backup the newest, regardless of what the running command adds in the meantime.
     let leap = |manifest: &mut serde_json::Value| manifest["shards"][1]["revision"] = kv_core::leap::LEAP_MIN.into();
     rewrite(&url, first["id"].as_str().unwrap(), "2999-01-30T10:00", leap);
-    ends(series, 2, "recovered without them");
+    assert_exits_with(series, 2, "recovered without them");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 
 use super::{
     Cluster, files, flip_a_bit,
-    interrupted::hanging,
+    interrupted::spawn_until_stalled,
     json,
     pruning::{redate, rewrite},
     s3::{Fault, S3, URL},
@@ -244,9 +244,9 @@ fn an_interrupted_restore_is_finished_from_the_same_backup() {
     let reads_before = s3.requests("GET files/");
     cluster.ok(&format!("{restore} --dry-run {URL}"));
     let reads = s3.requests("GET files/") - reads_before;
-    let running = hanging(&s3, &cluster, restore, "GET files/", reads);
+    let running = spawn_until_stalled(&s3, &cluster, restore, "GET files/", reads);
     running.signal(Signal::SIGINT);
-    let (_, err) = running.end();
+    let (_, err) = running.wait_for_exit();
     s3.heal();
     cluster.back_up(URL);
 
@@ -293,7 +293,7 @@ fn the_hints_on_protection_and_pruning_remove_only_what_they_name() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.ok("put a protected");
-    s3.trouble("PUT protected/", 0, Fault::Reject);
+    s3.inject_fault("PUT protected/", 0, Fault::Reject);
     let unprotected = cluster.kv(&format!("backup {URL} --protect"));
     s3.heal();
     cluster.ok(&unprotected.command("protect").replace("URL", URL));

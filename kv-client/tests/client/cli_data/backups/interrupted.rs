@@ -16,16 +16,16 @@ use tonic::transport::Endpoint;
 use super::s3::{Fault, S3, URL};
 use crate::cli_data::{Cluster, Running, json, until};
 
-pub(super) fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
-    s3.trouble(request, after, Fault::Hang);
+pub(super) fn spawn_until_stalled(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
+    s3.inject_fault(request, after, Fault::Hang);
     let running = cluster.spawn(&format!("{command} {URL}"), None);
-    until(|| s3.is_troubled());
+    until(|| s3.has_faulted());
     running
 }
 
 #[track_caller]
-pub(super) fn ends(running: Running, code: i32, cause: &str) {
-    let end = running.end();
+pub(super) fn assert_exits_with(running: Running, code: i32, cause: &str) {
+    let end = running.wait_for_exit();
     assert_eq!(end.0, code, "{end:?}");
     assert!(end.1.contains(cause), "{end:?}");
 }
@@ -35,16 +35,16 @@ fn a_backup_keeps_a_second_one_out_until_it_is_interrupted_or_a_minute_dead() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);
-    let first = hanging(&s3, &cluster, "backup", "PUT files/", 1);
+    let first = spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 1);
     cluster.kv(&format!("backup {URL}")).fails(5, "another backup is writing");
     first.signal(Signal::SIGINT);
-    ends(first, 1, "No backup was made");
+    assert_exits_with(first, 1, "No backup was made");
     assert_eq!((cluster.backups(URL), s3.count("running/")), (0, 0));
 
-    drop(hanging(&s3, &cluster, "backup", "PUT files/", 0));
+    drop(spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 0));
     s3.heal();
     cluster.kv(&format!("backup {URL}")).fails(5, "a minute if it was killed");
-    s3.pass_minutes(1);
+    s3.advance_minutes(1);
     cluster.ok(&format!("backup {URL} --keep 1"));
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
@@ -55,11 +55,11 @@ fn a_backup_outlives_the_nodes_that_it_reads() {
     let s3 = S3::start();
     let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(3, None, |config| config.shards = 6)));
     cluster.fill(100, 10);
-    let backup = hanging(&s3, &cluster, "backup", "PUT files/", 0);
+    let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 0);
     (1..=3).for_each(|node| cluster.nodes.kill(node).unwrap());
     (2..=3).for_each(|node| cluster.nodes.restart(node).unwrap());
     s3.heal();
-    ends(backup, 0, "");
+    assert_exits_with(backup, 0, "");
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
 
@@ -111,9 +111,9 @@ fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
     let new = s3.serve(Cluster::start());
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
-    let restore = hanging(s3, &new, "restore --jobs 1", &lookup_of_shard(s3, 3), 1);
+    let restore = spawn_until_stalled(s3, &new, "restore --jobs 1", &lookup_of_shard(s3, 3), 1);
     restore.signal(Signal::SIGINT);
-    ends(restore, 1, "The same command goes on with it");
+    assert_exits_with(restore, 1, "The same command goes on with it");
     s3.heal();
     (old.content(), new)
 }
@@ -155,10 +155,10 @@ fn a_restore_goes_on_with_a_shard_that_later_ones_have_overtaken() {
     old.ok(&format!("backup {URL}"));
 
     // The first data shard hangs while the last one is being read.
-    let restore = hanging(&s3, &new, "restore", &lookup_of_shard(&s3, 1), 1);
+    let restore = spawn_until_stalled(&s3, &new, "restore", &lookup_of_shard(&s3, 1), 1);
     until(|| s3.requests(&lookup_of_shard(&s3, 3)) == 2);
     restore.signal(Signal::SIGTERM);
-    ends(restore, 1, "The same command goes on with it");
+    assert_exits_with(restore, 1, "The same command goes on with it");
 
     s3.heal();
     assert_eq!(new.ok(&format!("restore {URL}")), "OK  100 keys written\n");
@@ -170,10 +170,10 @@ fn a_backup_sends_again_what_the_store_has_lost_before_its_manifest() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);
-    let backup = hanging(&s3, &cluster, "backup", "PUT hashes/", 0);
+    let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT hashes/", 0);
     s3.write(&s3.names("files/")[0], None);
     s3.heal();
-    ends(backup, 0, "");
+    assert_exits_with(backup, 0, "");
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
 
@@ -196,12 +196,12 @@ fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
     cluster.ok(&format!("backup {URL}"));
     cluster.ok("put order new");
 
-    s3.trouble("GET files/", 0, Fault::Hang);
+    s3.inject_fault("GET files/", 0, Fault::Hang);
     let mut job = unshare();
     job.args([env!("CARGO_BIN_EXE_kv"), "restore", URL, "--prefix=", "--yes", "--endpoints", &cluster.nodes.url()]);
     let child = job.envs(cluster.variables.clone()).spawn().unwrap();
     let mut job = Running { child, lines: std::sync::mpsc::channel().1 };
-    until(|| s3.is_troubled());
+    until(|| s3.has_faulted());
 
     let parent = format!("PPid:\t{}\n", job.child.id());
     let is_first = |process: &std::fs::DirEntry| {
@@ -239,7 +239,7 @@ fn a_write_between_the_first_look_and_the_closing_is_kept_and_ends_the_restore()
     old.ok(&format!("backup {URL}"));
     let id = json(&old.ok(&format!("backup list {URL} -o json")))["backups"][0]["id"].as_str().unwrap().to_owned();
     // Simulate a restore that found the cluster empty and was killed before it closed any shard to clients.
-    note_restore(&new, 0, RestoreProgress { number: 1, backup: u64::from_str_radix(&id, 16).unwrap(), progress: 0 });
+    record_restore(&new, 0, RestoreProgress { number: 1, backup: u64::from_str_radix(&id, 16).unwrap(), progress: 0 });
     new.ok("put key-1 acknowledged");
     new.kv(&format!("restore {URL}")).fails(2, "is not empty");
     assert_eq!((new.ok("get key-1").trim(), new.content().len()), ("acknowledged", 1));
@@ -249,7 +249,7 @@ fn a_write_between_the_first_look_and_the_closing_is_kept_and_ends_the_restore()
 #[test]
 fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
     let cluster = Cluster::start();
-    (0..2).for_each(|progress| note_restore(&cluster, 1, RestoreProgress { number: 1, backup: 7, progress }));
+    (0..2).for_each(|progress| record_restore(&cluster, 1, RestoreProgress { number: 1, backup: 7, progress }));
     until(|| cluster.kv("export --timeout 300ms").err.contains("kv restore --cancel"));
     cluster.kv("status --wait 0").fails(6, "kv restore --cancel");
     assert!(cluster.ok("restore --cancel").contains("is cancelled"));
@@ -258,7 +258,7 @@ fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
 }
 
 /// Records restore progress in just one shard of a single-node cluster, leaving the other shards untouched.
-fn note_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
+fn record_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let address = cluster.nodes.url().replace("kv://", "http://");
     let request = NoteRestoreRequest { shard, restore: Some(restore), floor: 0 };
@@ -274,16 +274,16 @@ fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
     let new = s3.serve(Cluster::start());
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
-    drop(hanging(&s3, &new, "restore", "HEAD files/", 0));
+    drop(spawn_until_stalled(&s3, &new, "restore", "HEAD files/", 0));
     s3.heal();
     for (minutes, backups) in [(47 * 60, 2), (60, 1)] {
-        s3.pass_minutes(minutes);
+        s3.advance_minutes(minutes);
         old.ok(&format!("backup {URL} --keep 1"));
         assert_eq!(old.ok(&format!("backup verify {URL}")).lines().count(), backups);
     }
     assert_eq!(s3.count("running/"), 0);
 
-    s3.trouble("PUT ", 0, Fault::Reject);
+    s3.inject_fault("PUT ", 0, Fault::Reject);
     let read_only = new.kv(&format!("restore {URL}"));
     assert_eq!(read_only.code, 0, "{read_only:?}");
     assert!(read_only.err.contains("could remove this backup"), "{read_only:?}");
@@ -295,11 +295,11 @@ fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);
     cluster.ok(&format!("backup {URL}"));
-    let verify = hanging(&s3, &cluster, "backup verify", "HEAD files/", 0);
+    let verify = spawn_until_stalled(&s3, &cluster, "backup verify", "HEAD files/", 0);
     // An encrypted backup can't reuse unencrypted files, so all the old files are pruned.
     cluster.ok(&format!("backup {URL} --keep 1 --encrypt-to {}", cluster.identity("identity").1));
     s3.heal();
-    ends(verify, 0, "was removed meanwhile");
+    assert_exits_with(verify, 0, "was removed meanwhile");
 }
 
 #[test]
@@ -310,15 +310,15 @@ fn a_backup_that_is_removed_while_it_is_read_is_not_called_damaged() {
     cluster.fill(100, 10);
     for (command, lookups) in [("backup scan", 0), ("backup scan", 1), ("backup verify --at newest", 0)] {
         let id = cluster.back_up(URL);
-        let reading = hanging(&s3, &cluster, command, &lookup_of_shard(&s3, 1), lookups);
+        let reading = spawn_until_stalled(&s3, &cluster, command, &lookup_of_shard(&s3, 1), lookups);
         cluster.ok(&format!("backup remove {URL} {id}"));
         s3.heal();
-        ends(reading, 5, "was removed meanwhile");
+        assert_exits_with(reading, 5, "was removed meanwhile");
     }
 
     let id = cluster.back_up(URL);
-    let listing = hanging(&s3, &cluster, "backup list", "GET backups/", 0);
+    let listing = spawn_until_stalled(&s3, &cluster, "backup list", "GET backups/", 0);
     cluster.ok(&format!("backup remove {URL} {id}"));
     s3.heal();
-    ends(listing, 0, "");
+    assert_exits_with(listing, 0, "");
 }

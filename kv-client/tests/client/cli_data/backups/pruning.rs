@@ -229,7 +229,7 @@ fn files_whose_manifests_are_away_outlast_prunes_and_backups() {
 fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
-    s3.trouble("PUT hashes/", 0, Fault::Reject);
+    s3.inject_fault("PUT hashes/", 0, Fault::Reject);
     cluster.kv(&format!("backup {URL}")).fails(5, "AccessDenied");
     s3.heal();
     let left_over = s3.names("files/").remove(0);
@@ -240,7 +240,7 @@ fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days()
     let orphan = s3.names("files/").remove(0);
     s3.write(&s3.names("backups/")[0], None);
     for (days, left) in [(0, 1), (29, 1), (1, 0)] {
-        s3.pass_minutes(days * 24 * 60);
+        s3.advance_minutes(days * 24 * 60);
         cluster.back_up(&format!("{URL} --full --keep 1"));
         assert_eq!(s3.count(&orphan), left);
         assert_eq!(s3.count("orphans/"), left);
@@ -275,7 +275,7 @@ fn a_protected_backup_stays_beside_the_others_until_it_is_removed_by_its_id() {
 #[test]
 fn a_backup_that_could_not_be_protected_says_so() {
     let s3 = S3::start();
-    s3.trouble("PUT protected/", 0, Fault::Reject);
+    s3.inject_fault("PUT protected/", 0, Fault::Reject);
     s3.serve(Cluster::start()).kv(&format!("backup {URL} --protect")).fails(9, "whole, but not protected");
 }
 
@@ -283,7 +283,7 @@ fn a_backup_that_could_not_be_protected_says_so() {
 fn missing_manifests_are_noticed_although_the_timer_may_not_delete() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
-    s3.trouble("DELETE", 0, Fault::Reject);
+    s3.inject_fault("DELETE", 0, Fault::Reject);
     cluster.back_up(URL);
     s3.heal();
 

@@ -100,14 +100,14 @@ impl S3 {
 
     /// Injects a fault into requests that start with `request` (for example `PUT files/`), after letting the first
     /// `after` of them through.
-    pub(super) fn trouble(&self, request: &str, after: usize, trouble: Fault) {
+    pub(super) fn inject_fault(&self, request: &str, after: usize, trouble: Fault) {
         let mut state = self.state.lock().unwrap();
         state.trouble = Some((request.to_owned(), after, trouble));
         state.is_troubled = false;
     }
 
     /// Returns whether any request has triggered the injected fault.
-    pub(super) fn is_troubled(&self) -> bool {
+    pub(super) fn has_faulted(&self) -> bool {
         self.state.lock().unwrap().is_troubled
     }
 
@@ -121,7 +121,7 @@ impl S3 {
         self.healed.notify_all();
     }
 
-    pub(super) fn pass_minutes(&self, minutes: u32) {
+    pub(super) fn advance_minutes(&self, minutes: u32) {
         self.state.lock().unwrap().minute += minutes;
     }
 
@@ -158,7 +158,7 @@ impl S3 {
 
         let mut state = self.state.lock().unwrap();
         state.requests.extend(head.lines().next().map(str::to_owned));
-        let trouble = state.next_trouble(&head);
+        let trouble = state.next_fault(&head);
         let (status, body) = match trouble {
             Some(Fault::Reject) => error("403 Forbidden", "AccessDenied"),
             Some(Fault::Respond(status, code) | Fault::RespondAtFirst(_, status, code)) => error(status, code),
@@ -191,7 +191,7 @@ fn error(status: &str, code: &str) -> (String, Vec<u8>) {
 }
 
 impl State {
-    fn next_trouble(&mut self, head: &str) -> Option<Fault> {
+    fn next_fault(&mut self, head: &str) -> Option<Fault> {
         let (_, after, trouble) = self.trouble.as_mut().filter(|(request, ..)| head.starts_with(request))?;
         if std::mem::replace(after, after.saturating_sub(1)) > 0 {
             return None;

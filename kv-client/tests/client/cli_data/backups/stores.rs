@@ -23,14 +23,14 @@ fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
     let cluster = filled(&s3);
     // The object store library on its own gives up after 10 retries. With this timeout, the backoff never exceeds one
     // second.
-    s3.trouble("PUT backups/", 0, Fault::Busy(11));
+    s3.inject_fault("PUT backups/", 0, Fault::Busy(11));
     cluster.ok(&format!("backup {URL} --store-timeout 30s"));
 
-    s3.trouble("GET /bucket?", 0, Fault::TruncateResponse(2));
+    s3.inject_fault("GET /bucket?", 0, Fault::TruncateResponse(2));
     assert!(cluster.ok(&format!("backup verify {URL} --store-timeout 10s")).ends_with(": 100 keys\n"));
-    assert!(s3.is_troubled());
+    assert!(s3.has_faulted());
 
-    s3.trouble("", 0, Fault::Busy(usize::MAX));
+    s3.inject_fault("", 0, Fault::Busy(usize::MAX));
     let advice = "503 Service Unavailable (SlowDown: No); try again later, or raise --store-timeout";
     cluster.kv(&format!("backup list {URL} --store-timeout 1s")).fails(5, advice);
 }
@@ -43,9 +43,9 @@ fn a_request_that_is_swallowed_is_sent_again() {
     for (request, command) in
         [("PUT files/", "backup"), ("GET /bucket?", "backup list"), ("GET files/", "backup verify")]
     {
-        s3.trouble(request, 0, Fault::Ignore(1));
+        s3.inject_fault(request, 0, Fault::Ignore(1));
         cluster.ok(&format!("{command} {URL} --store-timeout 6s"));
-        assert!(s3.is_troubled());
+        assert!(s3.has_faulted());
     }
 }
 
@@ -55,12 +55,12 @@ fn a_transient_refusal_is_repeated_although_its_status_blames_the_client() {
     let s3 = S3::start();
     let cluster = filled(&s3);
     for request in ["PUT files/", "PUT backups/", "GET /bucket?", "DELETE files/"] {
-        s3.trouble(request, 0, Fault::RespondAtFirst(2, "400 Bad Request", "RequestTimeout"));
+        s3.inject_fault(request, 0, Fault::RespondAtFirst(2, "400 Bad Request", "RequestTimeout"));
         cluster.ok(&format!("backup {URL} --full --keep 1"));
-        assert!(s3.is_troubled());
+        assert!(s3.has_faulted());
     }
 
-    s3.trouble("", 0, Fault::Respond("409 Conflict", "OperationAborted"));
+    s3.inject_fault("", 0, Fault::Respond("409 Conflict", "OperationAborted"));
     cluster.kv(&format!("backup list {URL} --store-timeout 1s")).fails(5, "409 Conflict (OperationAborted)");
 }
 
@@ -79,9 +79,9 @@ fn an_upload_in_parts_is_begun_again_only_if_the_store_has_lost_it() {
         (Fault::TruncateResponse(1), 1),
         (Fault::RespondAtFirst(1, "404 Not Found", "NoSuchUpload"), 2),
     ] {
-        s3.trouble("POST files/", 1, trouble);
+        s3.inject_fault("POST files/", 1, trouble);
         let taken = json(&cluster.ok(&format!("backup {URL} --full -o json")));
-        assert!(s3.is_troubled());
+        assert!(s3.has_faulted());
         assert_eq!(taken["sent_bytes"].as_u64().unwrap() / (8 << 20), copies);
     }
     cluster.ok(&format!("backup verify {URL}"));
@@ -98,7 +98,7 @@ fn the_errors_of_a_store_say_what_to_do_without_its_xml() {
         ("404 Not Found", "NoSuchBucket", "create the bucket"),
         ("400 Bad Request", "AuthorizationHeaderMalformed", "set AWS_REGION"),
     ] {
-        s3.trouble("", 0, Fault::Respond(status, code));
+        s3.inject_fault("", 0, Fault::Respond(status, code));
         for command in ["backup", "backup list"] {
             let ran = cluster.kv(&format!("{command} {URL}"));
             ran.fails(5, advice);
@@ -131,7 +131,7 @@ fn a_backup_does_not_build_on_archived_files() {
 fn without_the_right_to_delete_each_backup_works_and_says_so() {
     let s3 = S3::start();
     let cluster = filled(&s3);
-    s3.trouble("DELETE", 0, Fault::Reject);
+    s3.inject_fault("DELETE", 0, Fault::Reject);
     for _ in 0..2 {
         cluster.kv(&format!("backup {URL}")).fails(0, "Nothing can be deleted");
     }

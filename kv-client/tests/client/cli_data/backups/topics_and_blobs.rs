@@ -172,7 +172,7 @@ fn of_two_imports_of_a_topic_that_overlap_the_earlier_one_gives_up() {
     cluster.import(export.lines().filter(|line| !line.contains("settings"))).fails(4, "its settings");
 
     drop(input);
-    assert_eq!(earlier.end().0, 4);
+    assert_eq!(earlier.wait_for_exit().0, 4);
     assert_eq!(cluster.ok("scan topics/"), "");
 }
 

@@ -164,7 +164,7 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
 
 /// Computes the expected result of `kv undo`. Keys under the prefix that differ between the two backups revert to their
 /// earlier state, unless they changed again afterwards or have a TTL in the first backup that contains them.
-fn undone(earlier: &State, later: &State, present: &State) -> Contents {
+fn expected_after_undo(earlier: &State, later: &State, present: &State) -> Contents {
     let seen = |stored: &Stored| (stored.value.clone(), stored.has_ttl);
     let result = (0..KEYS).map(key).filter_map(|name| {
         let [earlier, later, present] = [earlier, later, present].map(|state| state.get(&name));
@@ -178,7 +178,7 @@ fn undone(earlier: &State, later: &State, present: &State) -> Contents {
 
 /// Runs `kv undo` and kills it after a random number of writes. As soon as it starts writing, about a sixth of the keys
 /// are overwritten concurrently. Returns the overwritten keys.
-async fn undo_beside_a_writer(cluster: &Cluster, client: &Client, undo: &str, rng: &mut Rng) -> Vec<String> {
+async fn undo_with_concurrent_writer(cluster: &Cluster, client: &Client, undo: &str, rng: &mut Rng) -> Vec<String> {
     let mut changes = client.watch_prefix(PREFIX).await.unwrap();
     let mut running = cluster.spawn(undo, None);
     let mut overwritten = Vec::new();
@@ -197,7 +197,7 @@ async fn undo_beside_a_writer(cluster: &Cluster, client: &Client, undo: &str, rn
     overwritten
 }
 
-fn play(seed: u64) {
+fn run_seed(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let cluster = Cluster::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -210,7 +210,7 @@ fn play(seed: u64) {
     let undo = format!("undo {url} --prefix {PREFIX} --from {from} --to {to} --skip-changed --yes -o json");
     let mut overwritten = Vec::new();
     for _ in 0..rng.usize(1..3) {
-        overwritten.extend(runtime.block_on(undo_beside_a_writer(&cluster, &client, &undo, &mut rng)));
+        overwritten.extend(runtime.block_on(undo_with_concurrent_writer(&cluster, &client, &undo, &mut rng)));
     }
     cluster.ok(&undo);
     assert_eq!(json(&cluster.ok(&undo))["written"], 0, "seed {seed}: a finished undo writes again");
@@ -232,7 +232,7 @@ fn play(seed: u64) {
     let candidates = states[earlier].iter().flat_map(|one| states[later.clone()].iter().map(move |other| (one, other)));
     let mut nearest = vec![String::new(); KEYS + 1];
     for (earlier, later) in candidates {
-        nearest = std::cmp::min_by_key(nearest, wrong_keys(undone(earlier, later, &present)), Vec::len);
+        nearest = std::cmp::min_by_key(nearest, wrong_keys(expected_after_undo(earlier, later, &present)), Vec::len);
         if nearest.is_empty() {
             return;
         }
@@ -242,7 +242,7 @@ fn play(seed: u64) {
 
 #[test]
 fn an_undo_gives_the_models_result() {
-    play(1);
+    run_seed(1);
 }
 
 #[test]
@@ -252,5 +252,5 @@ fn an_undo_gives_the_models_result_for_more_seeds() {
         let (first, end) = text.split_once("..").expect("KV_SEEDS is like 100..200");
         first.parse().unwrap()..end.parse().unwrap()
     };
-    std::env::var("KV_SEEDS").map_or(2..8, range).for_each(play);
+    std::env::var("KV_SEEDS").map_or(2..8, range).for_each(run_seed);
 }

@@ -205,11 +205,11 @@ impl Bootstrapper {
                 // The wait for handshakes may expire on this tick, and no message would then trigger creating the
                 // record.
                 listed.tick();
-                self.record_if_all_are_bound(&mut outputs);
+                self.create_record_if_all_bound(&mut outputs);
             }
             if let Some(listening) = &mut self.listening {
                 listening.ticks_left = listening.ticks_left.saturating_sub(1);
-                self.record_if_all_are_bound(&mut outputs);
+                self.create_record_if_all_bound(&mut outputs);
             }
             self.report_waiting(&mut outputs);
         }
@@ -309,7 +309,7 @@ impl Bootstrapper {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
                 }
-                self.record_if_all_are_bound(outputs);
+                self.create_record_if_all_bound(outputs);
                 self.report_waiting(outputs);
             }
             Some(record) => {
@@ -353,7 +353,7 @@ impl Bootstrapper {
                 self.send(from, self.announcement(), outputs);
             }
 
-            self.record_if_all_are_bound(outputs);
+            self.create_record_if_all_bound(outputs);
         } else if Some(from) == self.lowest() {
             let wanted = Some(other.incarnation);
             if other.bind && self.file.lowest != wanted {
@@ -432,7 +432,7 @@ impl Bootstrapper {
         self.send(from, BootstrapMessage::Refusal { incarnation: other.incarnation, reason }, outputs);
     }
 
-    fn record_if_all_are_bound(&mut self, outputs: &mut Vec<BootstrapOutput>) {
+    fn create_record_if_all_bound(&mut self, outputs: &mut Vec<BootstrapOutput>) {
         if !self.may_bootstrap() {
             return;
         }

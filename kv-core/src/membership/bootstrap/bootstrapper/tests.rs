@@ -55,7 +55,7 @@ impl World {
         Self { count, machines, network: VecDeque::new(), random: Random(seed), starts: 0 }
     }
 
-    fn take(&mut self, node: NodeId, outputs: Vec<BootstrapOutput>) {
+    fn handle_outputs(&mut self, node: NodeId, outputs: Vec<BootstrapOutput>) {
         let machine = self.machines.get_mut(&node).unwrap();
         for output in outputs {
             match output {
@@ -81,7 +81,7 @@ impl World {
         let disk = disk.map(|file| IdentityFile::decode(&file.encode()).unwrap());
         let (bootstrapper, outputs) = Bootstrapper::new(start(node, self.count, disk, self.starts)).unwrap();
         self.machines.get_mut(&node).unwrap().bootstrapper = Some(bootstrapper);
-        self.take(node, outputs);
+        self.handle_outputs(node, outputs);
     }
 
     /// Kills a node's process. An identity file write that is in progress reaches the disk or is lost, at random.
@@ -107,14 +107,14 @@ impl World {
         if let (Some(bootstrapper), Some(file)) = (&mut machine.bootstrapper, machine.writing.take()) {
             machine.disk = Some(file);
             let outputs = bootstrapper.persisted();
-            self.take(node, outputs);
+            self.handle_outputs(node, outputs);
         }
     }
 
     fn tick(&mut self, node: NodeId) {
         if let Some(bootstrapper) = &mut self.machines.get_mut(&node).unwrap().bootstrapper {
             let outputs = bootstrapper.tick();
-            self.take(node, outputs);
+            self.handle_outputs(node, outputs);
         }
     }
 
@@ -127,7 +127,7 @@ impl World {
         let machine = self.machines.get_mut(&to).unwrap();
         if let Some(bootstrapper) = machine.bootstrapper.as_mut().filter(|_| machine.stopped.is_none()) {
             let outputs = bootstrapper.message(from, message);
-            self.take(to, outputs);
+            self.handle_outputs(to, outputs);
         }
     }
 
@@ -377,7 +377,7 @@ fn a_node_that_becomes_the_lowest_binds_the_others_to_itself() {
     let mut world = World::new(3, 0);
     let (bootstrapper, outputs) = restart_as_lowest_member(None).unwrap();
     world.machines.get_mut(&NodeId(1)).unwrap().bootstrapper = Some(bootstrapper);
-    world.take(NodeId(1), outputs);
+    world.handle_outputs(NodeId(1), outputs);
     (2..=3).for_each(|id| world.start(NodeId(id)));
     world.run_without_faults();
     assert_eq!(

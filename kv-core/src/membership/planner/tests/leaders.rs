@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// Bootstraps a test cluster at the feature level that enables leader placement.
-fn placing(record: &BootstrapRecord) -> Cluster {
+fn with_leader_placement(record: &BootstrapRecord) -> Cluster {
     let mut cluster = Cluster::bootstrapped(record);
     cluster.meta.level = Level::LEADER_PLACEMENT;
     cluster
@@ -41,7 +41,8 @@ fn the_leaders_of_a_new_cluster_end_within_one_of_even_and_no_replica_moves() {
         // Like a real bootstrap, form groups once there are enough nodes for two of them.
         let placement = if nodes >= 6 { Placement::ByZones } else { Placement::ByLoad };
         for shards in [12, 4 * nodes] {
-            let mut cluster = placing(&BootstrapRecord { placement, ..record(u64::from(nodes), shards, 3) });
+            let mut cluster =
+                with_leader_placement(&BootstrapRecord { placement, ..record(u64::from(nodes), shards, 3) });
             cluster.settle();
 
             let led = counts(&cluster);
@@ -74,14 +75,14 @@ fn the_leaders_stay_as_bootstrapped_until_the_cluster_has_the_level_and_its_plan
 fn spread_leaders_follow_the_weights() {
     let mut initial = record(3, 12, 3);
     initial.members[0].weight = 2;
-    let mut cluster = placing(&initial);
+    let mut cluster = with_leader_placement(&initial);
     cluster.settle();
     assert_eq!(counts(&cluster), [6, 3, 3]);
 }
 
 #[test]
 fn the_leaders_of_three_nodes_gather_on_one_and_spread_again() {
-    let mut cluster = placing(&record(3, 12, 3));
+    let mut cluster = with_leader_placement(&record(3, 12, 3));
     cluster.planner_input.gathers_leaders = true;
     cluster.settle();
     assert!(leader_of_all(&cluster).is_some(), "{:?}", counts(&cluster));
@@ -94,7 +95,7 @@ fn the_leaders_of_three_nodes_gather_on_one_and_spread_again() {
 
 #[test]
 fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
-    let mut gathered = placing(&record(3, 12, 3));
+    let mut gathered = with_leader_placement(&record(3, 12, 3));
     gathered.planner_input.gathers_leaders = true;
     gathered.settle();
     let highest = leader_of_all(&gathered).unwrap();
@@ -104,7 +105,7 @@ fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
     assert!(gathered.commands().is_empty(), "{:?}", gathered.commands());
 
     // Shards that prefer other nodes wait for it, instead of gathering on the second-best node in the meantime.
-    let mut waiting = placing(&record(3, 12, 3));
+    let mut waiting = with_leader_placement(&record(3, 12, 3));
     waiting.planner_input.gathers_leaders = true;
     waiting.silent.insert(highest);
     assert!(waiting.commands().is_empty(), "{:?}", waiting.commands());
@@ -119,7 +120,7 @@ fn leaders_gather_on_the_node_of_the_highest_weight() {
     for heavy in 0..3 {
         let mut initial = record(3, 12, 3);
         initial.members[heavy].weight = 2;
-        let mut cluster = placing(&initial);
+        let mut cluster = with_leader_placement(&initial);
         cluster.planner_input.gathers_leaders = true;
         cluster.settle();
         assert_eq!(leader_of_all(&cluster), Some(initial.members[heavy].node));
@@ -132,7 +133,7 @@ fn the_leader_zone_comes_before_the_weights_in_both_modes() {
     initial.members[0].weight = 3;
 
     for gathers_leaders in [false, true] {
-        let mut cluster = placing(&initial);
+        let mut cluster = with_leader_placement(&initial);
         cluster.planner_input.gathers_leaders = gathers_leaders;
         for (zone, node) in [("b", 2), ("c", 3), ("a", 1)] {
             cluster.planner_input.leader_zone = Some(zone_hash(zone));
@@ -144,7 +145,7 @@ fn the_leader_zone_comes_before_the_weights_in_both_modes() {
 
 #[test]
 fn spread_leaders_are_even_within_the_leader_zone() {
-    let mut cluster = placing(&zoned("aab", 12, 3));
+    let mut cluster = with_leader_placement(&zoned("aab", 12, 3));
     cluster.planner_input.leader_zone = Some(zone_hash("a"));
     cluster.settle();
     assert_eq!(counts(&cluster), [6, 6, 0]);
@@ -152,7 +153,7 @@ fn spread_leaders_are_even_within_the_leader_zone() {
 
 #[test]
 fn shards_without_a_replica_in_the_leader_zone_are_spread_over_the_other_nodes() {
-    let mut cluster = placing(&zoned("abcd", 12, 3));
+    let mut cluster = with_leader_placement(&zoned("abcd", 12, 3));
     cluster.planner_input.leader_zone = Some(zone_hash("a"));
     cluster.settle();
 
@@ -163,7 +164,7 @@ fn shards_without_a_replica_in_the_leader_zone_are_spread_over_the_other_nodes()
 
 #[test]
 fn a_silent_node_of_the_leader_zone_gets_no_leaders() {
-    let mut cluster = placing(&zoned("abc", 12, 3));
+    let mut cluster = with_leader_placement(&zoned("abc", 12, 3));
     cluster.settle();
 
     cluster.planner_input.leader_zone = Some(zone_hash("a"));
@@ -178,7 +179,7 @@ fn a_chosen_leader_stays_in_each_mode_until_its_mark_is_gone() {
         (false, Some("b"), [8, 4, 0], [0, 12, 0]),
         (true, Some("c"), [8, 0, 4], [0, 0, 12]),
     ] {
-        let mut cluster = placing(&zoned("abc", 12, 3));
+        let mut cluster = with_leader_placement(&zoned("abc", 12, 3));
         cluster.planner_input.gathers_leaders = gathers_leaders;
         cluster.planner_input.leader_zone = zone.map(zone_hash);
         for shard in 1..=8 {

@@ -86,7 +86,7 @@ impl Cluster {
     /// Runs the planner and carries out its commands until it produces no more. Adds the number of newly created
     /// replicas to `moved`.
     fn settle(&mut self) {
-        self.moved += self.meta.carry_out_plans();
+        self.moved += self.meta.complete_plans();
         for _ in 0..1_000 {
             let map = self.map();
             let commands = self.commands();
@@ -96,7 +96,7 @@ impl Cluster {
             }
             commands.iter().for_each(|command| zones::check_command(&map, command));
             commands.iter().for_each(|command| self.plan(command));
-            self.moved += self.meta.carry_out_plans();
+            self.moved += self.meta.complete_plans();
         }
         panic!("the commands do not end");
     }
@@ -284,7 +284,7 @@ fn zoned(nodes: u64, shards: u32, replication: u32, zones: u64) -> Cluster {
 }
 
 /// Returns the number of data shards that have at least two replicas in the same zone.
-fn doubled(cluster: &Cluster) -> usize {
+fn shards_with_shared_zone(cluster: &Cluster) -> usize {
     let map = cluster.map();
     let zone = |node: NodeId| map.nodes.iter().find(|known| known.node == node).unwrap().zone.clone();
     let is_doubled = |row: &&ShardRow| {
@@ -314,20 +314,20 @@ fn one_never_becomes_two() {
 #[test]
 fn a_new_node_keeps_zones_apart() {
     let mut cluster = zoned(3, 48, 3, 3);
-    assert_eq!(doubled(&cluster), 0);
+    assert_eq!(shards_with_shared_zone(&cluster), 0);
     cluster.join_in("z0", 1);
     cluster.settle();
-    assert_eq!(doubled(&cluster), 0);
+    assert_eq!(shards_with_shared_zone(&cluster), 0);
 }
 
 #[test]
 fn a_dead_node_is_replaced_in_its_zone() {
     let mut cluster = zoned(9, 90, 3, 3);
-    let before = doubled(&cluster);
+    let before = shards_with_shared_zone(&cluster);
     cluster.silent.insert(NodeId(1));
     cluster.set_member_state(1, Standing::Dead);
     cluster.settle();
-    assert_eq!(doubled(&cluster), before, "before {before}");
+    assert_eq!(shards_with_shared_zone(&cluster), before, "before {before}");
 }
 
 #[test]
@@ -409,7 +409,7 @@ fn a_node_more_in_each_zone_keeps_zones_apart() {
     }
     cluster.settle();
     let loads: Vec<_> = (1..=6).map(|node| cluster.replicas(NodeId(node))).collect();
-    assert_eq!(doubled(&cluster), 0, "{loads:?}");
+    assert_eq!(shards_with_shared_zone(&cluster), 0, "{loads:?}");
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn active(map: &ShardMap) -> Vec<NodeId> {
 
 /// Finds by brute force the lowest achievable number of replicas in the fullest zone, when `replicas` replicas are
 /// placed on the active nodes. Returns `None` if there are too few active nodes.
-fn least(map: &ShardMap, replicas: usize) -> Option<usize> {
+fn lowest_crowding(map: &ShardMap, replicas: usize) -> Option<usize> {
     let nodes = active(map);
     let sets = (0_u32..1 << nodes.len()).filter(|set| set.count_ones() as usize == replicas);
     let of = |set: u32| (0..nodes.len()).filter(|at| set >> at & 1 == 1).map(|at| nodes[at]).collect::<Vec<_>>();
@@ -44,7 +44,7 @@ pub(super) fn check_command(map: &ShardMap, command: &ClusterCommand) {
 /// survives the loss of a zone if any replica count would allow that.
 fn check_spread(cluster: &Cluster) {
     let map = cluster.map();
-    let best: Vec<_> = (1..=5).map(|replicas| least(&map, replicas)).collect();
+    let best: Vec<_> = (1..=5).map(|replicas| lowest_crowding(&map, replicas)).collect();
     for row in &map.shards {
         let nodes = row.nodes();
         assert!(nodes.iter().all(|node| active(&map).contains(node)), "{row:?} in {map:?}");
@@ -80,10 +80,10 @@ fn an_older_bootstrap_layout_is_repaired_at_level_3_once_accepted_and_only_where
     cluster.meta.level = Level::MEMBERS;
     cluster.plan(&ClusterCommand::Accept);
     cluster.settle();
-    assert_eq!((cluster.moved, doubled(&cluster)), (0, 3));
+    assert_eq!((cluster.moved, shards_with_shared_zone(&cluster)), (0, 3));
     cluster.meta.level = Level::ZONE_PLACEMENT;
     cluster.settle();
-    assert_eq!((cluster.moved, doubled(&cluster)), (3, 0));
+    assert_eq!((cluster.moved, shards_with_shared_zone(&cluster)), (3, 0));
 }
 
 #[test]

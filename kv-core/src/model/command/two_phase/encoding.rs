@@ -78,12 +78,12 @@ impl Step {
                 is_read_only: tag == 6,
                 owner: TransactionId::decode(reader)?,
                 part: Transaction::decode_steps(reader)?,
-                read_bytes_max: size(reader)?,
+                read_bytes_max: decode_bounded_size(reader)?,
             }),
             2 => Self::Decide(Decide {
                 stamp: reader.bool().and_then(|has_user| decode_stamp(reader, has_user))?,
                 transaction: Transaction::decode_steps(reader)?,
-                bytes: size(reader)?,
+                bytes: decode_bounded_size(reader)?,
                 granted: decode_list(reader, granted)?,
             }),
             3 => Self::Resolve(Resolve {
@@ -179,7 +179,7 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
 }
 
 /// Decodes a byte count or an index within a transaction. Fails if it exceeds `TRANSACTION_BYTES_MAX`.
-fn size(reader: &mut Reader) -> Decoded<usize> {
+fn decode_bounded_size(reader: &mut Reader) -> Decoded<usize> {
     let size = usize::try_from(reader.varint()?).ok().filter(|size| *size <= TRANSACTION_BYTES_MAX);
     size.ok_or(CodecError("a size within that of a transaction"))
 }
@@ -236,7 +236,7 @@ fn abort_reason(reader: &mut Reader) -> Decoded<AbortReason> {
     match reader.u8()? {
         1 => Ok(AbortReason::Aborted),
         2 => Ok(AbortReason::TooLarge),
-        3 => Ok(AbortReason::Unmet { requirement: size(reader)?, current: Revision(reader.varint()?) }),
+        3 => Ok(AbortReason::Unmet { requirement: decode_bounded_size(reader)?, current: Revision(reader.varint()?) }),
         4 => Refusal::of(reader.u8()?.into()).map(AbortReason::Refused),
         _ => Err(CodecError("a known reason")),
     }

@@ -92,7 +92,7 @@ impl Pins {
             }
             if !self.drop_for_fairness(demand.users, scope) {
                 if !has_place || self.bytes_excluding_largest() > shares.small {
-                    self.ask_for_abandoned(demand.users, scope);
+                    self.request_abandoned_eviction(demand.users, scope);
                 }
                 return Err(CutRefusal::NoCapacity);
             }
@@ -165,7 +165,7 @@ impl Pins {
 
     /// Prompts the coordinators to close abandoned snapshots of `users`, since only a coordinator knows which snapshots
     /// are abandoned. Each coordinator gets a `NoCapacity` message for the oldest cut that it has for these users.
-    fn ask_for_abandoned(&self, users: &[UserId], scope: &mut SnapshotScope<'_>) {
+    fn request_abandoned_eviction(&self, users: &[UserId], scope: &mut SnapshotScope<'_>) {
         let mut oldest = BTreeMap::new();
         for (name, cut) in &self.cuts {
             if cut.is_readable && cut.users.iter().any(|user| users.contains(user)) {

@@ -220,7 +220,7 @@ impl Marks {
     }
 
     /// Stores another replica's checkpoint digest report, and responds with this replica's own if requested.
-    pub(super) fn take_report(
+    pub(super) fn handle_report(
         &mut self,
         from: NodeId,
         report: MarkReport,
@@ -356,7 +356,7 @@ impl Marks {
 
     /// Returns the nodes whose voters are known to have a checkpoint at `index`, each with its digest.
     fn holders(&self, index: LogIndex, consensus: &Consensus) -> Vec<(NodeId, Digest)> {
-        let held = self.reports.held_at(index, consensus.id(), consensus.configuration());
+        let held = self.reports.voter_digests_at(index, consensus.id(), consensus.configuration());
         held.into_iter().filter_map(|(voter, digest)| Some((consensus.node_of(voter)?, digest))).collect()
     }
 

@@ -157,7 +157,7 @@ impl Reports {
     }
 
     /// Returns the voters that are known to have a checkpoint at `index`, each with its digest.
-    pub(super) fn held_at(
+    pub(super) fn voter_digests_at(
         &self,
         index: LogIndex,
         me: ReplicaId,
@@ -180,7 +180,7 @@ impl Reports {
         let told = self.others.values().flat_map(|report| &report.checkpoints).map(|mark| mark.index);
         let is_news = |index: &LogIndex| Some(*index) > above;
         let is_contested = |index: &LogIndex| {
-            let held = self.held_at(*index, me, configuration);
+            let held = self.voter_digests_at(*index, me, configuration);
             let is_agreed = |digest: Digest| configuration.is_majority(|voter| held.contains(&(voter, digest)));
             !held.iter().any(|(_, digest)| is_agreed(*digest))
                 && held.iter().any(|(_, digest)| held.iter().any(|(_, other)| other != digest))

@@ -33,14 +33,14 @@ impl OverdueKeys {
         // A reservation continues after the lock is released, because one expiry command may not cover all the keys
         // that were waiting.
         for (deadline, key) in &due.rows {
-            let key = reserved_for(key);
+            let key = reservation_key(key);
             if let Some(since) = before.get(&key)
                 && deadline <= since
             {
                 self.0.insert(key, *since);
             }
         }
-        self.0.extend(due.locked.iter().map(|(_, key)| (reserved_for(key), now)));
+        self.0.extend(due.locked.iter().map(|(_, key)| (reservation_key(key), now)));
     }
 
     /// Returns whether locking `key` would further delay an overdue expiry.
@@ -50,7 +50,7 @@ impl OverdueKeys {
     }
 }
 
-fn reserved_for(key: &Key) -> Key {
+fn reservation_key(key: &Key) -> Key {
     match ExpiredKey::classify(key, Level::NEWEST) {
         Some((partition, _)) => partition.head().clone(),
         None => key.clone(),

@@ -18,7 +18,7 @@ use crate::{
         machine::Machine,
         requests::refusals::{hint, not_leading},
     },
-    state::{ShardState, record::token_state::flip_tag, sessions},
+    state::{ShardState, record::token_state::toggle_restore_tag, sessions},
     turn::{
         Context,
         io::{Answer, Durability},
@@ -28,7 +28,7 @@ use crate::{
 impl Proposals {
     /// Returns the index of the first entry that this leader has proposed but not yet applied.
     #[inline]
-    pub(in crate::replica::requests) fn first_awaited(&self) -> Option<LogIndex> {
+    pub(in crate::replica::requests) fn first_unapplied_proposal(&self) -> Option<LogIndex> {
         self.proposed.first_key_value().map(|(index, _)| *index)
     }
 
@@ -160,7 +160,8 @@ impl Proposals {
                 debug_assert!(!waiting.answered, "a request is answered once");
                 waiting.answered = true;
                 let token = Token { shard: consensus.shard(), term, index };
-                let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
+                let token =
+                    machine.state().map_or(token, |state| toggle_restore_tag(state.header(), *cx.cluster, token));
                 cx.reply(waiting.request, Ok(Answer::Accepted { token }));
             }
             self.add(index, &command, early.then_some(cx.now), &mut share);

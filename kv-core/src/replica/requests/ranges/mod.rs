@@ -228,7 +228,7 @@ impl RangeReads {
 
             let (Some(state), Some(mut range)) = (machine.state(), self.queue.pop_front()) else { break };
             if matches!(range.read.target, Target::Changes(_)) {
-                self.watches.expect_more();
+                self.watches.record_possible_resume();
             }
             // A read that waited for a fetch may have exceeded its staleness bound in the meantime.
             if range.read.misses > 0 && age_after_fetch(&range.read, range.as_of, cx.now).is_none() {

@@ -137,7 +137,7 @@ impl Watches {
 
     pub(in crate::replica::requests) fn record_watched_follower(&mut self) {
         self.eager_ticks = WATCHED_TICKS;
-        self.expect_more();
+        self.record_possible_resume();
     }
 
     /// Briefly enables immediate commit broadcasts after a follower's probe. The probe only completes when the follower
@@ -152,7 +152,7 @@ impl Watches {
     }
 
     /// Records that a watch obtained a position in this shard, and may later resume from it.
-    pub(super) fn expect_more(&mut self) {
+    pub(super) fn record_possible_resume(&mut self) {
         self.expected_ticks = EXPECTED_TICKS;
     }
 

@@ -22,7 +22,7 @@
 //!   the time since the first failure. While a node rejects the operation for other reasons, such as overload, the
 //!   backoff doubles each time.
 //! * A frozen node keeps its connections open. The first attempt therefore also times out when the node has sent
-//!   nothing at all for [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::ends_at_silence`]). The operation then only tries other
+//!   nothing at all for [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::aborts_on_silence`]). The operation then only tries other
 //!   nodes, for the same duration or until that node responds. A node that is responding to other operations gets the
 //!   full timeout, so overload doesn't cause additional retries.
 
@@ -217,7 +217,7 @@ impl Attempt {
     /// [`SILENCE_TIMEOUT_MICROS`], measured from no earlier than when the attempt was sent. The caller then reports
     /// [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
     #[must_use]
-    pub fn ends_at_silence(&self) -> bool {
+    pub fn aborts_on_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
     }
 

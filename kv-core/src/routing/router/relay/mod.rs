@@ -105,7 +105,7 @@ impl Relay {
     /// Returns whether the caller should fail the current attempt with a `Timeout` once its node has sent nothing for
     /// [`SILENCE_TIMEOUT_MICROS`].
     #[must_use]
-    pub fn ends_at_silence(&self) -> bool {
+    pub fn aborts_on_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
     }
 

@@ -20,7 +20,7 @@ fn relay(own: u64, kind: OperationKind) -> Relay {
     Relay::new(NodeId(own), DEADLINE, kind, false)
 }
 
-fn asks(relay: &mut Relay, now: u64) -> u64 {
+fn next_node(relay: &mut Relay, now: u64) -> u64 {
     relay.next(&row(), Time(now)).0.0
 }
 
@@ -32,7 +32,7 @@ fn led_by(node: u64) -> Error {
     refused(ErrorKind::NotLeader).with(|detail| detail.leader = Some(NodeId(node)))
 }
 
-fn silence() -> Error {
+fn timeout_error() -> Error {
     Error::unknown(ErrorKind::Timeout, "it did not answer in time")
 }
 
@@ -41,29 +41,29 @@ const PAUSE: Retry = Retry::AfterBackoff(BACKOFF_MICROS_MIN);
 #[test]
 fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
     let mut relay = relay(3, OperationKind::Write);
-    assert_eq!(asks(&mut relay, 1), 3);
+    assert_eq!(next_node(&mut relay, 1), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Retry::Immediately);
-    assert_eq!(asks(&mut relay, 1), 4);
+    assert_eq!(next_node(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
     let mut asked = Vec::new();
     for _ in 0..3 {
-        let node = asks(&mut relay, 1);
+        let node = next_node(&mut relay, 1);
         asked.push(node);
         relay.failed(NodeId(node), &refused(ErrorKind::NotLeader), Time(1));
     }
     asked.sort_unstable();
     assert_eq!(asked, [2, 3, 4]);
-    assert_eq!(asks(&mut self::relay(9, OperationKind::Read), 1), 2, "no replica of its own");
+    assert_eq!(next_node(&mut self::relay(9, OperationKind::Read), 1), 2, "no replica of its own");
 }
 
 #[test]
 fn the_known_leader_is_asked_first_then_the_own_replica() {
     let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
-    assert_eq!(asks(&mut relay, 1), 4);
+    assert_eq!(next_node(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
-    assert_eq!(asks(&mut relay, 1), 3, "the own replica knows best which node leads now");
+    assert_eq!(next_node(&mut relay, 1), 3, "the own replica knows best which node leads now");
     assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Retry::Immediately);
-    assert_eq!(asks(&mut relay, 1), 2);
+    assert_eq!(next_node(&mut relay, 1), 2);
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn it_ends_where_nothing_is_won_and_in_time() {
         assert_eq!(relay(2, OperationKind::Read).failed(NodeId(2), &refused(kind), Time(1)), Retry::No, "{kind:?}");
     }
     let mut here = Relay::new(NodeId(9), DEADLINE, OperationKind::Read, true).with_leader_hint(Some(NodeId(2)));
-    assert_eq!(asks(&mut here, 1), 9, "the caller has chosen this node");
+    assert_eq!(next_node(&mut here, 1), 9, "the caller has chosen this node");
     assert_eq!(here.failed(NodeId(9), &led_by(2), Time(1)), Retry::No);
 }
 
@@ -115,11 +115,11 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
     for kind in [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::SessionWrite] {
         let mut relay = relay(3, kind).with_leader_hint(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), RESPONSE_TIMEOUT_MICROS_MIN));
-        assert!(relay.ends_at_silence());
+        assert!(relay.aborts_on_silence());
 
         let mut now = SILENCE_TIMEOUT_MICROS;
-        assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), PAUSE);
-        assert!(!relay.ends_at_silence());
+        assert_eq!(relay.failed(NodeId(4), &timeout_error(), Time(now)), PAUSE);
+        assert!(!relay.aborts_on_silence());
         assert_eq!(
             relay.next(&row(), Time(now)),
             (NodeId(3), 2 * RESPONSE_TIMEOUT_MICROS_MIN),
@@ -128,7 +128,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
 
         let mut asked = Vec::new();
         while now < 2 * SILENCE_TIMEOUT_MICROS {
-            let node = asks(&mut relay, now);
+            let node = next_node(&mut relay, now);
             asked.push(node);
             let retry = relay.failed(NodeId(node), &led_by(4), Time(now));
             let Retry::AfterBackoff(pause) = retry else { panic!("there is no new leader yet: {retry:?}") };
@@ -140,7 +140,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
 
         // The node was only slow, and is still the leader.
         assert_ne!(relay.failed(NodeId(2), &led_by(4), Time(now)), Retry::No);
-        assert_eq!(asks(&mut relay, now), 4);
+        assert_eq!(next_node(&mut relay, now), 4);
     }
 }
 
@@ -156,11 +156,11 @@ fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
 #[test]
 fn a_new_leader_is_asked_as_soon_as_it_is_named() {
     let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
-    asks(&mut relay, 0);
-    relay.failed(NodeId(4), &silence(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
-    assert_eq!(asks(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 3);
+    next_node(&mut relay, 0);
+    relay.failed(NodeId(4), &timeout_error(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
+    assert_eq!(next_node(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(RESPONSE_TIMEOUT_MICROS_MIN)), Retry::Immediately);
-    assert_eq!(asks(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 2);
+    assert_eq!(next_node(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 2);
 }
 
 #[test]
@@ -171,9 +171,9 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
         let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), DEADLINE.0));
         assert_ne!(relay.failed(NodeId(4), &unreachable, Time(waited)), Retry::No);
-        assert_eq!(asks(&mut relay, waited), 3);
+        assert_eq!(next_node(&mut relay, waited), 3);
         relay.failed(NodeId(3), &led_by(4), Time(waited));
-        assert_eq!(asks(&mut relay, waited) == 4, !is_silent);
+        assert_eq!(next_node(&mut relay, waited) == 4, !is_silent);
     }
 }
 
@@ -181,7 +181,7 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
 fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused_for_load_is_not() {
     for (waited, goes_on) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (500_000, false)] {
         let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
-        asks(&mut relay, 0);
+        next_node(&mut relay, 0);
         let further = relay.failed(NodeId(4), &Error::overloaded("too much waits for it", 20), Time(waited));
         assert_eq!(further != Retry::No, goes_on, "after {waited}");
     }
@@ -193,8 +193,8 @@ fn a_call_keeps_the_outcome_of_all_its_tries() {
         let mut relay = relay(2, operation);
         assert_eq!(relay.give_up(refused(ErrorKind::NotLeader)).outcome(), Outcome::NotApplied);
         assert!(!relay.must_be_sync());
-        asks(&mut relay, 0);
-        relay.failed(NodeId(3), &silence(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
+        next_node(&mut relay, 0);
+        relay.failed(NodeId(3), &timeout_error(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
         let is_write = matches!(operation, OperationKind::Write | OperationKind::SessionWrite);
         let expected = if is_write { Outcome::Unknown } else { Outcome::NotApplied };
         for kind in [ErrorKind::NotLeader, ErrorKind::SessionExpired, ErrorKind::Timeout] {
@@ -209,8 +209,8 @@ fn a_call_keeps_the_outcome_of_all_its_tries() {
 #[test]
 fn the_wait_for_a_frozen_leader_does_not_lengthen_the_next_pause() {
     let mut relay = relay(3, OperationKind::SessionWrite);
-    assert_eq!(asks(&mut relay, 0), 3);
+    assert_eq!(next_node(&mut relay, 0), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(0)), Retry::Immediately);
-    assert_eq!(asks(&mut relay, 0), 4);
-    assert_eq!(relay.failed(NodeId(4), &silence(), Time(SILENCE_TIMEOUT_MICROS)), PAUSE);
+    assert_eq!(next_node(&mut relay, 0), 4);
+    assert_eq!(relay.failed(NodeId(4), &timeout_error(), Time(SILENCE_TIMEOUT_MICROS)), PAUSE);
 }

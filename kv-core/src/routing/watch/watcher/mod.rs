@@ -143,7 +143,7 @@ impl Watcher {
             Start::After(token) => token.check(cluster, &range).map(|()| token)?,
             Start::Now | Start::Initial => {
                 let is_listing = start == Start::Initial;
-                let places = first_places(&range, is_listing, map);
+                let places = initial_positions(&range, is_listing, map);
                 WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, places }
             }
         };
@@ -280,7 +280,7 @@ impl Watcher {
                     is_referred,
                     ..RetryState::default()
                 };
-                return self.take(at, changes, now);
+                return self.handle_changes(at, changes, now);
             }
             Ok(None) => {
                 retries.missing_history.insert(node);
@@ -316,7 +316,7 @@ impl Watcher {
         Ok(self.restart_listing(map))
     }
 
-    fn take(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
+    fn handle_changes(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
         let Changes { arc, shard, revision, generation, changes, listed, unlisted } = changes;
         let place = self.token.places[at].clone();
         if !place.arc.begins_with(arc) || Some(revision) < place.after {
@@ -375,7 +375,7 @@ impl Watcher {
         point!(WatchLostHistory);
         // The caller has missed changes, so list all entries again.
         self.token.is_listing = true;
-        self.token.places = first_places(&self.range, self.token.is_listing, map);
+        self.token.places = initial_positions(&self.range, self.token.is_listing, map);
         self.retries = vec![RetryState::default(); self.token.places.len()];
         vec![(News::HistoryLost, self.token.clone())]
     }
@@ -428,7 +428,7 @@ impl ArcPosition {
     }
 }
 
-fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<ArcPosition> {
+fn initial_positions(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<ArcPosition> {
     let place = |arc| ArcPosition {
         arc,
         shard: META_SHARD,

@@ -29,20 +29,20 @@ fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u6
     said.unwrap()
 }
 
-fn silent(_: NodeId) -> Result<Option<Changes>, Error> {
+fn unresponsive(_: NodeId) -> Result<Option<Changes>, Error> {
     Err(Error::not_applied(ErrorKind::Timeout, "no answer"))
 }
 
 #[test]
 fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
     assert_eq!(with_slow_reader(|_| Ok(None)), (3, Ok(News::HistoryLost)));
-    let one_lacks = |node| if node == NodeId(1) { Ok(None) } else { silent(node) };
+    let one_lacks = |node| if node == NodeId(1) { Ok(None) } else { unresponsive(node) };
     assert_eq!(with_slow_reader(one_lacks), (4, Ok(News::HistoryLost)));
-    let (count, failed) = with_slow_reader(silent);
+    let (count, failed) = with_slow_reader(unresponsive);
     assert_eq!((count, failed.unwrap_err().kind()), (7, ErrorKind::NoQuorum));
 }
 
-fn nothing_up_to(revision: u64, ask: &WatchCall, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
+fn no_changes_up_to(revision: u64, ask: &WatchCall, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
     let arc = ask.request.arc;
     let shard = ask.shard;
     let revision = Revision(revision);
@@ -55,7 +55,7 @@ fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
     let mut told_at = 0;
     for second in 1..100 {
         let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-        let result = if ask.node == NodeId(3) { silent(ask.node) } else { Ok(None) };
+        let result = if ask.node == NodeId(3) { unresponsive(ask.node) } else { Ok(None) };
         if let Some((news, _)) = watcher.handle_response(ask.id, result, &map, Time(second * 1_000_000)).unwrap().pop()
         {
             return assert_eq!((news, second), (News::HistoryLost, 31));
@@ -71,7 +71,10 @@ fn a_place_that_a_replica_renews_early_is_told() {
     let (mut watcher, map) = started();
     for (revision, is_told) in [(8, true), (8, false), (9, true)] {
         let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-        assert_eq!(watcher.handle_response(ask.id, nothing_up_to(revision, &ask, None), &map, Time(1)), Ok(Vec::new()));
+        assert_eq!(
+            watcher.handle_response(ask.id, no_changes_up_to(revision, &ask, None), &map, Time(1)),
+            Ok(Vec::new())
+        );
         let told = watcher.progress().pop().and_then(|(_, token)| token.first_place().0);
         assert_eq!(told, is_told.then_some(Revision(revision)));
     }
@@ -92,7 +95,7 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
                 (_, unlisted) => unlisted.filter(Bytes::is_empty).map(|_| vec![7; 4_096].into()),
             };
             for (news, token) in
-                watcher.handle_response(ask.id, nothing_up_to(7, &ask, unlisted), &map, Time(0)).unwrap()
+                watcher.handle_response(ask.id, no_changes_up_to(7, &ask, unlisted), &map, Time(0)).unwrap()
             {
                 assert!(token.encode().len() < (LISTING_MAX + 1) * 4_096);
                 last = Some(news);
@@ -106,8 +109,8 @@ fn a_watch_that_is_referred_to_a_shard_which_never_serves_ends_with_an_error() {
     let (mut watcher, map) = started();
     let error = (1..100).find_map(|count| {
         let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-        let referral = nothing_up_to(7, &ask, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
-        let result = if ask.shard == ShardId(1) { Ok(referral) } else { silent(ask.node) };
+        let referral = no_changes_up_to(7, &ask, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
+        let result = if ask.shard == ShardId(1) { Ok(referral) } else { unresponsive(ask.node) };
         watcher.handle_response(ask.id, result, &map, Time(count * 400_000)).err()
     });
     assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::NoQuorum));

@@ -205,7 +205,7 @@ fn an_operation_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
         }
 
         user_store.apply(&ClusterCommand::SetMemberState { node, member_state: Standing::Active });
-        user_store.carry_out_plans();
+        user_store.complete_plans();
 
         let rows = user_store.map().shards;
         assert_eq!(rows[1].replica_on(node).is_some(), kept, "{level:?} {member_state:?}");

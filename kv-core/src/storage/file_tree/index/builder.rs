@@ -134,7 +134,7 @@ impl IndexBuilder {
     fn extend_last_section(&mut self, end: u64, records: &[u8], last_key: &[u8]) -> Result<(), CodecError> {
         point!(CompressedBlocksShareASection);
         let number = self.index.places.len() - 1;
-        let place = self.index.place(number);
+        let place = self.index.handle(number);
         let mut crc = Hasher::new_with_initial(place.crc);
         crc.update(records);
 

@@ -103,7 +103,7 @@ impl FileIndex {
     /// Returns the size in bytes that the indexed file would have without compression.
     #[must_use]
     pub fn logical_bytes(&self) -> u64 {
-        let places = (0..self.decompressed.len()).map(|number| self.place(number));
+        let places = (0..self.decompressed.len()).map(|number| self.handle(number));
         let saved_bytes: u64 = places.map(|place| u64::from(self.record_bytes(place) - place.bytes)).sum();
         self.file_bytes.saturating_add(saved_bytes)
     }
@@ -147,7 +147,7 @@ impl FileIndex {
         (self.keys.len() + size_of_val(&self.places[..]) + size_of_val(&self.decompressed[..])) as u64
     }
 
-    pub(super) fn place(&self, number: usize) -> SectionHandle {
+    pub(super) fn handle(&self, number: usize) -> SectionHandle {
         let PackedSectionHandle { extent, crc, .. } = self.places[number];
         let offset = extent & ((1 << OFFSET_BITS) - 1);
         let rest = (extent >> OFFSET_BITS) as u32;
@@ -197,7 +197,7 @@ impl FileIndex {
         // The key can only be in the last section whose bound is at or below it. If that section has a single record,
         // the index alone shows whether the key matches.
         let number = self.count_while(|bound| bound <= key).checked_sub(1)?;
-        let place = self.place(number);
+        let place = self.handle(number);
         (!place.is_single || self.first_key(place) == key).then_some(number)
     }
 

@@ -176,7 +176,7 @@ impl ScanSource {
             ScanConsistency::Snapshot(id) => Box::pin(Snapshot::find(route(), id, range)).await?,
             ScanConsistency::NewSnapshot => {
                 let snapshot = Box::pin(Snapshot::open(route(), range)).await?;
-                if let Some(meter) = gateway.shared.security.users.meter(user) {
+                if let Some(meter) = gateway.shared.security.users.rate_limiter(user) {
                     meter.charge_snapshot_open(snapshot.table.parts.len());
                 }
                 snapshot
@@ -270,7 +270,7 @@ impl OpenScan {
                 ended.map_err(|_| Error::not_applied(ErrorKind::Internal, "a page of the scan was lost"))??;
             drop(unread);
             self.unread.set(self.unread.bytes() + memory_bytes(&page.entries));
-            self.merge.take(page)?;
+            self.merge.handle_page(page)?;
         }
 
         let entries = self.merge.next_page();

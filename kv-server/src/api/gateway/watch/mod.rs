@@ -135,7 +135,7 @@ impl WatchDriver {
                 let result = tokio::select! {
                     biased;
                     () = sender.closed() => return,
-                    result = driver.start_limiter.run_limited(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
+                    result = driver.start_limiter.run_limited(only, followed, driver.first_updates(user, &mailbox, &mut watcher)) => result,
                 };
                 // The watch may already have been dropped.
                 let _gone = sender.send(result.map(|news| (watcher, news)));
@@ -160,7 +160,7 @@ impl WatchDriver {
 
     /// Drives a watcher until it has started, and returns its first updates. No poll response contains events before
     /// then.
-    async fn first_news(
+    async fn first_updates(
         self: &Arc<Self>,
         user: UserId,
         mailbox: &Arc<Mailbox>,
@@ -212,7 +212,7 @@ impl WatchDriver {
             let driver = Arc::clone(self);
             tokio::spawn(async move {
                 sleep(pause).await;
-                if poll.is_wanted() {
+                if poll.is_watch_open() {
                     driver.send(user, Duration::ZERO, poll);
                 }
             });

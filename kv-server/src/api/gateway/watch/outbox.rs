@@ -85,7 +85,8 @@ impl Outbox {
     pub(super) fn release(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&line)?;
-        if let Some(outgoing) = std::iter::from_fn(|| window.waiting.pop_front()).find(|next| next.poll.is_wanted()) {
+        if let Some(outgoing) = std::iter::from_fn(|| window.waiting.pop_front()).find(|next| next.poll.is_watch_open())
+        {
             outgoing.poll.mailbox.release_poll(now);
             return Some(outgoing);
         }

@@ -103,7 +103,7 @@ impl StatusPoller {
         let nodes = &map.map().nodes;
         *connections = nodes.iter().map(|node| (node.node, connections.remove(&node.node).flatten())).collect();
         let questions: Vec<_> =
-            nodes.iter().zip(connections.values_mut()).map(|(node, kept)| answer(shared, node, kept)).collect();
+            nodes.iter().zip(connections.values_mut()).map(|(node, kept)| poll_node(shared, node, kept)).collect();
         let answers = join_all(questions).await.into_iter().collect();
         let (cluster, node) = (shared.identity.cluster_id(), shared.identity.node());
         let before = self.views.borrow().clone();
@@ -115,7 +115,11 @@ impl StatusPoller {
     }
 }
 
-async fn answer(shared: &Arc<Shared>, node: &NodeDescription, connection: &mut Option<Connection>) -> (NodeId, Answer) {
+async fn poll_node(
+    shared: &Arc<Shared>,
+    node: &NodeDescription,
+    connection: &mut Option<Connection>,
+) -> (NodeId, Answer) {
     let began = SystemTime::now();
     let status = match timeout(RESPONSE_TIMEOUT, ask(shared, node, connection)).await {
         Ok(status) => status.inspect_err(|_| *connection = None),

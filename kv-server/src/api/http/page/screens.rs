@@ -22,7 +22,7 @@ use super::{
     charts::{State, curve},
     journal::Journal,
     topics::{Topics, oldest_age, stored_size},
-    view::{Traffic, View, is_sound},
+    view::{Traffic, View, is_healthy},
 };
 use crate::api::http::query::Query;
 
@@ -137,7 +137,7 @@ impl Screen<'_> {
     }
 
     fn replica_colour(&self, replica: &ReplicaStatus) -> String {
-        if is_sound(replica) { self.colour(&replica.node) } else { "lost".to_owned() }
+        if is_healthy(replica) { self.colour(&replica.node) } else { "lost".to_owned() }
     }
 
     /// Returns the CSS class and the symbol for the state of the network link between two hosts.

@@ -65,7 +65,7 @@ impl Traffic {
 }
 
 /// Returns whether a replica is healthy and participating in its Raft group.
-pub(super) fn is_sound(replica: &ReplicaStatus) -> bool {
+pub(super) fn is_healthy(replica: &ReplicaStatus) -> bool {
     let is_followed = replica.followed.map(|followed| followed.active && !followed.snapshot);
     let serves = replica.report.as_ref().map(|own| own.verified && own.trouble.is_empty());
     is_followed.into_iter().chain(serves).min().unwrap_or(false)
@@ -90,7 +90,7 @@ impl View {
             layout.shards.iter().zip(&checkup.detail.status.shards).map(|(shard, status)| match shard.reason {
                 _ if !layout.is_served(shard) => State::Unserved,
                 _ if layout.restoring.is_some() && shard.arc.is_some() => State::Unserved,
-                _ if !status.replicas.iter().all(is_sound) => State::Degraded,
+                _ if !status.replicas.iter().all(is_healthy) => State::Degraded,
                 Some(_) => State::Changing,
                 None => State::Whole,
             });

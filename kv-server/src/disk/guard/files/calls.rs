@@ -24,7 +24,7 @@ use crate::{
         Probe, Stat,
         copies::unshare,
         files::{cache_windows, drop_page_cache, join_within_root, read_at},
-        guard::{disturbed, inventory::OwnFile},
+        guard::{interference_error, inventory::OwnFile},
         if_present, removal,
     },
     support::locks::lock,
@@ -70,13 +70,14 @@ impl GuardedFiles {
     }
 
     fn not_found(&self, what: &str, path: &str) -> DiskError {
-        lock(&self.0).at(path).error(what, &rustix::io::Errno::NOENT.into())
+        lock(&self.0).data_path(path).error(what, &rustix::io::Errno::NOENT.into())
     }
 }
 
 impl FileDisk for GuardedFiles {
     fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError> {
-        let mut names = self.run_read("list", directory, |files| files.at(directory).list_text())?.unwrap_or_default();
+        let mut names =
+            self.run_read("list", directory, |files| files.data_path(directory).list_text())?.unwrap_or_default();
         names.extend(self.inventory().names(directory));
         names.sort_unstable();
         names.dedup();
@@ -132,7 +133,7 @@ impl FileDisk for GuardedFiles {
     fn is_disturbed(&mut self, path: &str) -> bool {
         let files = lock(&self.0);
         let Some(own) = files.inventory.get(path) else { return true };
-        let place = files.at(path);
+        let place = files.data_path(path);
         // A failed probe returns false, so the core reports a disk failure and the node stops.
         own.probe(&place).is_ok_and(|probe| probe != Probe::Own)
             || place.stat().is_ok_and(|now| now.modified_nanos != own.stat.modified_nanos)
@@ -142,7 +143,8 @@ impl FileDisk for GuardedFiles {
         join_within_root(&self.inventory().root, to)?;
 
         // If a received file is reported as not found, the core fetches it again.
-        let exists = |files: &Files| Ok(files.inventory.probe(from)? == Probe::Own || files.at(from).is_directory()?);
+        let exists =
+            |files: &Files| Ok(files.inventory.probe(from)? == Probe::Own || files.data_path(from).is_directory()?);
         if !is_unfinished(from) && self.run_read("rename", from, exists)? != Some(true) {
             return Err(self.not_found("rename", from));
         }
@@ -151,8 +153,8 @@ impl FileDisk for GuardedFiles {
 
     fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
         self.run_write("link", to, |files| {
-            let source = files.at(from);
-            let target = files.at(to);
+            let source = files.data_path(from);
+            let target = files.data_path(to);
             let Some(own) = files.inventory.get(from) else { return Ok(false) };
             if own.probe(&source)? != Probe::Own {
                 return Ok(false);
@@ -186,7 +188,7 @@ impl Files {
     /// Returns a file handle for sequential reads. The handle shared with the key index is only a fallback, because the
     /// key index disables read-ahead on it.
     fn reader(&self, path: &str) -> io::Result<Arc<File>> {
-        let opened = self.at(path).open(OFlags::RDONLY).map(Arc::new);
+        let opened = self.data_path(path).open(OFlags::RDONLY).map(Arc::new);
         let Some(own) = self.inventory.get(path) else { return opened };
         match opened {
             Ok(file) if own.identify(Stat::of(&file)?)? == Probe::Own => Ok(file),
@@ -196,12 +198,12 @@ impl Files {
     }
 
     fn create_directory(&mut self, directory: &str) -> io::Result<()> {
-        self.guard.make_directory(&self.at(directory))?;
+        self.guard.make_directory(&self.data_path(directory))?;
 
         let parents = directory.match_indices('/').map(|(end, _)| &directory[..end]);
         for path in parents.chain([directory]) {
             if self.unsynced_directories.contains(path) {
-                self.at(path).parent().sync()?;
+                self.data_path(path).parent().sync()?;
                 self.unsynced_directories.remove(path);
             }
         }
@@ -212,9 +214,9 @@ impl Files {
         if !self.unsynced.contains_key(path) {
             self.open_to_write(path)?;
         }
-        let mut own = self.inventory.get(path).ok_or_else(disturbed)?;
+        let mut own = self.inventory.get(path).ok_or_else(interference_error)?;
         // Writing past the end of a truncated file would hide the truncation.
-        let file = own.intact_handle()?.ok_or_else(disturbed)?;
+        let file = own.intact_handle()?.ok_or_else(interference_error)?;
 
         if let Some(written_bytes) = &self.written_bytes {
             written_bytes.inc_by(bytes.len() as u64);
@@ -234,7 +236,7 @@ impl Files {
     }
 
     fn open_to_write(&mut self, path: &str) -> io::Result<()> {
-        let place = self.at(path);
+        let place = self.data_path(path);
         self.guard.make_directory(&place.parent())?;
         if self.is_any_missing(&[path])? {
             self.repair();
@@ -244,7 +246,7 @@ impl Files {
             Some(own) => {
                 let file = place.open(OFlags::RDWR)?;
                 if own.probe(&place)? != Probe::Own || place.probe(&file)? != Probe::Own {
-                    return Err(disturbed());
+                    return Err(interference_error());
                 }
                 (unshare(&place, &file)?.unwrap_or(file), own.stat.bytes, own.content)
             }
@@ -281,7 +283,7 @@ impl Files {
     }
 
     fn sync_directory(&mut self, directory: &str) -> io::Result<()> {
-        if_present(self.at(directory).sync())?;
+        if_present(self.data_path(directory).sync())?;
 
         // The directories above the checkpoint set directories contain no files.
         if self.area == Area::Checkpoints && !directory.contains('/') {
@@ -294,7 +296,7 @@ impl Files {
 
         let Some(renamed) = self.renamed.take_if(|renamed| paths.contains(renamed)) else {
             return if self.guard.has_missing_files() && self.is_any_missing(&paths)? {
-                Err(disturbed())
+                Err(interference_error())
             } else {
                 Ok(())
             };
@@ -302,7 +304,7 @@ impl Files {
         // A compaction can't be abandoned after its rename, so the checkpoint thread waits until this file is restored.
         while self.is_any_missing(&[&renamed])? {
             if !self.guard.wait_before_retry() {
-                return Err(disturbed());
+                return Err(interference_error());
             }
             self.repair();
         }
@@ -310,14 +312,14 @@ impl Files {
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        let source = self.at(from);
-        let target = self.at(to);
+        let source = self.data_path(from);
+        let target = self.data_path(to);
         self.guard.make_directory(&target.parent())?;
 
         if self.area.has_directory(from) {
             self.guard.make_directory(&source)?;
         } else if self.inventory.probe(from)? != Probe::Own {
-            return Err(disturbed());
+            return Err(interference_error());
         }
 
         if self.inventory.probe(to)? == Probe::Own {
@@ -358,7 +360,7 @@ impl Files {
 
     /// Deletes the node's own files at or under `path`, and sets aside any foreign files there.
     fn remove_present(&mut self, path: &str) -> io::Result<()> {
-        let place = self.at(path);
+        let place = self.data_path(path);
         let Some(found) = if_present(place.lstat())? else { return Ok(()) };
         self.guard.make_directory(&place.parent())?;
 
@@ -374,7 +376,7 @@ impl Files {
         if self.area.has_directory(path) && found.kind.is_dir() {
             place.list_text()?.iter().try_for_each(|name| self.remove_present(&child(path, name)))?;
             match place.remove_empty_directory() {
-                Err(error) if self.guard.is_disturbance(&error) => {}
+                Err(error) if self.guard.is_interference(&error) => {}
                 removed => return removed,
             }
         }

@@ -141,13 +141,13 @@ impl GuardedFiles {
 }
 
 impl Files {
-    fn at(&self, path: &str) -> DataPath {
+    fn data_path(&self, path: &str) -> DataPath {
         self.inventory.root.join(path)
     }
 
     /// Recursively adds the files under `directory` that match the node's naming scheme to the inventory.
     fn adopt_directory(&mut self, directory: &str) -> Result<(), DiskError> {
-        let place = self.at(directory);
+        let place = self.data_path(directory);
         let names = if_present(self.guard.directories.adopt(&place).and_then(|()| place.list_text()));
 
         for name in names.map_err(|error| place.error("list", &error))?.unwrap_or_default() {
@@ -166,7 +166,7 @@ impl Files {
         let is_small = self.area.is_small(path);
         self.inventory
             .adopt(path, is_small && !is_unfinished(path))
-            .map_err(|error| self.at(path).error("read", &error))?;
+            .map_err(|error| self.data_path(path).error("read", &error))?;
 
         if !is_small && let Ok(file) = self.inventory.open(path) {
             self.newest.push(path.to_owned(), file);
@@ -190,7 +190,7 @@ impl Files {
         self.unsynced.remove(path);
         self.newest.pop(path);
         self.pending_restore.remove(path);
-        self.guard.clear_loss(&self.at(path));
+        self.guard.clear_loss(&self.data_path(path));
     }
 }
 

@@ -30,7 +30,7 @@ impl Files {
     pub(super) fn is_any_missing(&self, paths: &[impl AsRef<str>]) -> io::Result<bool> {
         for path in paths.iter().map(AsRef::as_ref).filter(|path| is_needed(path)) {
             if let Some(own) = self.inventory.get(path)
-                && own.probe(&self.at(path))? != Probe::Own
+                && own.probe(&self.data_path(path))? != Probe::Own
             {
                 return Ok(true);
             }
@@ -49,7 +49,7 @@ impl Files {
             match self.probe_and_hold(&path, &own) {
                 Ok(Probe::Own) => {}
                 Ok(_) => lost.push((path, own)),
-                Err(error) => self.guard.log_failure(&self.at(&path), &error),
+                Err(error) => self.guard.log_failure(&self.data_path(&path), &error),
             }
         }
 
@@ -57,7 +57,7 @@ impl Files {
         for (path, own) in lost {
             match self.write_back(&path, own) {
                 Ok(is_copied) => has_copied |= is_copied,
-                Err(error) => self.guard.log_failure(&self.at(&path), &error),
+                Err(error) => self.guard.log_failure(&self.data_path(&path), &error),
             }
         }
         if has_copied && self.area == Area::Checkpoints {
@@ -67,7 +67,7 @@ impl Files {
 
     /// Probes a file and records the result. A lost file is kept open until it is restored.
     fn probe_and_hold(&mut self, path: &str, own: &OwnFile) -> io::Result<Probe> {
-        let place = self.at(path);
+        let place = self.data_path(path);
         let probe = own.probe(&place)?;
         if probe == Probe::Own {
             self.pending_restore.remove(path);
@@ -81,7 +81,7 @@ impl Files {
     /// Restores a lost file, or marks it as unrecoverable if its contents are gone. Returns whether a copy was written.
     fn write_back(&mut self, path: &str, own: OwnFile) -> io::Result<bool> {
         // Never give up on a file behind a broken symbolic link. If the link works again by now, the file may be back.
-        let place = self.at(path);
+        let place = self.data_path(path);
         self.guard.make_directory(&place.parent())?;
         if self.probe_and_hold(path, &own)? == Probe::Own {
             return Ok(false);
@@ -114,13 +114,13 @@ impl Files {
     /// Sets aside foreign checkpoint files under `directory`. They may have replaced the lost ones, and the next start
     /// would load or delete them.
     fn set_foreign_files_aside(&self, directory: &str) {
-        for name in self.at(directory).list_text().unwrap_or_default() {
+        for name in self.data_path(directory).list_text().unwrap_or_default() {
             let path = child(directory, &name);
             let is_known = self.inventory.get(&path).is_some() || self.unrecoverable.contains(&path);
             if self.area.has_directory(&path) {
                 self.set_foreign_files_aside(&path);
             } else if self.area.has_file(&path) && !is_known {
-                self.guard.set_aside(&self.at(&path));
+                self.guard.set_aside(&self.data_path(&path));
             }
         }
 
@@ -128,9 +128,9 @@ impl Files {
         let is_set = directory.contains("/set-");
         if is_set
             && self.inventory.below(directory).is_empty()
-            && self.guard.make_directory(&self.at(directory)).is_ok()
+            && self.guard.make_directory(&self.data_path(directory)).is_ok()
         {
-            let _not_empty = self.at(directory).remove_empty_directory();
+            let _not_empty = self.data_path(directory).remove_empty_directory();
         }
     }
 }

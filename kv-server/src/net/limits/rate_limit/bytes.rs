@@ -68,7 +68,7 @@ impl Traffic {
         let is_under_pressure =
             connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
         Self {
-            whole_bytes: connection.whole_bytes(),
+            whole_bytes: connection.complete_bytes(),
             held_bytes: connection.partial_bytes() as u64,
             is_under_pressure,
             throttled: connection.port_memory().throttled() as u64,

@@ -35,7 +35,7 @@ impl Meta {
     }
 
     /// Reports all replica moves that `map` plans as completed, and returns the resulting shard map.
-    fn follow(&mut self, map: &ShardMap) -> Result<ShardMap, String> {
+    fn complete_moves(&mut self, map: &ShardMap) -> Result<ShardMap, String> {
         let mut commands = Vec::new();
         for (&shard, plan) in &map.members.plans {
             let index = self.0.applied().0;
@@ -127,7 +127,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
 
         rounds += 1;
         bytes_most = bytes_most.max(bytes);
-        map = meta.follow(node.map())?;
+        map = meta.complete_moves(node.map())?;
         check_spread(&map)?;
     }
 

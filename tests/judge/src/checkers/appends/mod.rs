@@ -46,7 +46,7 @@ pub fn judge(history: &[Transaction]) -> Status {
         });
     }
 
-    match history.iter().filter(|transaction| transaction.end() == OperationOutcome::Ok).count() {
+    match history.iter().filter(|transaction| transaction.outcome() == OperationOutcome::Ok).count() {
         0 => Status::Undecided("no transaction is known to have committed".into()),
         count => {
             Status::Held(format!("{} on {}", counted(count, "committed transaction"), counted(lists.len(), "key")))
@@ -90,7 +90,7 @@ fn lists(history: &[Transaction]) -> Result<Lists<'_>, String> {
             let list = lists.entry(step.key()).or_insert_with(|| List::new(history, step.key()));
             match step {
                 Step::Append(_, element) => list.add_append(node, element)?,
-                Step::Read(_, elements) if transaction.end() == OperationOutcome::Ok => {
+                Step::Read(_, elements) if transaction.outcome() == OperationOutcome::Ok => {
                     let own = list.appends.partition_point(|append| append.writer < node)..list.appends.len();
                     list.reads.push(Read { reader: node, elements, own });
                 }
@@ -109,13 +109,13 @@ impl<'a> List<'a> {
     fn add_append(&mut self, writer: usize, element: &'a Element) -> Result<(), String> {
         // A client may reuse the elements of a failed transaction.
         let earlier = self.places.get(element).map(|&place| &self.history[self.appends[place].writer]);
-        match earlier.filter(|earlier| earlier.end() != OperationOutcome::Fail) {
+        match earlier.filter(|earlier| earlier.outcome() != OperationOutcome::Fail) {
             None => {
                 self.places.insert(element, self.appends.len());
                 self.appends.push(Append { writer, element, position: None });
                 Ok(())
             }
-            Some(_) if self.history[writer].end() == OperationOutcome::Fail => Ok(()),
+            Some(_) if self.history[writer].outcome() == OperationOutcome::Fail => Ok(()),
             Some(earlier) => Err(format!(
                 "{} and {} both append {element} to key {}; give each append an element of its own",
                 earlier.heading(),
@@ -141,7 +141,7 @@ impl<'a> List<'a> {
             };
             let writer = self.appends[place].writer;
             let id = self.history[writer].id;
-            if self.history[writer].end() == OperationOutcome::Fail {
+            if self.history[writer].outcome() == OperationOutcome::Fail {
                 return Err(self.make_anomaly(
                     Class::G1a,
                     reader,
@@ -259,7 +259,7 @@ impl<'a> List<'a> {
 
 fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
     let mut is_committed: Vec<_> =
-        history.iter().map(|transaction| transaction.end() == OperationOutcome::Ok).collect();
+        history.iter().map(|transaction| transaction.outcome() == OperationOutcome::Ok).collect();
     for writer in lists.values().flat_map(List::writers) {
         is_committed[writer] = true;
     }

@@ -98,14 +98,16 @@ fn execute(steps: &[Step], state: &mut State) -> Vec<Step> {
 }
 
 fn has_order(left: &[&Transaction], state: &State) -> bool {
-    let committed = || left.iter().filter(|transaction| transaction.end() == OperationOutcome::Ok);
+    let committed = || left.iter().filter(|transaction| transaction.outcome() == OperationOutcome::Ok);
     let may_be_next = |next: &&Transaction| {
-        if next.end() == OperationOutcome::Fail || committed().any(|other| other.completed.unwrap().0 < next.invoked) {
+        if next.outcome() == OperationOutcome::Fail
+            || committed().any(|other| other.completed.unwrap().0 < next.invoked)
+        {
             return false;
         }
         let mut state = state.clone();
         let rest: Vec<_> = left.iter().copied().filter(|other| other.id != next.id).collect();
-        (execute(&next.steps, &mut state) == next.steps || next.end() == OperationOutcome::Info)
+        (execute(&next.steps, &mut state) == next.steps || next.outcome() == OperationOutcome::Info)
             && has_order(&rest, &state)
     };
     committed().next().is_none() || left.iter().any(may_be_next)
@@ -135,7 +137,7 @@ fn random_history(random: &mut fastrand::Rng) -> Vec<Transaction> {
     for (number, node) in (0..).zip(schedule) {
         let key = Name::from(["x", "y"][random.usize(..2)]);
         let step = if random.bool() { Step::Append(key, Element::Number(number)) } else { Step::Read(key, Vec::new()) };
-        let is_lost = history[node].end() != OperationOutcome::Ok && random.bool();
+        let is_lost = history[node].outcome() != OperationOutcome::Ok && random.bool();
         let mut step = if is_lost { step } else { execute(&[step], &mut state).remove(0) };
         if let Step::Read(_, list) = &mut step {
             match random.u8(..30) {

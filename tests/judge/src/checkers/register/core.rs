@@ -62,8 +62,8 @@ fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, ste
     let is_plain = |one: &RegisterOperation| {
         matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, OperationOutcome::Ok))))
     };
-    let kept = trials.near(&beginning, before_max, is_plain);
-    let kept = kept.or_else(|| trials.near(&beginning, before_max, |_| true))?;
+    let kept = trials.shrink_to_recent(&beginning, before_max, is_plain);
+    let kept = kept.or_else(|| trials.shrink_to_recent(&beginning, before_max, |_| true))?;
     let operations = trials.remove_unneeded(kept, &beginning);
     Some(MinimalHistory { operations, hit_step_limit: trials.hit_step_limit, steps: trials.steps })
 }
@@ -78,7 +78,7 @@ struct Shrinker {
 impl Shrinker {
     /// Finds a non-linearizable subset that consists of the last operation, as few as possible of the most recent
     /// preceding operations that match `is_meant`, and everything these depend on.
-    fn near(
+    fn shrink_to_recent(
         &mut self,
         beginning: &[RegisterOperation],
         before_max: usize,

@@ -16,14 +16,14 @@ fn run(history: &str) -> Run {
 }
 
 /// Checks a run, and returns each violated guarantee with the ids of the operations in its counterexample.
-fn broken(run: &Run) -> Vec<(Guarantee, Vec<u64>)> {
+fn violations_of(run: &Run) -> Vec<(Guarantee, Vec<u64>)> {
     let judged = judge(run);
     let shown = |violated: &Counterexample| violated.operations.iter().map(|operation| operation.id).collect();
     judged.violations().map(|(promise, violated)| (promise, shown(violated))).collect()
 }
 
-fn assert_broken(history: &str, promise: Guarantee, shown: &[u64]) {
-    let found = broken(&run(history));
+fn assert_violated(history: &str, promise: Guarantee, shown: &[u64]) {
+    let found = violations_of(&run(history));
     assert!(
         found.contains(&(promise, shown.to_vec())),
         "{found:?}\n{}",
@@ -63,7 +63,7 @@ fn a_good_run_is_ok_and_every_promise_was_looked_at() {
 
 #[test]
 fn answers_without_an_order_are_bad() {
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 4@900 written 1\n\
                    1 c2 2@0 put k b sync => 3@800 written 2\n\
                    2 c2 5@1000 put k c sync => 6@1100 written 3\n\
@@ -72,7 +72,7 @@ fn answers_without_an_order_are_bad() {
         &[1, 2, 3],
     );
     // A stale read of an entry that was overwritten longer ago than the reported age.
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c1 3@200 put k b sync => 4@300 written 2\n\
                    2 c2 5@9000 get k stale => 6@9100 read 1:a age:500\n",
@@ -87,9 +87,9 @@ fn the_halves_of_a_split_shard_count_their_revisions_apart() {
          1 c1 3@200 put j b sync => 4@300 written 2 1/2/7\n\
          2 c1 5@400 put k c sync => 6@500 written 2 2/3/8\n");
     run.about.shards = 1;
-    assert_eq!(broken(&run), []);
+    assert_eq!(violations_of(&run), []);
     run.about.shards = 2;
-    assert_eq!(broken(&run), [(Guarantee::Revisions, vec![1, 2])]);
+    assert_eq!(violations_of(&run), [(Guarantee::Revisions, vec![1, 2])]);
 }
 
 #[test]
@@ -100,15 +100,15 @@ fn revisions_over_keys_are_judged_where_tokens_tell_the_shard() {
                  1 c1 3@200 put j b sync => 4@300 written 6 {shard}/2/6\n"
         )
     };
-    assert_broken(&history(1), Guarantee::Revisions, &[0, 1]);
-    assert_eq!(broken(&run(&history(2))), []);
-    assert_broken(
+    assert_violated(&history(1), Guarantee::Revisions, &[0, 1]);
+    assert_eq!(violations_of(&run(&history(2))), []);
+    assert_violated(
         "0 c1 1@0 put k a sync => 3@100 written 7 1/2/5\n\
                    1 c2 2@0 put j b sync => 4@300 written 7 1/2/5\n",
         Guarantee::Revisions,
         &[0, 1],
     );
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 2@100 written 7 1/2/5\n\
                    1 c2 3@200 get k linearizable => 4@300 read 7:a at:6 age:0\n",
         Guarantee::Revisions,
@@ -118,7 +118,7 @@ fn revisions_over_keys_are_judged_where_tokens_tell_the_shard() {
 
 #[test]
 fn a_key_that_goes_back_is_bad() {
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c1 3@200 put k b sync => 4@300 written 2\n\
                    2 c2 5@400 get k linearizable => 6@500 read 1:a age:0\n",
@@ -129,7 +129,7 @@ fn a_key_that_goes_back_is_bad() {
 
 #[test]
 fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 9@100 failed Timeout Unknown\n\
                    1 c2 2@0 get k linearizable => 3@10 read 1:a age:0\n\
                    2 c2 4@20 get k linearizable => 5@30 read 2:a age:0\n",
@@ -137,23 +137,23 @@ fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
         &[0, 1, 2],
     );
 
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 2@100 failed Overloaded NotApplied\n\
                    1 c2 3@200 get k stale => 4@300 read 1:a age:0\n",
         Guarantee::Once,
         &[0, 1],
     );
 
-    assert_broken("0 c2 3@200 get k stale => 4@300 read 1:a age:0\n", Guarantee::Once, &[0]);
+    assert_violated("0 c2 3@200 get k stale => 4@300 read 1:a age:0\n", Guarantee::Once, &[0]);
 
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c2 3@200 get j linearizable => 4@300 read 1:a age:0\n",
         Guarantee::Once,
         &[0, 1],
     );
 
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n\
                    1 c1 3@200 wait_durable 1/2/5 => 4@300 lost\n\
                    2 c2 5@400 get k stale => 6@500 read 1:a age:0\n",
@@ -161,7 +161,7 @@ fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
         &[0, 1, 2],
     );
 
-    assert_broken(
+    assert_violated(
         "0 c1 1@0 put k a sync 1/7/3 => 2@100 written 1\n\
                    1 c1 3@200 put k b sync 1/7/3 => 4@300 written 2\n",
         Guarantee::Once,
@@ -187,53 +187,57 @@ fn what_is_gone_in_the_end_is_bad() {
         run
     };
     let last = |found: &str| format!("2 c9 6@500 get k linearizable => 7@600 read {found} age:0\n");
-    assert_eq!(broken(&judged(&last("2:b"))), []);
+    assert_eq!(violations_of(&judged(&last("2:b"))), []);
     for found in ["1:a", "absent"] {
-        let broken = broken(&judged(&last(found)));
+        let broken = violations_of(&judged(&last(found)));
         assert!(broken.contains(&(Guarantee::Present, vec![1, 2])), "{broken:?}");
     }
     assert_eq!(judge(&judged("")).verdict(), Verdict::Undecided, "nobody looked");
     let deleted = "2 c1 5@320 delete k sync => never\n3 c9 6@500 get k linearizable => 7@600 read absent age:0\n";
-    assert_eq!(broken(&judged(deleted)), []);
+    assert_eq!(violations_of(&judged(deleted)), []);
 }
 
 #[test]
 fn an_async_loss_that_is_no_suffix_or_too_long_is_bad() {
     let accepted = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n1 c1 3@200 put j b async => 4@300 accepted 1/2/6\n\
                     2 c1 5@400 wait_durable 1/2/5 => 6@500 lost\n";
-    assert_eq!(broken(&run(accepted)), []);
-    assert_broken(&format!("{accepted}3 c1 7@600 wait_durable 1/2/6 => 8@700 durable\n"), Guarantee::Suffix, &[2, 3]);
-    assert_broken(&format!("{accepted}3 c1 7@600 get j stale => 8@700 read 3:b age:0\n"), Guarantee::Suffix, &[2, 3]);
-    assert_broken(&format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/2/7\n"), Guarantee::Suffix, &[2, 3]);
-    assert_eq!(broken(&run(&format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/3/7\n"))), []);
+    assert_eq!(violations_of(&run(accepted)), []);
+    assert_violated(&format!("{accepted}3 c1 7@600 wait_durable 1/2/6 => 8@700 durable\n"), Guarantee::Suffix, &[2, 3]);
+    assert_violated(&format!("{accepted}3 c1 7@600 get j stale => 8@700 read 3:b age:0\n"), Guarantee::Suffix, &[2, 3]);
+    assert_violated(
+        &format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/2/7\n"),
+        Guarantee::Suffix,
+        &[2, 3],
+    );
+    assert_eq!(violations_of(&run(&format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/3/7\n"))), []);
     let mut run = run(accepted);
     run.about.settings.async_commands_max = 1;
-    assert_eq!(broken(&run), [(Guarantee::Suffix, vec![0, 1, 2])]);
+    assert_eq!(violations_of(&run), [(Guarantee::Suffix, vec![0, 1, 2])]);
 }
 
 #[test]
 fn wait_durable_that_contradicts_itself_or_an_answer_is_bad() {
     let twice = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n1 c1 3@200 wait_durable 1/2/5 => 4@300 durable\n\
                  2 c1 5@400 wait_durable 1/2/5 => 6@500 lost\n";
-    assert_broken(twice, Guarantee::Durable, &[1, 2]);
+    assert_violated(twice, Guarantee::Durable, &[1, 2]);
     let written = "0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n1 c1 3@200 wait_durable 1/2/5 => 4@300 lost\n";
-    assert_broken(written, Guarantee::Durable, &[0, 1]);
+    assert_violated(written, Guarantee::Durable, &[0, 1]);
 }
 
 #[test]
 fn a_read_that_is_older_than_it_says_or_than_was_asked_is_bad() {
-    assert_broken("0 c1 1@0 get k bounded:500 => 2@100 read absent age:501\n", Guarantee::Age, &[0]);
+    assert_violated("0 c1 1@0 get k bounded:500 => 2@100 read absent age:501\n", Guarantee::Age, &[0]);
     let of_another_key = |called_micros: u64| {
         run(&format!(
             "0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n\
                       2 c2 5@{called_micros} get k stale => 6@9000 read 1:a at:1 age:500\n"
         ))
     };
-    assert_eq!(broken(&of_another_key(1_700)), [], "500 us and the clock's rounding before");
-    assert_eq!(broken(&of_another_key(1_900)), [(Guarantee::Age, vec![1, 2])]);
+    assert_eq!(violations_of(&of_another_key(1_700)), [], "500 us and the clock's rounding before");
+    assert_eq!(violations_of(&of_another_key(1_900)), [(Guarantee::Age, vec![1, 2])]);
     let mut drifting = of_another_key(1_900);
     drifting.about.settings.clock_drift_ppm = 500_000;
-    assert_eq!(broken(&drifting), []);
+    assert_eq!(violations_of(&drifting), []);
 }
 
 #[test]
@@ -241,7 +245,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
     let judged = |workload: &str, history: &str| {
         let mut run = run(history);
         run.about.workload = workload.into();
-        broken(&run)
+        violations_of(&run)
             .into_iter()
             .filter(|(promise, _)| *promise == Guarantee::Values)
             .map(|(_, shown)| shown)

@@ -104,7 +104,7 @@ impl fmt::Display for RegisterOperation {
 /// fails if the text contains no operations, or if its timestamps contradict the order of its lines.
 pub fn read(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut pairing = HistoryBuilder::default();
-    let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
+    let other_lines = entries::for_each(text, &mut |entry| pairing.handle_line(&entry))?;
     pairing.finish(other_lines)
 }
 
@@ -114,7 +114,7 @@ pub fn read(text: &str) -> Result<JepsenHistory, ReadError> {
 /// Fails like [`read`], except for contradictory timestamps.
 pub fn read_by_line(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut pairing = HistoryBuilder::default();
-    let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
+    let other_lines = entries::for_each(text, &mut |entry| pairing.handle_line(&entry))?;
     pairing.times = TimeOrderCheck::default();
     pairing.finish(other_lines)
 }
@@ -132,7 +132,7 @@ pub fn read_by_time(text: &str) -> Result<JepsenHistory, ReadError> {
     let of_nemesis = all.extract_if(.., |entry| entry.process == "nemesis").count();
 
     let mut pairing = HistoryBuilder::default();
-    times::sorted(all)?.iter().try_for_each(|entry| pairing.take_line(entry))?;
+    times::sorted(all)?.iter().try_for_each(|entry| pairing.handle_line(entry))?;
     pairing.finish(other_lines + of_nemesis)
 }
 
@@ -193,11 +193,11 @@ impl<'a> HistoryBuilder<'a> {
         Ok(history)
     }
 
-    fn take_line(&mut self, entry: &Entry<'a>) -> Result<(), ReadError> {
-        self.take(entry).map_err(|what| ReadError { line: entry.line, what })
+    fn handle_line(&mut self, entry: &Entry<'a>) -> Result<(), ReadError> {
+        self.handle_entry(entry).map_err(|what| ReadError { line: entry.line, what })
     }
 
-    fn take(&mut self, entry: &Entry<'a>) -> Result<(), String> {
+    fn handle_entry(&mut self, entry: &Entry<'a>) -> Result<(), String> {
         // Any process may log informational entries between its operations.
         let may_write = matches!(entry.function, "write" | "cas" | "txn");
         let is_remark = entry.kind == "info" && !may_write && !self.open.contains_key(entry.process);

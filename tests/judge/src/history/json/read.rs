@@ -43,7 +43,7 @@ impl Run {
             if bytes.trim_ascii().is_empty() {
                 continue;
             }
-            if let Err(what) = reader.take(&bytes) {
+            if let Err(what) = reader.handle_line(&bytes) {
                 let is_text = std::str::from_utf8(&bytes).is_ok();
                 return Err(error(if is_text { what } else { "expected UTF-8; save the file in it".into() }));
             }
@@ -73,7 +73,7 @@ struct RunReader {
 type Parsed<T> = Result<T, String>;
 
 impl RunReader {
-    fn take(&mut self, bytes: &[u8]) -> Parsed<()> {
+    fn handle_line(&mut self, bytes: &[u8]) -> Parsed<()> {
         if self.about.is_none() {
             self.about = Some(about(bytes)?);
             return Ok(());

@@ -192,19 +192,19 @@ fn main() -> ExitCode {
         return overload::overload(&arguments);
     }
     if arguments.changes {
-        return scenarios::play_all(&arguments, "--changes", changes::run);
+        return scenarios::run_suite(&arguments, "--changes", changes::run);
     }
     if arguments.limits {
-        return scenarios::play_all(&arguments, "--limits", limits::run);
+        return scenarios::run_suite(&arguments, "--limits", limits::run);
     }
     if arguments.pauses {
-        return scenarios::play_all(&arguments, "--pauses", pauses::run);
+        return scenarios::run_suite(&arguments, "--pauses", pauses::run);
     }
     if arguments.troubles {
-        return scenarios::play_all(&arguments, "--troubles", sustained_faults::run);
+        return scenarios::run_suite(&arguments, "--troubles", sustained_faults::run);
     }
     if arguments.wakes {
-        return scenarios::play_all(&arguments, "--wakes", wakeups::run);
+        return scenarios::run_suite(&arguments, "--wakes", wakeups::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);
@@ -248,22 +248,22 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     };
 
     if arguments.data {
-        plan.aim_at_data();
+        plan.focus_on_data();
     }
     if arguments.transactions {
-        plan.aim_at_transactions();
+        plan.focus_on_transactions();
     }
     if arguments.backups {
-        plan.aim_at_backups();
+        plan.focus_on_backups();
     }
     if arguments.topics {
-        plan.aim_at_topics();
+        plan.focus_on_topics();
     }
     if arguments.snapshots {
-        plan.aim_at_snapshots();
+        plan.focus_on_snapshots();
     }
     if arguments.leases {
-        plan.aim_at_leases();
+        plan.focus_on_leases();
     }
 
     arguments.set.iter().try_for_each(|setting| plan.set(setting))?;

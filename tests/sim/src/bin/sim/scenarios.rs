@@ -8,7 +8,7 @@ use kv_sim::simulator::{report::trace::Trace, scenarios::changes::ScenarioOutcom
 use super::{Arguments, cpu_seconds, out::print_line, trace};
 
 /// Runs a scenario suite for consecutive seeds. Stops at the first failure unless `--keep-going` is set.
-pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> ScenarioOutcome) -> ExitCode {
+pub(super) fn run_suite(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> ScenarioOutcome) -> ExitCode {
     let mut runs = 0;
     let mut failed = 0;
     let mut in_vain = 0;

@@ -46,7 +46,7 @@ impl BackupChecker {
     ///
     /// # Errors
     /// Returns the name of the violated property and a description of the evidence.
-    pub fn judge(
+    pub fn check(
         &self,
         versions: &Versions,
         began: Moment,
@@ -105,18 +105,22 @@ mod tests {
 
     /// Returns the property that a backup of [`two_keys`] violates, if any, given that the writes in `together` form
     /// one transaction.
-    fn broken(began: u64, together: &[(&'static str, u64)], backup: &[(&'static str, u64)]) -> Option<&'static str> {
+    fn violated_property(
+        began: u64,
+        together: &[(&'static str, u64)],
+        backup: &[(&'static str, u64)],
+    ) -> Option<&'static str> {
         let put = |&(key, revision): &(&'static str, u64)| event(EventKind::Put, key, revision);
         let judge =
             BackupChecker { transactions: vec![together.iter().map(put).map(|put| (put.key, put.revision)).collect()] };
         let entries = backup.iter().map(put).map(|put| (put.key, Entry { revision: put.revision, value: put.value }));
-        judge.judge(&two_keys(), at(began), entries.collect()).err().map(|(property, _)| property)
+        judge.check(&two_keys(), at(began), entries.collect()).err().map(|(property, _)| property)
     }
 
     #[test]
     fn a_backup_may_have_any_version_from_its_beginning_on() {
         for backup in [&[("a", 1), ("b", 2)][..], &[("a", 1), ("b", 4)], &[("b", 2)]] {
-            assert_eq!(broken(25, &[], backup), None, "{backup:?}");
+            assert_eq!(violated_property(25, &[], backup), None, "{backup:?}");
         }
     }
 
@@ -125,19 +129,19 @@ mod tests {
         for backup in
             [&[("a", 1), ("b", 2)][..], &[("a", 3)], &[("b", 2), ("b", 2)], &[("b", 3)], &[("b", 2), ("c", 1)]]
         {
-            assert_eq!(broken(35, &[], backup), Some(COMPLETE), "{backup:?}");
+            assert_eq!(violated_property(35, &[], backup), Some(COMPLETE), "{backup:?}");
         }
-        assert_eq!(broken(55, &[], &[("a", 3), ("b", 4)]), Some(COMPLETE), "a deleted key is back");
+        assert_eq!(violated_property(55, &[], &[("a", 3), ("b", 4)]), Some(COMPLETE), "a deleted key is back");
     }
 
     #[test]
     fn a_part_of_a_transaction_is_refused() {
         let together = [("a", 3), ("b", 4)];
-        assert_eq!(broken(25, &together, &together), None);
-        assert_eq!(broken(5, &together, &[("b", 4)]), None, "`a` was deleted since");
-        assert_eq!(broken(5, &together, &[("b", 2)]), None, "`a` was not written yet");
+        assert_eq!(violated_property(25, &together, &together), None);
+        assert_eq!(violated_property(5, &together, &[("b", 4)]), None, "`a` was deleted since");
+        assert_eq!(violated_property(5, &together, &[("b", 2)]), None, "`a` was not written yet");
         for backup in [&[("a", 3), ("b", 2)][..], &[("a", 1), ("b", 4)], &[("b", 2)]] {
-            assert_eq!(broken(25, &together, backup), Some(ATOMIC), "{backup:?}");
+            assert_eq!(violated_property(25, &together, backup), Some(ATOMIC), "{backup:?}");
         }
     }
 }

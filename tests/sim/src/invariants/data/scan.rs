@@ -82,7 +82,7 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event, two_keys};
 
-    fn judged(began: u64, entries: &[(&'static str, u64)], limit: Option<u64>) -> Result<(), String> {
+    fn check_scan(began: u64, entries: &[(&'static str, u64)], limit: Option<u64>) -> Result<(), String> {
         let found = entries.iter().map(|(key, revision)| event(EventKind::Put, key, *revision));
         let found = found.map(|put| Found {
             key: put.key,
@@ -98,19 +98,19 @@ mod tests {
 
     #[test]
     fn entries_of_different_moments_are_right() {
-        assert_eq!(judged(25, &[("a", 1), ("b", 4)], None), Ok(()));
-        assert_eq!(judged(25, &[("b", 2)], None), Ok(()), "a was deleted meanwhile");
-        assert_eq!(judged(25, &[("a", 3)], Some(1)), Ok(()));
+        assert_eq!(check_scan(25, &[("a", 1), ("b", 4)], None), Ok(()));
+        assert_eq!(check_scan(25, &[("b", 2)], None), Ok(()), "a was deleted meanwhile");
+        assert_eq!(check_scan(25, &[("a", 3)], Some(1)), Ok(()));
     }
 
     #[test]
     fn wrong_scans_are_refused() {
-        judged(25, &[("a", 1)], None).expect_err("b is missing");
-        judged(25, &[("b", 2), ("a", 1)], None).expect_err("out of order");
-        judged(25, &[("b", 2), ("b", 4)], None).expect_err("twice");
-        judged(45, &[("b", 2)], None).expect_err("overwritten before the scan began");
-        judged(55, &[("a", 3), ("b", 4)], None).expect_err("deleted before the scan began");
-        judged(25, &[("b", 3)], None).expect_err("never there");
-        judged(25, &[("a", 1), ("b", 2)], Some(1)).expect_err("more than asked for");
+        check_scan(25, &[("a", 1)], None).expect_err("b is missing");
+        check_scan(25, &[("b", 2), ("a", 1)], None).expect_err("out of order");
+        check_scan(25, &[("b", 2), ("b", 4)], None).expect_err("twice");
+        check_scan(45, &[("b", 2)], None).expect_err("overwritten before the scan began");
+        check_scan(55, &[("a", 3), ("b", 4)], None).expect_err("deleted before the scan began");
+        check_scan(25, &[("b", 3)], None).expect_err("never there");
+        check_scan(25, &[("a", 1), ("b", 2)], Some(1)).expect_err("more than asked for");
     }
 }

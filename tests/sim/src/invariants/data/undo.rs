@@ -21,7 +21,7 @@ type State<'a> = Option<(&'a Entry, bool)>;
 ///
 /// # Errors
 /// Describes the first key that is reported twice, or whose reported difference doesn't match the model.
-pub fn judge(
+pub fn check_differences(
     earlier: &ExpectedContents,
     later: &ExpectedContents,
     prefix: &[u8],

@@ -136,7 +136,7 @@ mod tests {
 
     /// Checks a complete watch that is requested at time 25 and delivers `events`. Any initial listing is treated as
     /// complete after the last event.
-    fn judged(is_initial: bool, events: &[(EventKind, &'static str, u64)]) -> Result<(), String> {
+    fn check_watch(is_initial: bool, events: &[(EventKind, &'static str, u64)]) -> Result<(), String> {
         let versions = two_keys();
         let mut watched = WatchChecker::new(KeyRange::default(), is_initial, at(25));
         watched.started(at(26));
@@ -151,20 +151,20 @@ mod tests {
 
     #[test]
     fn right_watches_hold() {
-        assert_eq!(judged(false, &[(Put, "b", 4), (Put, "a", 3), (Delete, "a", 5)]), Ok(()));
-        assert_eq!(judged(true, &[(Exists, "a", 3), (Delete, "a", 5), (Exists, "b", 2), (Put, "b", 4)]), Ok(()));
-        assert_eq!(judged(true, &[(Exists, "b", 4)]), Ok(()));
+        assert_eq!(check_watch(false, &[(Put, "b", 4), (Put, "a", 3), (Delete, "a", 5)]), Ok(()));
+        assert_eq!(check_watch(true, &[(Exists, "a", 3), (Delete, "a", 5), (Exists, "b", 2), (Put, "b", 4)]), Ok(()));
+        assert_eq!(check_watch(true, &[(Exists, "b", 4)]), Ok(()));
     }
 
     #[test]
     fn wrong_watches_are_refused() {
-        judged(false, &[(Put, "b", 4), (Delete, "a", 5)]).expect_err("a gap");
-        judged(false, &[(Put, "a", 3), (Put, "a", 3), (Put, "b", 4), (Delete, "a", 5)]).expect_err("twice");
-        judged(false, &[(Put, "a", 3), (Put, "b", 4)]).expect_err("the delete never comes");
-        judged(false, &[(Put, "b", 2), (Put, "b", 4), (Put, "a", 3), (Delete, "a", 5)])
+        check_watch(false, &[(Put, "b", 4), (Delete, "a", 5)]).expect_err("a gap");
+        check_watch(false, &[(Put, "a", 3), (Put, "a", 3), (Put, "b", 4), (Delete, "a", 5)]).expect_err("twice");
+        check_watch(false, &[(Put, "a", 3), (Put, "b", 4)]).expect_err("the delete never comes");
+        check_watch(false, &[(Put, "b", 2), (Put, "b", 4), (Put, "a", 3), (Delete, "a", 5)])
             .expect_err("from before its call");
-        judged(false, &[(Put, "a", 3), (Put, "b", 4), (Delete, "a", 5), (Put, "a", 6)]).expect_err("invented");
-        judged(true, &[]).expect_err("b is not listed");
-        judged(true, &[(Put, "b", 4)]).expect_err("a change of a key that was not listed");
+        check_watch(false, &[(Put, "a", 3), (Put, "b", 4), (Delete, "a", 5), (Put, "a", 6)]).expect_err("invented");
+        check_watch(true, &[]).expect_err("b is not listed");
+        check_watch(true, &[(Put, "b", 4)]).expect_err("a change of a key that was not listed");
     }
 }

@@ -30,12 +30,12 @@ pub(crate) fn place(node: u64) -> ReplicaLocation {
     ReplicaLocation { node: NodeId(node), shard: ShardId(1), replica: ReplicaId(node) }
 }
 
-pub(crate) fn mark(index: u64, term: u64, hash: u64) -> EntryFingerprint {
+pub(crate) fn fingerprint(index: u64, term: u64, hash: u64) -> EntryFingerprint {
     EntryFingerprint { index: LogIndex(index), term: Term(term), hash }
 }
 
 pub(crate) fn appended(node: u64, index: u64, term: u64, hash: u64) -> Fact {
-    Fact::Appended { place: place(node), entry: mark(index, term, hash) }
+    Fact::Appended { place: place(node), entry: fingerprint(index, term, hash) }
 }
 
 pub(crate) fn committed(node: u64, index: u64) -> Fact {
@@ -51,7 +51,7 @@ pub(crate) fn leads(node: u64, term: u64, last_index: u64) -> Fact {
 }
 
 pub(crate) fn applied(node: u64, index: u64, term: u64, commands: Vec<AppliedCommand>) -> Fact {
-    Fact::Applied { place: place(node), entry: mark(index, term, index), commands }
+    Fact::Applied { place: place(node), entry: fingerprint(index, term, index), commands }
 }
 
 /// Returns a fact in which node 1 applies an entry with a single put to the key `k`, at the given revision.
@@ -85,7 +85,7 @@ pub(crate) fn configured(index: u64, voters: &[u64]) -> Fact {
 }
 
 /// Feeds facts to `check` as consecutive events one millisecond apart, and returns the first violation.
-pub(crate) fn judge(
+pub(crate) fn check_facts(
     facts: &[Fact],
     mut check: impl FnMut(Moment, &Fact) -> Result<(), Violation>,
 ) -> Result<(), Violation> {

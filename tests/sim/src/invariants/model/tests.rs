@@ -12,7 +12,7 @@ use kv_core::{
 use super::*;
 use crate::{
     disk::MemoryStore,
-    invariants::facts::testing::{SESSIONS as BOUNDS, applied, judge, place},
+    invariants::facts::testing::{SESSIONS as BOUNDS, applied, check_facts, place},
 };
 
 const SHARD: ShardId = ShardId(1);
@@ -53,7 +53,7 @@ fn verdict(facts: &[Fact]) -> Result<(), Violation> {
 
 fn verdict_within(bounds: SessionBounds, facts: &[Fact]) -> Result<(), Violation> {
     let mut model = Model::new(&layout(), bounds);
-    judge(facts, |at, fact| model.check(at, fact))
+    check_facts(facts, |at, fact| model.check(at, fact))
 }
 
 fn put(key: &str, value: &str) -> Write {

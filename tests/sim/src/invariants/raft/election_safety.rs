@@ -36,11 +36,11 @@ impl ElectionSafety {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{judge, leads, place};
+    use crate::invariants::facts::testing::{check_facts, leads, place};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = ElectionSafety::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     #[test]

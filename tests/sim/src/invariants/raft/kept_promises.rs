@@ -122,11 +122,11 @@ impl KeptPromises {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{appended, judge, mark, place, started};
+    use crate::invariants::facts::testing::{appended, check_facts, fingerprint, place, started};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = KeptPromises::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn voted(term: u64, candidate: u64) -> Fact {
@@ -151,7 +151,7 @@ mod tests {
             // The response to the leader of term 2 was still queued, and is sent together with the response to the
             // leader of term 3.
             accepted(2, 4),
-            started(1, 2, Some(2), 1, &[mark(2, 2, 20)]),
+            started(1, 2, Some(2), 1, &[fingerprint(2, 2, 20)]),
             voted(4, 3),
         ];
         assert_eq!(verdict(&facts), Ok(()));

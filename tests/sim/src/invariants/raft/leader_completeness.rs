@@ -99,11 +99,11 @@ impl LeaderCompleteness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{appended, committed, committed_in, judge, leads};
+    use crate::invariants::facts::testing::{appended, check_facts, committed, committed_in, leads};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = LeaderCompleteness::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     #[test]

@@ -63,11 +63,11 @@ impl LogMatching {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{appended, judge, mark, started};
+    use crate::invariants::facts::testing::{appended, check_facts, fingerprint, started};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = LogMatching::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     #[test]
@@ -81,7 +81,7 @@ mod tests {
             appended(1, 3, 3, 31),
             appended(1, 4, 3, 41),
             // The replica crashes before the overwrite is synced.
-            started(1, 3, None, 2, &[mark(2, 2, 20), mark(3, 2, 30)]),
+            started(1, 3, None, 2, &[fingerprint(2, 2, 20), fingerprint(3, 2, 30)]),
             appended(1, 3, 3, 31),
             appended(1, 4, 3, 41),
         ];
@@ -108,8 +108,8 @@ mod tests {
     #[test]
     fn gaps_and_entries_from_nowhere_are_bad() {
         assert!(verdict(&[appended(1, 3, 2, 20)]).is_err());
-        assert!(verdict(&[appended(1, 2, 2, 20), started(1, 2, None, 1, &[mark(2, 2, 21)])]).is_err());
-        assert!(verdict(&[appended(1, 2, 2, 20), started(1, 2, None, 1, &[mark(3, 2, 20)])]).is_err());
+        assert!(verdict(&[appended(1, 2, 2, 20), started(1, 2, None, 1, &[fingerprint(2, 2, 21)])]).is_err());
+        assert!(verdict(&[appended(1, 2, 2, 20), started(1, 2, None, 1, &[fingerprint(3, 2, 20)])]).is_err());
         assert!(verdict(&[appended(1, 2, 3, 20), appended(1, 3, 2, 30)]).is_err());
     }
 }

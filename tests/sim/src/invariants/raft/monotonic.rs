@@ -86,11 +86,11 @@ mod tests {
     use kv_core::types::{ReplicaId, Term};
 
     use super::*;
-    use crate::invariants::facts::testing::{judge, place, started};
+    use crate::invariants::facts::testing::{check_facts, place, started};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = Monotonic::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn view(term: u64, vote: Option<u64>, commit: u64, applied: u64) -> Fact {

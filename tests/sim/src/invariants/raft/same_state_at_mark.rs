@@ -99,12 +99,12 @@ impl SameStateAtMark {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{configured, judge, place};
+    use crate::invariants::facts::testing::{check_facts, configured, place};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = SameStateAtMark::default();
         let facts = [&[configured(1, &[1, 2, 3])], facts].concat();
-        judge(&facts, |at, fact| property.check(at, fact))
+        check_facts(&facts, |at, fact| property.check(at, fact))
     }
 
     fn held(node: u64, digest: u128) -> Fact {

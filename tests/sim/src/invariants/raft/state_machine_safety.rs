@@ -94,11 +94,11 @@ mod tests {
     };
 
     use super::*;
-    use crate::invariants::facts::testing::{applied, judge, place, started};
+    use crate::invariants::facts::testing::{applied, check_facts, place, started};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = StateMachineSafety::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn written(revision: u64) -> Vec<AppliedCommand> {

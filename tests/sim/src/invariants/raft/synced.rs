@@ -166,11 +166,11 @@ impl SyncChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{committed, configured, judge, mark, place, started};
+    use crate::invariants::facts::testing::{check_facts, committed, configured, fingerprint, place, started};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = SyncChecker::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn begin() -> Vec<Fact> {
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn what_a_start_finds_is_synced() {
         let mut facts = begin();
-        facts[0] = started(1, 2, Some(1), 1, &[mark(2, 2, 20)]);
+        facts[0] = started(1, 2, Some(1), 1, &[fingerprint(2, 2, 20)]);
         facts.extend([synced(2, &[entry(2, 2)]), committed(1, 2), votes(1, 2, 1), accepts(1, 2, 2)]);
         assert_eq!(verdict(&facts), Ok(()));
     }

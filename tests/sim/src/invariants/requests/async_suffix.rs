@@ -122,11 +122,11 @@ mod tests {
     use kv_core::types::Token;
 
     use super::*;
-    use crate::invariants::facts::testing::{BOUNDS, applied, judge, place};
+    use crate::invariants::facts::testing::{BOUNDS, applied, check_facts, place};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = AsyncSuffix::new(BOUNDS);
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn accepted(term: u64, index: u64, bytes: u64) -> Fact {
@@ -164,6 +164,6 @@ mod tests {
         assert!(verdict(&[accepted(2, 2, BOUNDS.uncommitted_bytes_max), accepted(2, 3, 1)]).is_err());
         let mut property = AsyncSuffix::new(Bounds { uncommitted_commands_max: 7, ..BOUNDS });
         let many: Vec<_> = (0..9).map(|_| accepted(2, 2, 1)).collect();
-        assert_eq!(judge(&many, |at, fact| property.check(at, fact)).unwrap_err().at.event, 8);
+        assert_eq!(check_facts(&many, |at, fact| property.check(at, fact)).unwrap_err().at.event, 8);
     }
 }

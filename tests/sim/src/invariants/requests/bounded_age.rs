@@ -62,11 +62,11 @@ impl BoundedAge {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{judge, place};
+    use crate::invariants::facts::testing::{check_facts, place};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = BoundedAge::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn wrote(revision: u64) -> Fact {

@@ -104,21 +104,21 @@ impl DurableTruth {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{applied, judge, place, put};
+    use crate::invariants::facts::testing::{applied, check_facts, place, put};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = DurableTruth::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
-    fn said(term: u64, index: u64, durable: bool) -> Fact {
+    fn answered(term: u64, index: u64, durable: bool) -> Fact {
         let token = Token { shard: ShardId(1), term: Term(term), index: LogIndex(index) };
         Fact::AnsweredWaitDurable { place: place(1), token, durable }
     }
 
     fn verdict_at_the_end(facts: &[Fact], history: &str) -> Result<(), Violation> {
         let mut property = DurableTruth::default();
-        judge(facts, |at, fact| property.check(at, fact))?;
+        check_facts(facts, |at, fact| property.check(at, fact))?;
         property.finish(&history.parse().unwrap())
     }
 
@@ -137,22 +137,22 @@ mod tests {
     fn true_answers_are_good() {
         let facts = [
             applied(1, 2, 2, vec![]),
-            said(2, 2, true),
+            answered(2, 2, true),
             applied(1, 3, 3, vec![]),
-            said(2, 3, false),
+            answered(2, 3, false),
             // Index 9 isn't applied yet, but an entry of a later term is, so the write can no longer commit.
-            said(2, 9, false),
+            answered(2, 9, false),
         ];
         assert_eq!(verdict(&facts), Ok(()));
     }
 
     #[test]
     fn lies_are_bad() {
-        assert!(verdict(&[said(2, 2, true)]).is_err());
-        assert!(verdict(&[applied(1, 2, 3, vec![]), said(2, 2, true)]).is_err());
-        assert!(verdict(&[applied(1, 2, 2, vec![]), said(2, 2, false)]).is_err());
-        assert!(verdict(&[applied(1, 2, 2, vec![]), said(2, 3, false)]).is_err());
-        let later = [applied(1, 2, 3, vec![]), said(2, 9, false), applied(2, 9, 2, vec![])];
+        assert!(verdict(&[answered(2, 2, true)]).is_err());
+        assert!(verdict(&[applied(1, 2, 3, vec![]), answered(2, 2, true)]).is_err());
+        assert!(verdict(&[applied(1, 2, 2, vec![]), answered(2, 2, false)]).is_err());
+        assert!(verdict(&[applied(1, 2, 2, vec![]), answered(2, 3, false)]).is_err());
+        let later = [applied(1, 2, 3, vec![]), answered(2, 9, false), applied(2, 9, 2, vec![])];
         assert!(verdict(&later).is_err());
     }
 }

@@ -143,11 +143,11 @@ mod tests {
     use kv_core::{command::Previous, shard_map::Split, types::Term};
 
     use super::*;
-    use crate::invariants::facts::testing::{applied, judge};
+    use crate::invariants::facts::testing::{applied, check_facts};
 
     fn verdict(facts: &[Fact], history: &str) -> Result<(), Violation> {
         let mut property = ExactlyOnce::default();
-        judge(facts, |at, fact| property.check(at, fact))?;
+        check_facts(facts, |at, fact| property.check(at, fact))?;
         property.finish(&history.parse().unwrap())
     }
 

@@ -143,11 +143,11 @@ fn violation(what: String, at: Moment) -> Violation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::facts::testing::{self, judge, place};
+    use crate::invariants::facts::testing::{self, check_facts, place};
 
     fn verdict(facts: &[Fact], history: &str) -> Result<(), Violation> {
         let mut property = NothingReadVanishes::default();
-        judge(facts, |at, fact| property.check(at, fact))?;
+        check_facts(facts, |at, fact| property.check(at, fact))?;
         property.finish(&history.parse().unwrap(), |_| ShardId(1))
     }
 

@@ -46,7 +46,7 @@ impl PermissionChecker {
     /// # Errors
     /// Fails if the node already confirmed a newer version, or if another node has a different table with the same
     /// version.
-    pub fn decides_by(&mut self, node: usize, users: Option<&Arc<Users>>) -> Result<(), String> {
+    pub fn record_enforced(&mut self, node: usize, users: Option<&Arc<Users>>) -> Result<(), String> {
         let version = users.map_or(0, |users| users.version());
         let confirmed = self.version_of(node);
         if version < confirmed {
@@ -84,11 +84,11 @@ mod tests {
         };
         let mut judge = PermissionChecker::default();
         let first = with(&Users::default(), "a");
-        judge.decides_by(0, Some(&with(&first, "b"))).unwrap();
+        judge.record_enforced(0, Some(&with(&first, "b"))).unwrap();
         judge.confirmed(0, 2);
-        judge.decides_by(1, Some(&first)).unwrap();
-        judge.decides_by(0, Some(&first)).unwrap_err();
-        judge.decides_by(0, None).unwrap_err();
-        judge.decides_by(1, Some(&with(&first, "c"))).unwrap_err();
+        judge.record_enforced(1, Some(&first)).unwrap();
+        judge.record_enforced(0, Some(&first)).unwrap_err();
+        judge.record_enforced(0, None).unwrap_err();
+        judge.record_enforced(1, Some(&with(&first, "c"))).unwrap_err();
     }
 }

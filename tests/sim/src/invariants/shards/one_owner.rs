@@ -54,12 +54,12 @@ mod tests {
     use super::*;
     use crate::invariants::facts::{
         ReplicaLocation, ReplicaView,
-        testing::{judge, place},
+        testing::{check_facts, place},
     };
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
         let mut property = OneOwner::default();
-        judge(facts, |at, fact| property.check(at, fact))
+        check_facts(facts, |at, fact| property.check(at, fact))
     }
 
     fn holds(shard: u64, epoch: u64, first: u64, last: u64) -> Fact {

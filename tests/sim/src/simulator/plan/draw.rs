@@ -90,7 +90,7 @@ impl Plan {
             settings: draw_session_bounds(seed, settings),
         };
 
-        let has_faults = plan.faults.happen();
+        let has_faults = plan.faults.any_enabled();
         plan.divergences = Divergences::draw(seed, replication.min(nodes), has_faults);
         plan.draw_losses();
         plan.draw_stale_leaders();

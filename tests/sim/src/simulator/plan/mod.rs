@@ -304,7 +304,7 @@ impl FaultSelection {
 impl Faults {
     /// Returns whether any kind of fault has a nonzero rate.
     #[must_use]
-    pub fn happen(&self) -> bool {
+    pub fn any_enabled(&self) -> bool {
         self.kinds().iter().any(|(_, often)| *often > 0.0)
     }
 

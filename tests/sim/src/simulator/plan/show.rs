@@ -196,7 +196,7 @@ impl Plan {
         if members.users > 0.0 {
             writeln!(f, "  users: {:.0} changes a minute", members.users)?;
         }
-        if members.change() {
+        if members.has_changes() {
             writeln!(
                 f,
                 "  members: {} machines join, {} shards are split on request and up to {} without, {:.1} moves a minute, {:.1} nodes drained, removed or taken back",

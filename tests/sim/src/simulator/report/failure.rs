@@ -115,7 +115,7 @@ const PROMISES: &[(&str, &str)] = &[
 
 /// Returns a one-sentence description of the guarantee that the named property checks.
 #[must_use]
-pub fn promise(property: &str) -> &'static str {
+pub fn guarantee(property: &str) -> &'static str {
     let known = PROMISES.iter().find(|(name, _)| *name == property);
     known.map_or(
         "A property that the checkers judge; its file in tests/sim/src/invariants says which.",
@@ -128,7 +128,7 @@ pub fn promise(property: &str) -> &'static str {
 #[must_use]
 pub fn explain(report: &Report, history: &History) -> String {
     let Some(violation) = &report.failure else { return "nothing failed".to_owned() };
-    let mut out = format!("broken promise: {}\n{violation}\n", promise(violation.property));
+    let mut out = format!("broken promise: {}\n{violation}\n", guarantee(violation.property));
     let operations = relevant_operations(violation, history);
     if !operations.is_empty() {
         out += "what clients saw of it, or last before it:\n";

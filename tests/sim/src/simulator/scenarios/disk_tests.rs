@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-fn calm(sim_secs: u64) -> Plan {
+fn fault_free_plan(sim_secs: u64) -> Plan {
     let mut plan = Plan::draw(3, Options { sim_secs: Some(sim_secs), light: true });
     plan.workload.operations_per_second = 40;
     plan
@@ -45,7 +45,7 @@ fn end(world: World) {
 #[test]
 #[ignore = "slow"]
 fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
-    let mut world = World::new(calm(60), Trace::new(None));
+    let mut world = World::new(fault_free_plan(60), Trace::new(None));
     world.run_until(5_000_000);
     assert!(leads_any(&world, 0), "it owns a shard");
     world.machines[0].stalled_until = 30_000_000;
@@ -65,7 +65,7 @@ fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
 #[test]
 #[ignore = "slow"]
 fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_afterwards() {
-    let mut plan = calm(60);
+    let mut plan = fault_free_plan(60);
     plan.nodes = 1;
     plan.replication = 1;
     plan.shards = 2;
@@ -106,7 +106,7 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
 
 /// Runs a short simulation, and returns one node's disk, its WAL settings and the recovered WAL contents.
 fn log() -> (SimDisk, LogSettings, Recovered) {
-    let mut plan = calm(4);
+    let mut plan = fault_free_plan(4);
     plan.segment_bytes = 64 * 1024;
     plan.settings.block_bytes_max = 8 * 1024;
     let settings = plan.log_settings();

@@ -72,12 +72,12 @@ pub fn run(seed: u64, mut trace: Trace) -> ScenarioOutcome {
 
 /// Puts and then deletes each key, checking that every change wakes exactly the watches whose range contains the key.
 fn events(run: &mut Run) -> RoundResult {
-    let node = run.draw_past();
+    let node = run.simulate_earlier_activity();
     let mut keys = KEYS.map(key);
 
     for action in [Action::Put(Value::default()), Action::Delete] {
         let mut watches: Vec<_> = keys.iter().map(|key| run.watch_around(node, key)).collect();
-        run.draw_interlude();
+        run.simulate_activity_while_waiting();
 
         run.rng.shuffle(&mut keys);
         for key in &keys {
@@ -96,7 +96,7 @@ fn events(run: &mut Run) -> RoundResult {
 }
 
 fn durability(run: &mut Run) -> RoundResult {
-    let node = run.draw_past();
+    let node = run.simulate_earlier_activity();
 
     run.hold_some();
     let put = run.ask(run.leader(), write(&key("a"), Action::Put(Value::default()), Durability::Async));
@@ -110,7 +110,7 @@ fn durability(run: &mut Run) -> RoundResult {
 }
 
 fn bounded_read(run: &mut Run) -> RoundResult {
-    let node = run.draw_past();
+    let node = run.simulate_earlier_activity();
     run.release_in_turn();
     // After this tick, every earlier leadership confirmation is too old for the read.
     run.tick(1);
@@ -130,7 +130,7 @@ fn messages(run: &mut Run) -> RoundResult {
     let head = Head { groups: vec![group.clone()], ..Head::default() };
     let head = Value::new(head.encode()).expect("the head is short");
     run.call_with_delays(write(partition.head(), Action::Put(head), Durability::Sync))?;
-    run.draw_past();
+    run.simulate_earlier_activity();
 
     let wait = |awaited, last_hash| {
         let wait =
@@ -188,7 +188,7 @@ impl Run {
     }
 
     /// Simulates random activity before a caller arrives, and returns the node that the caller will contact.
-    fn draw_past(&mut self) -> NodeId {
+    fn simulate_earlier_activity(&mut self) -> NodeId {
         let node = self.draw_node();
         let ticks = if self.rng.bool() { IDLE_TICKS } else { self.rng.u64(..IDLE_TICKS) };
         self.tick(ticks);
@@ -206,7 +206,7 @@ impl Run {
     }
 
     /// Simulates random activity while the watches wait: possibly some ticks, and possibly a leadership transfer.
-    fn draw_interlude(&mut self) {
+    fn simulate_activity_while_waiting(&mut self) {
         self.release_in_turn();
         if self.rng.u32(..3) == 0 {
             let ticks = self.rng.u64(..IDLE_TICKS);

@@ -349,8 +349,8 @@ impl World {
             reader.entries(store, shard, |found| entries.push((found.key, found.entry))).map_err(unreadable)?;
         }
         let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
-        topics::judge_backup(&genuine)?;
-        self.data.backups.judge(self.data.spread.versions(), backup.began, entries.clone())?;
+        topics::check_backup(&genuine)?;
+        self.data.backups.check(self.data.spread.versions(), backup.began, entries.clone())?;
         let contents = self.check_marks(backup, &entries.into_iter().collect())?;
 
         self.check_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;
@@ -368,7 +368,7 @@ impl World {
 
         let first_byte = later.keys().last().map(|key| key.as_bytes().slice(..1));
         for prefix in first_byte.into_iter().chain([Bytes::new()]) {
-            undo::judge(earlier, later, &prefix, &self.backups.store.compare(&pairs, &prefix)?)?;
+            undo::check_differences(earlier, later, &prefix, &self.backups.store.compare(&pairs, &prefix)?)?;
         }
         Ok(())
     }

@@ -103,7 +103,7 @@ fn run_until_written(bench: &mut Bench, values: u64) {
 #[test]
 fn deletes_confirmed_during_a_failing_compaction_trigger_a_retry_within_a_second() {
     let history = values_and_deletes(100, &[0..80, 80..97]);
-    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_step_records_max(1));
     bench.write(&history, [1]);
     for number in [2, 3] {
         bench.submit_write(&history, number);
@@ -143,7 +143,7 @@ fn a_compaction_without_space_is_retried_as_soon_as_the_disk_has_more() {
 #[test]
 fn a_compaction_is_retried_when_another_program_frees_space() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
-    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_step_records_max(1));
     bench.write(&history, 1..=2);
     bench.submit_write(&history, 3);
     bench.run();
@@ -163,7 +163,7 @@ fn a_compaction_is_retried_when_another_program_frees_space() {
 #[test]
 fn free_space_behind_a_quota_brings_no_retry() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
-    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_step_records_max(1));
     bench.write(&history, 1..=2);
     bench.submit_write(&history, 3);
     bench.run();
@@ -208,7 +208,7 @@ fn without_compression_compaction_headroom_is_the_size_of_the_records() {
 #[test]
 fn a_running_compaction_needs_no_headroom_for_what_it_has_written() {
     let history = history(vec![(RAW, noise(0..400, 8 * 1024)), (RAW, deletes(100..400))]);
-    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_step_records_max(1));
     bench.write(&history, [1]);
     bench.submit_write(&history, 2);
     bench.run();

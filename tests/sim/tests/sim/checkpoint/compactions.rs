@@ -101,7 +101,7 @@ fn no_chain_fills_while_many_shards_grow_as_fast_as_their_checkpoints_allow() {
     let new_keys = |number| (number * KEYS..(number + 1) * KEYS).map(|key| (key, Some(10))).collect();
     let history = History::of(&(0..CHECKPOINTS).map(new_keys).collect::<Vec<_>>());
     let mut bench = Bench::new();
-    bench.worker = bench.worker.with_slices_of(2);
+    bench.worker = bench.worker.with_step_records_max(2);
     for replica in (1..=4).map(ReplicaId) {
         let initial = Some(history.initial());
         bench.worker.submit(CheckpointJob::Load {

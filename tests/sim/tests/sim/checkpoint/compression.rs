@@ -206,7 +206,7 @@ fn the_same_records_give_the_same_files_in_steps_of_any_size() {
     for (history, last) in [(mixed_history(), 3), (history_across_level_raise(20), COMPACTION_WIDTH + 1)] {
         let contents = |records_max: usize| {
             let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| {
-                worker.with_compression(SMALL_BLOCK_BYTES).with_slices_of(records_max)
+                worker.with_compression(SMALL_BLOCK_BYTES).with_step_records_max(records_max)
             });
             bench.write(&history, 1..=last);
             Vec::from_iter(bench.checkpoint_files().iter().map(|path| bench.disk.content(path)))

@@ -156,7 +156,7 @@ fn a_replica_that_has_caught_up_checks_the_files_that_it_keeps() {
 fn a_verification_goes_on_in_parts_while_the_replica_writes_checkpoints() {
     let mut round = Round::second(Bench::new());
     assert!(send(&mut round.sender, &mut round.receiver, &round.second, |_, _| {}).is_ok());
-    round.receiver.worker = round.receiver.worker.with_slices_of(1);
+    round.receiver.worker = round.receiver.worker.with_step_records_max(1);
     for part in 0.. {
         round.receiver.worker.submit(CheckpointJob::Verify {
             replica: REPLICA,

@@ -212,7 +212,7 @@ impl World {
     }
 
     /// Returns the total number of faults recorded so far.
-    pub(crate) fn faults_made(&self) -> u64 {
+    pub(crate) fn faults_recorded(&self) -> u64 {
         self.faults.borrow().values().sum()
     }
 

@@ -89,7 +89,7 @@ pub(crate) fn handle_unexpected_exits(world: &World) {
 
 fn progress(world: &World) {
     let seconds = world.recorder.micros() / 1_000_000;
-    let faults = world.faults_made();
+    let faults = world.faults_recorded();
     let violations = world.outcome.borrow().count(Kind::Violation);
     eprintln!("chaos: {seconds:>5} s, {faults} faults, {violations} violations");
 }

@@ -28,11 +28,11 @@ impl Machines {
     }
 
     /// Bootstraps a three-node cluster and writes one key to it. `line` returns the server command for each machine.
-    async fn founded(line: fn(&Self, usize) -> String) -> Self {
+    async fn bootstrap(line: fn(&Self, usize) -> String) -> Self {
         let mut machines = Self::new();
         (0..3).for_each(|machine| machines.start(machine, &line(&machines, machine)));
-        machines.says("kv put key kept -o table", "OK").await;
-        machines.is_whole().await;
+        machines.until_output("kv put key kept -o table", "OK").await;
+        machines.wait_until_healthy().await;
         machines
     }
 
@@ -100,7 +100,7 @@ impl Machines {
     }
 
     /// Reruns a command until its output contains `words`, and returns the stdout and stderr of that run.
-    async fn says(&self, line: &str, words: &str) -> String {
+    async fn until_output(&self, line: &str, words: &str) -> String {
         let look = async || {
             let ran = self.command(line).output().unwrap();
             let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
@@ -118,11 +118,11 @@ impl Machines {
     }
 
     /// Waits until every machine serves the test key and the cluster can tolerate one node failure.
-    async fn is_whole(&self) {
+    async fn wait_until_healthy(&self) {
         for machine in 0..3 {
-            self.says(&format!("kv get key --endpoints {}", self.client(machine)), "kept").await;
+            self.until_output(&format!("kv get key --endpoints {}", self.client(machine)), "kept").await;
         }
-        self.says("kv status --settled --wait 30s -o table", "can lose now: 1 node").await;
+        self.until_output("kv status --settled --wait 30s -o table", "can lose now: 1 node").await;
     }
 }
 
@@ -142,28 +142,29 @@ async fn advice_leads_from_no_flag_to_three_nodes_and_through_the_loss_of_the_on
     let message = machines.exits_with(0, "no cluster").await;
     let first = format!("kv-server serve {}", quoted(&message, "--peers"));
     machines.start(0, &first);
-    machines.says("kv put key kept -o table", "OK").await;
+    machines.until_output("kv put key kept -o table", "OK").await;
 
     for (machine, adviser) in [(1, "kv status -o table"), (2, "kv doctor -o table")] {
-        let advice = machines.says(adviser, "kv-server serve").await;
+        let advice = machines.until_output(adviser, "kv-server serve").await;
         machines.start(machine, quoted(&advice, "kv-server serve --peers"));
     }
-    machines.is_whole().await;
+    machines.wait_until_healthy().await;
 
-    let status: serde_json::Value = serde_json::from_str(&machines.says("kv status -o json", "cluster").await).unwrap();
+    let status: serde_json::Value =
+        serde_json::from_str(&machines.until_output("kv status -o json", "cluster").await).unwrap();
     let first = format!("{first} --cluster-id {}", status["cluster"].as_str().unwrap());
     machines.wipe(0);
     machines.start(0, &first);
-    machines.says("kv status", "on a new directory, with only another member in --peers").await;
+    machines.until_output("kv status", "on a new directory, with only another member in --peers").await;
     machines.wipe(0);
     machines.start(0, &first.replace("--peers HOST:PORT", &format!("--peers {}", machines.peer(1))));
-    machines.is_whole().await;
+    machines.wait_until_healthy().await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_damaged_and_a_removed_node_come_back_with_their_peers() {
-    let mut machines = Machines::founded(Machines::with_peers).await;
+    let mut machines = Machines::bootstrap(Machines::with_peers).await;
     let line = machines.with_peers(2);
 
     machines.processes[2] = None;
@@ -172,45 +173,45 @@ async fn a_damaged_and_a_removed_node_come_back_with_their_peers() {
     machines.exits_with(2, "With --peers, start it as before on an empty data directory").await;
     machines.wipe(2);
     machines.start(2, &line);
-    machines.is_whole().await;
+    machines.wait_until_healthy().await;
 
-    machines.says("kv node remove 2 --yes -o table", "removed").await;
+    machines.until_output("kv node remove 2 --yes -o table", "removed").await;
     machines.exits_with(1, "on an empty data directory: with --peers as before").await;
     machines.wipe(1);
     machines.start(1, &line);
-    machines.is_whole().await;
+    machines.wait_until_healthy().await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn lost_nodes_with_ids_are_replaced_as_the_node_and_the_status_say() {
-    let mut machines = Machines::founded(Machines::with_ids).await;
+    let mut machines = Machines::bootstrap(Machines::with_ids).await;
     machines.wipe(2);
     machines.start(2, &machines.with_ids(2));
     let advice = machines.exits_with(2, "wiped or replaced").await;
-    machines.says(&format!("{} -o table", quoted(&advice, "kv node remove")), "removed").await;
+    machines.until_output(&format!("{} -o table", quoted(&advice, "kv node remove")), "removed").await;
     machines.wipe(2);
     machines.start(2, &format!("kv-server serve {}", quoted(&advice, "--join")));
-    machines.is_whole().await;
+    machines.wait_until_healthy().await;
 
     // The next lost node is replaced by a machine with different addresses.
     machines.wipe(1);
-    let advice = machines.says("kv status -o table", "node 2 is silent").await;
+    let advice = machines.until_output("kv status -o table", "node 2 is silent").await;
     [machines.ports[1], machines.ports[4]] = free_ports().unwrap();
     machines.start(1, quoted(&advice, "kv-server serve --peers"));
-    machines.says(&format!("{} -o table", quoted(&advice, "kv node remove 2")), "removed").await;
-    machines.is_whole().await;
+    machines.until_output(&format!("{} -o table", quoted(&advice, "kv node remove 2")), "removed").await;
+    machines.wait_until_healthy().await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
-    let mut machines = Machines::founded(Machines::with_peers).await;
+    let mut machines = Machines::bootstrap(Machines::with_peers).await;
     let line = machines.with_peers(0);
     machines.processes = Default::default();
 
-    let report = machines.says("kv-server recover data/1", "--apply").await;
-    let advice = machines.says(quoted(&report, "kv-server recover data/1"), "The cluster continues").await;
+    let report = machines.until_output("kv-server recover data/1", "--apply").await;
+    let advice = machines.until_output(quoted(&report, "kv-server recover data/1"), "The cluster continues").await;
     machines.start(0, &line);
     machines.wipe(1);
     machines.start(1, quoted(&advice, "kv-server serve --peers"));
@@ -219,7 +220,7 @@ async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
     machines.exits_with(2, "on an empty data directory: with --peers as before").await;
     machines.wipe(2);
     machines.start(2, &line);
-    machines.is_whole().await;
+    machines.wait_until_healthy().await;
 }
 
 #[tokio::test]
@@ -234,13 +235,13 @@ async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_hel
     (1..3).for_each(|machine| machines.start(machine, &machines.with_ids(machine)));
 
     let cause = "resolves to the loopback address 127.0.1.1";
-    machines.says("kv doctor --timeout 500ms", cause).await;
-    let advice = machines.says("kv status --timeout 500ms", cause).await;
+    machines.until_output("kv doctor --timeout 500ms", cause).await;
+    let advice = machines.until_output("kv status --timeout 500ms", cause).await;
 
     // Tests must not expose ports to other machines.
     let flag = quoted(&advice, "--peer-listen").replace("0.0.0.0", "127.0.0.1");
     machines.start(0, &format!("{line} {flag}"));
-    machines.says("kv put key kept -o table", "OK").await;
+    machines.until_output("kv put key kept -o table", "OK").await;
 }
 
 #[tokio::test]
@@ -251,7 +252,7 @@ async fn a_founder_or_joiner_that_waits_for_a_name_mentions_loopback() {
     let name = format!("127.1:{}", machines.ports[1]);
     for peers in [format!("{},{name}", machines.peer(0)), name] {
         machines.start(0, &format!("kv-server serve --peers {peers} --peer HOST:PORT --data DIR"));
-        machines.says("kv status --timeout 500ms", "maps a node's name to 127.0.1.1").await;
+        machines.until_output("kv status --timeout 500ms", "maps a node's name to 127.0.1.1").await;
         machines.wipe(0);
     }
 }

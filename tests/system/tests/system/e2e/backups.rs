@@ -27,7 +27,7 @@ async fn store() -> (tempfile::TempDir, Store) {
 
 /// Starts a TCP proxy that forwards each connection to the node currently at index `at` of `behind`. Returns the
 /// proxy's address, which stays the same when the node is replaced.
-async fn host(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
+async fn start_proxy(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -47,7 +47,7 @@ async fn host(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
 async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
     let (_directory, store) = store().await;
     let behind = watch::Sender::new(Vec::new());
-    let mut hosts = join_all((0..3).map(|at| host(at, behind.subscribe()))).await.into_iter();
+    let mut hosts = join_all((0..3).map(|at| start_proxy(at, behind.subscribe()))).await.into_iter();
     let take_the_hosts =
         |cluster: &TestCluster| behind.send_replace((1..=3).map(|node| address(cluster, node)).collect());
     let lost = TestCluster::start_with(3, None, |config| {

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, client, cluster, whole},
+    support::{PATIENCE, address, client, cluster, wait_until_healthy},
 };
 
 /// The connection preface that every HTTP/2 client sends first.
@@ -73,7 +73,7 @@ fn garbage() -> Vec<Vec<u8>> {
 async fn garbage_on_all_ports() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     client.put("witness", "unharmed").await.unwrap();
     let addresses = cluster.addresses(1).unwrap();
     for port in [addresses.client, addresses.peer, addresses.http.unwrap()] {
@@ -85,14 +85,14 @@ async fn garbage_on_all_ports() {
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
     let mut unary = raw::unary(&address(&cluster, 1)).await;
     unary.put(raw::put("after", "works")).await.unwrap();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
 }
 
 #[tokio::test]
 async fn frames_that_hold_no_message_of_ours() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     client.put("witness", "unharmed").await.unwrap();
     let addresses = cluster.addresses(1).unwrap();
     let clients = addresses.client.to_string();
@@ -128,5 +128,5 @@ async fn frames_that_hold_no_message_of_ours() {
     assert_eq!(cluster.server(1).unwrap().ending(), None);
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
     client.put("after", "works").deadline(Duration::from_secs(30)).await.unwrap();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
 }

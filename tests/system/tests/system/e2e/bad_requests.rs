@@ -10,22 +10,22 @@ use tonic::Code;
 
 use crate::e2e::{
     raw::{self, Stream, detail},
-    support::{address, client, cluster, until, whole},
+    support::{address, client, cluster, until, wait_until_healthy},
 };
 
 /// Starts a three-node cluster with a canary key, `witness`, that must be unchanged at the end of the test.
-async fn with_a_witness() -> (TestCluster, Client) {
-    give_a_witness(cluster(3).await).await
+async fn cluster_with_canary() -> (TestCluster, Client) {
+    add_canary(cluster(3).await).await
 }
 
-async fn give_a_witness(cluster: TestCluster) -> (TestCluster, Client) {
+async fn add_canary(cluster: TestCluster) -> (TestCluster, Client) {
     let client = client(&cluster).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     client.put("witness", "unharmed").await.unwrap();
     (cluster, client)
 }
 
-async fn is_unharmed(cluster: &TestCluster, client: &Client) {
+async fn assert_unharmed(cluster: &TestCluster, client: &Client) {
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
     client.put("after", "works").await.unwrap();
     for node in cluster.nodes() {
@@ -34,7 +34,7 @@ async fn is_unharmed(cluster: &TestCluster, client: &Client) {
 }
 
 /// Returns the shard map entry of the shard that owns `key`, and the client address of its leader.
-async fn led(cluster: &TestCluster, client: &Client, key: &str) -> (v1::ShardRow, String) {
+async fn shard_and_leader_address(cluster: &TestCluster, client: &Client, key: &str) -> (v1::ShardRow, String) {
     let map = raw::topology(&address(cluster, 1)).await.map.unwrap();
     let position = kv_core::ring::position(key.as_bytes()).0;
     let holds = |row: &&v1::ShardRow| row.arc.as_ref().is_some_and(|arc| (arc.first..=arc.last).contains(&position));
@@ -46,7 +46,7 @@ async fn led(cluster: &TestCluster, client: &Client, key: &str) -> (v1::ShardRow
 
 #[tokio::test]
 async fn keys_and_values_out_of_bounds() {
-    let (cluster, client) = with_a_witness().await;
+    let (cluster, client) = cluster_with_canary().await;
     let long_key = vec![b'k'; kv_client::KEY_BYTES_MAX + 1];
     let long_value = vec![b'v'; kv_client::VALUE_BYTES_MAX + 1];
 
@@ -87,28 +87,28 @@ async fn keys_and_values_out_of_bounds() {
     }
 
     assert_eq!(client.get("x").await.unwrap(), None);
-    is_unharmed(&cluster, &client).await;
+    assert_unharmed(&cluster, &client).await;
 }
 
 #[tokio::test]
 async fn shards_epochs_and_options_that_can_not_be() {
     // Use the first cluster level. At later levels, only the key determines the shard, so an epoch is never stale.
     let cluster = TestCluster::start_with(3, None, |config| config.settings.level = Level::FIRST);
-    let (cluster, client) = give_a_witness(cluster.await.unwrap()).await;
-    let (row, leader) = led(&cluster, &client, "witness").await;
+    let (cluster, client) = add_canary(cluster.await.unwrap()).await;
+    let (row, leader) = shard_and_leader_address(&cluster, &client, "witness").await;
     let mut stream = Stream::to(&leader).await;
     let overwrite = raw::put("witness", "overwritten");
 
-    let refused = stream.refused(999, 1, Operation::Put(overwrite.clone())).await;
+    let refused = stream.expect_refusal(999, 1, Operation::Put(overwrite.clone())).await;
     assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::Invalid, WireOutcome::NotApplied));
     assert!(refused.message.contains("no shard 999"), "{refused:?}");
 
-    let refused = stream.refused(row.shard, row.epoch + 1, Operation::Put(overwrite.clone())).await;
+    let refused = stream.expect_refusal(row.shard, row.epoch + 1, Operation::Put(overwrite.clone())).await;
     assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::StaleEpoch, WireOutcome::NotApplied));
     assert_eq!(refused.row.unwrap().epoch, row.epoch, "it carries the right row");
 
     let other = row.shard % 12 + 1;
-    let refused = stream.refused(other, 0, Operation::Put(overwrite.clone())).await;
+    let refused = stream.expect_refusal(other, 0, Operation::Put(overwrite.clone())).await;
     assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::NotOwner, WireOutcome::NotApplied));
 
     let conditional = v1::PutRequest {
@@ -118,7 +118,7 @@ async fn shards_epochs_and_options_that_can_not_be() {
     };
     let returning = v1::PutRequest { return_previous: true, durability: Durability::Async.into(), ..overwrite.clone() };
     for request in [conditional, returning] {
-        let refused = stream.refused(row.shard, row.epoch, Operation::Put(request.clone())).await;
+        let refused = stream.expect_refusal(row.shard, row.epoch, Operation::Put(request.clone())).await;
         assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::Invalid, WireOutcome::NotApplied));
         assert!(refused.message.contains("async"), "{refused:?}");
         let status = raw::unary(&leader).await.put(request).await.unwrap_err();
@@ -127,14 +127,14 @@ async fn shards_epochs_and_options_that_can_not_be() {
 
     let stamp = v1::SessionStamp { session: 1 << 60, sequence: 1, floor: 1 };
     let unknown_session = v1::PutRequest { session: Some(stamp), ..overwrite };
-    let refused = stream.refused(row.shard, row.epoch, Operation::Put(unknown_session)).await;
+    let refused = stream.expect_refusal(row.shard, row.epoch, Operation::Put(unknown_session)).await;
     assert_eq!((refused.kind(), refused.outcome()), (v1::ErrorKind::SessionExpired, WireOutcome::NotApplied));
-    is_unharmed(&cluster, &client).await;
+    assert_unharmed(&cluster, &client).await;
 }
 
 #[tokio::test]
 async fn a_cluster_that_is_not_ours() {
-    let (cluster, client) = with_a_witness().await;
+    let (cluster, client) = cluster_with_canary().await;
     let at = address(&cluster, 1);
     let ours = Stream::to(&at).await.welcome.cluster;
     assert_eq!(ours, raw::topology(&at).await.cluster);
@@ -157,16 +157,16 @@ async fn a_cluster_that_is_not_ours() {
     request.metadata_mut().insert(kv_proto::CLUSTER, "0".repeat(32).parse().unwrap());
     let status = raw::unary(&at).await.put(request).await.unwrap_err();
     assert_eq!(detail(&status).kind(), v1::ErrorKind::WrongCluster);
-    is_unharmed(&cluster, &client).await;
+    assert_unharmed(&cluster, &client).await;
 }
 
 #[tokio::test]
 async fn a_client_with_addresses_of_two_clusters() {
-    let (one, client) = with_a_witness().await;
+    let (one, client) = cluster_with_canary().await;
     let other = cluster(1).await;
     let error = Client::builder().endpoints([address(&one, 1), address(&other, 1)]).connect().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WrongCluster, "{error}");
-    is_unharmed(&one, &client).await;
+    assert_unharmed(&one, &client).await;
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use kv_judge::{
 use kv_server::testing::{Nemesis, TestCluster};
 use kv_tests::workloads::{Load, LoadConfig, Workload};
 
-use crate::e2e::support::{client_of, cluster, whole};
+use crate::e2e::support::{client_of, cluster, wait_until_healthy};
 
 /// Maximum duration of an injected fault, chosen so that some faults are shorter than an election and some are longer.
 /// The test doesn't wait for nodes to detect a fault.
@@ -47,7 +47,7 @@ async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
     assert!(cluster.nodes().all(|node| cluster.server(node).is_some()), "a node was left dead");
 
     load.stop().await.unwrap();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     let (keys, unread) = load.final_reads(client).await;
     assert!(keys > 0);
     assert!(unread.is_empty(), "{unread:?}");

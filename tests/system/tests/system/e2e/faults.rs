@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use kv_client::{Client, ErrorKind, NodeId, Outcome, ShardStatus};
 
-use crate::e2e::support::{address, assert_keys, client, client_of, cluster, keys, put_keys, until, whole};
+use crate::e2e::support::{
+    address, assert_keys, client, client_of, cluster, keys, put_keys, until, wait_until_healthy,
+};
 
 /// Asserts that every one of `keys` has the given value.
 async fn assert_values(client: &Client, keys: impl Iterator<Item = String>, value: &str) {
@@ -53,7 +55,7 @@ async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
         assert_values(&client, keys(20), &format!("without {round}")).await;
 
         cluster.restart(round).unwrap();
-        whole(&cluster, &client).await;
+        wait_until_healthy(&cluster, &client).await;
         assert_values(&client, keys(20), &format!("without {round}")).await;
     }
 }
@@ -70,7 +72,7 @@ async fn all_nodes_may_be_killed_at_once() {
         cluster.restart(node).unwrap();
     }
     assert_keys(&client, 40).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
 }
 
 #[tokio::test]
@@ -99,7 +101,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     }
 
     cluster.heal();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     assert_values(&client, keys(20), "during").await;
     assert_values(&client, keys(30).skip(20), "before").await;
 

@@ -43,7 +43,7 @@ async fn leader(admin: &Admin) -> NodeId {
 
 /// Requests a leadership transfer repeatedly until node `to` is the leader. A request that races with an election may
 /// have no effect.
-async fn hand_over(admin: &Admin, to: NodeId) {
+async fn transfer_leadership(admin: &Admin, to: NodeId) {
     until(async || {
         let requested = admin.transfer_leadership(SHARD, to).await;
         let leads = leader(admin).await;
@@ -97,7 +97,7 @@ async fn hand_overs_fail_no_put_that_has_no_session() {
             until(async || puts.get() >= before + WRITERS).await;
 
             let next = NodeId(1 + leader(&admin).await.0 % 3);
-            hand_over(&admin, next).await;
+            transfer_leadership(&admin, next).await;
         }
         is_done.set(true);
     };
@@ -128,7 +128,7 @@ async fn a_paused_leader_stops_no_put_of_a_client() {
         client.put(&key, "later").await.unwrap();
     }
     faults.resume();
-    hand_over(&client.admin(), paused).await;
+    transfer_leadership(&client.admin(), paused).await;
     for entry in client.get_many(keys(20)).await {
         assert_eq!(entry.unwrap().unwrap().value, "later");
     }

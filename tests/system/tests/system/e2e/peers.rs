@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, client, cluster, keys, until, whole},
+    support::{PATIENCE, address, client, cluster, keys, until, wait_until_healthy},
 };
 
 /// Builds the handshake message that node 2 would send to node 1.
@@ -65,7 +65,7 @@ async fn exchange_frames(address: SocketAddr, mut envelopes: mpsc::Receiver<Enve
 }
 
 /// Performs the peer handshake with node 1. Returns the node's response and a sender for subsequent messages.
-async fn greet(cluster: &TestCluster, by: Transport, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
+async fn handshake(cluster: &TestCluster, by: Transport, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
     let (outgoing, requests) = mpsc::channel(16);
     outgoing.send(Envelope { content: Some(Content::Hello(hello)) }).await.unwrap();
     if by == Transport::Frames {
@@ -84,13 +84,13 @@ async fn greet(cluster: &TestCluster, by: Transport, hello: PeerHello) -> (Conte
 #[tokio::test]
 #[ignore = "slow"]
 async fn callers_that_are_no_peers_are_told_why() {
-    tokio::join!(are_told_why(Transport::Grpc), are_told_why(Transport::Frames));
+    tokio::join!(assert_non_peers_rejected(Transport::Grpc), assert_non_peers_rejected(Transport::Frames));
 }
 
-async fn are_told_why(by: Transport) {
+async fn assert_non_peers_rejected(by: Transport) {
     let cluster = cluster(3).await;
     let right = hello(&cluster).await;
-    let (welcome, _) = greet(&cluster, by, right.clone()).await;
+    let (welcome, _) = handshake(&cluster, by, right.clone()).await;
     assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
     for (hello, expected) in [
         (PeerHello { protocol: 99, ..right.clone() }, RefusalReason::Protocol),
@@ -103,25 +103,25 @@ async fn are_told_why(by: Transport) {
         // A peer from a disaster recovery that this node doesn't know about is rejected temporarily.
         (PeerHello { life: 1, life_run: 9, ..right.clone() }, RefusalReason::Protocol),
     ] {
-        let (answer, _) = greet(&cluster, by, hello.clone()).await;
+        let (answer, _) = handshake(&cluster, by, hello.clone()).await;
         let Content::Refusal(refusal) = answer else { panic!("{hello:?} was answered {answer:?}") };
         assert_eq!(refusal.reason(), expected, "{}", refusal.message);
         assert!(!refusal.message.is_empty());
         let http = cluster.addresses(1).unwrap().http.unwrap();
-        assert!(raw::counted(http, "kv_peers_refused_total", expected.as_str_name()).await > 0, "{expected:?}");
+        assert!(raw::counter_value(http, "kv_peers_refused_total", expected.as_str_name()).await > 0, "{expected:?}");
     }
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn what_no_peer_would_say_is_not_believed() {
-    tokio::join!(is_not_believed(Transport::Grpc), is_not_believed(Transport::Frames));
+    tokio::join!(assert_bogus_messages_harmless(Transport::Grpc), assert_bogus_messages_harmless(Transport::Frames));
 }
 
-async fn is_not_believed(by: Transport) {
+async fn assert_bogus_messages_harmless(by: Transport) {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     for key in keys(20) {
         client.put(&key, "unharmed").await.unwrap();
     }
@@ -137,7 +137,7 @@ async fn is_not_believed(by: Transport) {
         (is_raised && has_addresses && shares[2] - shares[0] <= 1).then_some(map)
     })
     .await;
-    let (welcome, outgoing) = greet(&cluster, by, hello(&cluster).await).await;
+    let (welcome, outgoing) = handshake(&cluster, by, hello(&cluster).await).await;
     assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
     for row in &map.shards {
         let replica_of = |node| row.replicas.iter().find(|place| place.node == node).unwrap().replica;
@@ -162,13 +162,20 @@ async fn is_not_believed(by: Transport) {
             from_two(RaftMessageType::Snapshot),
             from_two(RaftMessageType::Unspecified),
         ];
-        let mut messages: Vec<_> = nonsense.into_iter().map(|raft| said(row.shard, Body::Raft(raft))).collect();
+        let mut messages: Vec<_> =
+            nonsense.into_iter().map(|raft| message_with_body(row.shard, Body::Raft(raft))).collect();
         messages.push(PeerMessage { shard: row.shard, ..PeerMessage::default() });
-        messages.push(said(row.shard, Body::SnapshotChunk(v1::SnapshotChunk { stream: 5, ..Default::default() })));
-        messages.push(said(row.shard, Body::SnapshotOffer(Box::default())));
-        messages.push(said(row.shard, Body::MapTell(v1::ShardMap { version: u64::MAX, ..Default::default() })));
-        messages.push(said(999, Body::ReadProbe(v1::ReadProbe { number: 1, is_watched: false })));
-        messages.push(said(0, Body::Founding(vec![0xff; 50].into())));
+        messages.push(message_with_body(
+            row.shard,
+            Body::SnapshotChunk(v1::SnapshotChunk { stream: 5, ..Default::default() }),
+        ));
+        messages.push(message_with_body(row.shard, Body::SnapshotOffer(Box::default())));
+        messages.push(message_with_body(
+            row.shard,
+            Body::MapTell(v1::ShardMap { version: u64::MAX, ..Default::default() }),
+        ));
+        messages.push(message_with_body(999, Body::ReadProbe(v1::ReadProbe { number: 1, is_watched: false })));
+        messages.push(message_with_body(0, Body::Founding(vec![0xff; 50].into())));
         let batch = Content::Batch(PeerBatch { messages, start: 0 });
         outgoing.send(Envelope { content: Some(batch) }).await.unwrap();
     }
@@ -187,24 +194,24 @@ async fn is_not_believed(by: Transport) {
         ("it is no batch, and those are all that follows a greeting", 1),
     ] {
         until(reason, || async {
-            let count = raw::counted(http, "kv_peer_messages_refused_total", reason).await;
+            let count = raw::counter_value(http, "kv_peer_messages_refused_total", reason).await;
             (count >= times as u64).then_some(())
         })
         .await;
     }
-    assert!(raw::counted(http, "kv_peers_refused_total", RefusalReason::Protocol.as_str_name()).await > 0);
+    assert!(raw::counter_value(http, "kv_peers_refused_total", RefusalReason::Protocol.as_str_name()).await > 0);
     for entry in client.get_many(keys(20)).await {
         assert_eq!(entry.unwrap().unwrap().value, "unharmed");
     }
     for key in keys(20) {
         client.put(&key, "written after").await.unwrap();
     }
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     assert_eq!(cluster.server(1).unwrap().ending(), None);
     assert_eq!(raw::topology(&address(&cluster, 1)).await.map.unwrap(), map);
 }
 
-fn said(shard: u64, body: Body) -> PeerMessage {
+fn message_with_body(shard: u64, body: Body) -> PeerMessage {
     PeerMessage { shard, body: Some(body), ..PeerMessage::default() }
 }
 
@@ -234,14 +241,14 @@ async fn failure(server: &Server) -> Failure {
 async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     client.put("key", "old").await.unwrap();
 
     cluster.kill(3).unwrap();
     let older = cluster.directory().join("older");
     copy(&cluster.data(3), &older);
     cluster.restart(3).unwrap();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
 
     // With node 1 down, only nodes 2 and 3 store the new value. Node 1 and the older copy of node 3 would then form a
     // quorum that doesn't have it.
@@ -275,12 +282,12 @@ async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
 async fn of_two_processes_with_one_directory_the_second_ends() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     cluster.kill(3).unwrap();
     let second = cluster.directory().join("second");
     copy(&cluster.data(3), &second);
     cluster.restart(3).unwrap();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     // Make the second directory look like a complete copy that was taken just now.
     fs::copy(cluster.data(3).join(STARTS_PATH), second.join(STARTS_PATH)).unwrap();
     let peers = |node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string());
@@ -292,7 +299,7 @@ async fn of_two_processes_with_one_directory_the_second_ends() {
     let again = Server::start(config).unwrap_err();
     assert!(again.message.contains("is a copy that must not be used"), "{again}");
     assert_eq!(cluster.server(3).unwrap().ending(), None);
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
 }
 
 #[tokio::test]

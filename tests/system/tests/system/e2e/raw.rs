@@ -43,7 +43,7 @@ pub(crate) async fn topology(address: &str) -> v1::TopologyResponse {
 
 /// Scrapes a node's metrics and returns the value of the counter `name` with the given `reason` label, or 0 if it is
 /// absent.
-pub(crate) async fn counted(http: SocketAddr, name: &str, reason: &str) -> u64 {
+pub(crate) async fn counter_value(http: SocketAddr, name: &str, reason: &str) -> u64 {
     let mut connection = TcpStream::connect(http).await.unwrap();
     connection.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut page = String::new();
@@ -113,7 +113,7 @@ impl Stream {
     }
 
     /// Sends a single operation and returns the error it was rejected with. Panics if it succeeds.
-    pub(crate) async fn refused(&mut self, shard: u64, epoch: u64, operation: op::Operation) -> ErrorDetail {
+    pub(crate) async fn expect_refusal(&mut self, shard: u64, epoch: u64, operation: op::Operation) -> ErrorDetail {
         match self.ask(shard, epoch, operation).await {
             result::Result::Error(error) => error,
             other => panic!("not refused: {other:?}"),

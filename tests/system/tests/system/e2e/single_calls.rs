@@ -20,7 +20,7 @@ fn pushback(status: &Status) -> Option<i32> {
     status.metadata().get(PUSHBACK).map(|value| value.to_str().unwrap().parse().unwrap())
 }
 
-fn patiently<T>(message: T) -> Request<T> {
+fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(PATIENCE);
     request
@@ -52,7 +52,7 @@ async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
     let mut cluster = cluster(3).await;
     let alone = raw::unary(&address(&cluster, 1)).await;
     for key in keys(30) {
-        alone.clone().put(patiently(raw::put(key, "before"))).await.unwrap();
+        alone.clone().put(with_deadline(raw::put(key, "before"))).await.unwrap();
     }
 
     cluster.kill(2).unwrap();
@@ -90,7 +90,7 @@ async fn a_write_in_a_session_runs_once_however_often_and_wherever_it_is_sent() 
         let key = format!("lock-{number}");
         let mut opens_at = raw::unary(&address(&cluster, opener)).await;
         let open = OpenSessionRequest { key: key.clone().into() };
-        let session = opens_at.open_session(patiently(open)).await.unwrap().into_inner().session;
+        let session = opens_at.open_session(with_deadline(open)).await.unwrap().into_inner().session;
         let stamp = |sequence| Some(SessionStamp { session, sequence, floor: sequence });
         let condition = Some(Condition::IfAbsent(true));
         let put = PutRequest { condition, session: stamp(1), ..raw::put(key.clone(), "mine") };
@@ -98,24 +98,24 @@ async fn a_write_in_a_session_runs_once_however_often_and_wherever_it_is_sent() 
         let mut revisions = Vec::new();
         for node in 1..=3 {
             let mut client = raw::unary(&address(&cluster, node)).await;
-            revisions.push(client.put(patiently(put.clone())).await.unwrap().into_inner().revision);
+            revisions.push(client.put(with_deadline(put.clone())).await.unwrap().into_inner().revision);
         }
 
         let (follower, leader) = follower_and_leader(&cluster, &key).await;
         cluster.kill(leader).unwrap();
         let mut client = raw::unary(&address(&cluster, follower)).await;
-        revisions.push(client.put(patiently(put.clone())).await.unwrap().into_inner().revision);
+        revisions.push(client.put(with_deadline(put.clone())).await.unwrap().into_inner().revision);
         assert!(revisions[0] > Some(0), "{revisions:?}");
         assert!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
 
         // With the next sequence number, the same request counts as a new write.
         let put = PutRequest { session: stamp(2), ..put };
-        let status = client.put(patiently(put.clone())).await.unwrap_err();
+        let status = client.put(with_deadline(put.clone())).await.unwrap_err();
         assert_eq!(raw::detail(&status).kind(), ErrorKind::Conflict);
 
         // The first write is now below the session's floor, so its cached response has been discarded.
         let old = PutRequest { session: stamp(1), ..put };
-        assert_eq!(client.put(patiently(old)).await.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(client.put(with_deadline(old)).await.unwrap_err().code(), Code::InvalidArgument);
 
         cluster.restart(leader).unwrap();
         cluster.ready().await.unwrap();
@@ -137,29 +137,29 @@ async fn a_conflict_brings_what_the_key_holds_to_who_asked_for_it() {
     for node in 1..=3 {
         let mut client = raw::unary(&address(&cluster, node)).await;
         for (key, value) in [(format!("short-{node}"), "held"), (format!("long-{node}"), long.as_str())] {
-            let revision = client.put(patiently(raw::put(key.clone(), value.to_owned()))).await.unwrap();
+            let revision = client.put(with_deadline(raw::put(key.clone(), value.to_owned()))).await.unwrap();
             let revision = revision.into_inner().revision;
             let condition = Some(Condition::IfAbsent(true));
             let put = PutRequest { condition, return_previous: true, ..raw::put(key.clone(), "x") };
-            let told = raw::detail(&client.put(patiently(put.clone())).await.unwrap_err());
+            let told = raw::detail(&client.put(with_deadline(put.clone())).await.unwrap_err());
             assert_eq!((told.kind(), told.current), (ErrorKind::Conflict, revision));
             let entry = told.current_entry.map(|entry| (Some(entry.revision), entry.value));
             let fits = value.len() < 4_096;
             assert_eq!(entry, fits.then(|| (revision, value.to_owned().into())), "at node {node}");
             let unasked = PutRequest { return_previous: false, ..put.clone() };
-            assert_eq!(raw::detail(&client.put(patiently(unasked)).await.unwrap_err()).current_entry, None);
+            assert_eq!(raw::detail(&client.put(with_deadline(unasked)).await.unwrap_err()).current_entry, None);
 
             // A response on a batch stream can carry an entry of any size.
             let (_, leader) = follower_and_leader(&cluster, &key).await;
             let mut stream = Stream::to(&address(&cluster, leader)).await;
             let shard = shard_of(&stream, &key);
-            let told = stream.refused(shard, 0, Operation::Put(put)).await;
+            let told = stream.expect_refusal(shard, 0, Operation::Put(put)).await;
             assert_eq!(told.current_entry.unwrap().value, value);
         }
         // A conflict on an absent key includes no entry.
         let condition = Some(kv_proto::v1::delete_request::Condition::IfRevision(7));
         let delete = DeleteRequest { key: "nothing".into(), condition, return_previous: true, ..Default::default() };
-        let told = raw::detail(&client.delete(patiently(delete)).await.unwrap_err());
+        let told = raw::detail(&client.delete(with_deadline(delete)).await.unwrap_err());
         assert_eq!((told.kind(), told.current, told.current_entry), (ErrorKind::Conflict, Some(0), None));
     }
 }
@@ -177,14 +177,14 @@ async fn a_read_that_allows_no_age_is_answered_by_the_leader() {
     let asks = GetRequest { consistency: Consistency::Bounded.into(), age_ms_max: 0, ..raw::get("hello") };
     for node in 1..=3 {
         let mut client = raw::unary(&address(&cluster, node)).await;
-        client.put(patiently(raw::put("hello", format!("by {node}")))).await.unwrap();
-        let read = client.get(patiently(asks.clone())).await.unwrap().into_inner();
+        client.put(with_deadline(raw::put("hello", format!("by {node}")))).await.unwrap();
+        let read = client.get(with_deadline(asks.clone())).await.unwrap().into_inner();
         assert_eq!((read.entry.unwrap().value, read.age_ms), (format!("by {node}").into(), Some(0)));
     }
     let (follower, leader) = follower_and_leader(&cluster, "hello").await;
     let mut stream = Stream::to(&address(&cluster, follower)).await;
     let shard = shard_of(&stream, "hello");
-    let refused = stream.refused(shard, 0, Operation::Get(asks.clone())).await;
+    let refused = stream.expect_refusal(shard, 0, Operation::Get(asks.clone())).await;
     assert_eq!((refused.kind(), refused.leader), (ErrorKind::NotOwner, leader));
     let answer = Stream::to(&address(&cluster, leader)).await.ask(shard, 0, Operation::Get(asks)).await;
     assert!(matches!(answer, result::Result::Get(read) if read.age_ms == Some(0)));
@@ -196,12 +196,12 @@ async fn what_was_handed_to_a_node_that_hangs_is_asked_of_the_next_leader() {
     let (follower, leader) = follower_and_leader(&cluster, "hello").await;
     let mut client = raw::unary(&address(&cluster, follower)).await;
     let open = OpenSessionRequest { key: "hello".into() };
-    let session = client.open_session(patiently(open)).await.unwrap().into_inner().session;
-    client.put(patiently(raw::put("hello", "world"))).await.unwrap();
+    let session = client.open_session(with_deadline(open)).await.unwrap().into_inner().session;
+    client.put(with_deadline(raw::put("hello", "world"))).await.unwrap();
     let faults = cluster.faults(leader).unwrap();
     faults.pause();
     // The old leader stays paused until the read completes.
-    let read = client.get(patiently(raw::get("hello"))).await.unwrap().into_inner();
+    let read = client.get(with_deadline(raw::get("hello"))).await.unwrap().into_inner();
     assert_eq!(read.entry.unwrap().value, "world");
     faults.resume();
     let (follower, leader) = follower_and_leader(&cluster, "hello").await;
@@ -210,7 +210,7 @@ async fn what_was_handed_to_a_node_that_hangs_is_asked_of_the_next_leader() {
     faults.pause();
     let stamp = SessionStamp { session, sequence: 1, floor: 1 };
     let put = PutRequest { session: Some(stamp), return_previous: true, ..raw::put("hello", "you") };
-    let written = client.put(patiently(put)).await.unwrap().into_inner();
+    let written = client.put(with_deadline(put)).await.unwrap().into_inner();
     faults.resume();
     let previous = written.previous.unwrap().state;
     assert!(matches!(previous, Some(previous::State::Entry(entry)) if entry.value == "world"));

@@ -7,7 +7,7 @@ use kv_core::types::NodeId;
 use kv_server::{Config, Ending, Server, Trouble, testing::TestCluster};
 use tokio::time::timeout;
 
-use crate::e2e::support::{PATIENCE, assert_keys, client, cluster, put_keys, whole};
+use crate::e2e::support::{PATIENCE, assert_keys, client, cluster, put_keys, wait_until_healthy};
 
 #[tokio::test]
 async fn a_wiped_directory_is_refused_under_its_old_id() {
@@ -52,7 +52,7 @@ async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
     for node in 1..=3 {
         cluster.restart(node).unwrap();
     }
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
     // With the undamaged node down, every quorum needs both of the nodes that rebuilt their index.
     cluster.kill(1).unwrap();
     assert_keys(&client, 60).await;
@@ -102,7 +102,7 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
     fs::rename(&aside, &log).unwrap();
     fs::write(&segment, &whole_log).unwrap();
     cluster.restart(3).unwrap();
-    whole(&cluster, &client).await;
+    wait_until_healthy(&cluster, &client).await;
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look
 }
 
 /// Waits until all running nodes are ready and every shard has a leader.
-pub(crate) async fn whole(cluster: &TestCluster, client: &Client) {
+pub(crate) async fn wait_until_healthy(cluster: &TestCluster, client: &Client) {
     timeout(PATIENCE, cluster.ready()).await.expect("the nodes become ready").unwrap();
     let running = cluster.nodes().filter(|node| cluster.server(*node).is_some()).count();
     let look = async || unhealthy_reason(&client.status().await.unwrap(), running).map_or(Ok(()), Err);

@@ -48,7 +48,7 @@ async fn connect(cluster: &TestCluster, token: &str) -> Client {
 }
 
 /// Restores a backup into a new, empty cluster and checks the data that is common to all releases. Returns the cluster.
-async fn restore_whole(folder: &Path, verified: &Verified, further_keys: usize) -> TestCluster {
+async fn restore_and_check(folder: &Path, verified: &Verified, further_keys: usize) -> TestCluster {
     let cluster = empty_cluster().await;
     let admin = connect(&cluster, "").await;
     assert_eq!(verified.restore(&admin).await.unwrap(), (OTHER_KEYS + further_keys) as u64);
@@ -69,7 +69,7 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
     let folder = unpack("0.1.2/backups");
     let (store, backups) = open(folder.path()).await;
     for backup in backups {
-        restore_whole(folder.path(), &store.verify(&backup).await.unwrap(), 7).await;
+        restore_and_check(folder.path(), &store.verify(&backup).await.unwrap(), 7).await;
     }
 }
 
@@ -86,7 +86,7 @@ async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
         let keys = topic_keys(&verified).await;
         check_stored_keys(&keys);
 
-        let cluster = restore_whole(folder.path(), &verified, keys.len()).await;
+        let cluster = restore_and_check(folder.path(), &verified, keys.len()).await;
         check_timers(&connect(&cluster, "").await, Origin::Backup).await;
     };
     tokio::join!(into_empty_cluster(&plain), into_empty_cluster(&encrypted));
@@ -123,7 +123,7 @@ async fn a_protected_backup_of_0_1_4_outlasts_a_prune_and_is_restored_with_its_p
     check_stored_keys(&keys);
     check_stored_pages(&keys);
 
-    let cluster = restore_whole(folder.path(), &verified, keys.len() + TICKETS).await;
+    let cluster = restore_and_check(folder.path(), &verified, keys.len() + TICKETS).await;
     let client = connect(&cluster, "").await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;
@@ -175,7 +175,7 @@ async fn a_backup_of_0_1_5_is_restored_with_its_tickets_for_single_keys() {
     check_stored_keys(&keys);
     check_stored_pages(&keys);
 
-    let cluster = restore_whole(folder.path(), &verified, keys.len() + TICKETS).await;
+    let cluster = restore_and_check(folder.path(), &verified, keys.len() + TICKETS).await;
     let client = connect(&cluster, "").await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;
@@ -196,7 +196,7 @@ async fn a_backup_of_0_1_6_has_an_end_time_and_is_restored() {
     check_stored_keys(&keys);
     check_stored_pages(&keys);
 
-    let cluster = restore_whole(folder.path(), &verified, keys.len() + TICKETS).await;
+    let cluster = restore_and_check(folder.path(), &verified, keys.len() + TICKETS).await;
     let client = connect(&cluster, "").await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;

@@ -143,7 +143,7 @@ async fn start(folder: &Path, engine: &str) -> TestCluster {
     TestCluster::start_secure_with(3, Some(folder.to_owned()), configure).await.unwrap()
 }
 
-async fn opens_whole(release: &str, engine: &str, other: &str) {
+async fn assert_opens_intact(release: &str, engine: &str, other: &str) {
     let folder = unpack(&format!("{release}/{engine}-cluster"));
     let folder = folder.path();
     let whole = async {
@@ -165,46 +165,46 @@ async fn opens_whole(release: &str, engine: &str, other: &str) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_1_on_sled_opens_whole() {
-    opens_whole("0.1.1", "sled", "redb").await;
+    assert_opens_intact("0.1.1", "sled", "redb").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_1_on_redb_opens_whole() {
-    opens_whole("0.1.1", "redb", "files").await;
+    assert_opens_intact("0.1.1", "redb", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_1_on_files_opens_whole() {
-    opens_whole("0.1.1", "files", "sled").await;
+    assert_opens_intact("0.1.1", "files", "sled").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_2_opens_whole() {
-    opens_whole("0.1.2", "files", "files").await;
+    assert_opens_intact("0.1.2", "files", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_3_opens_whole() {
-    opens_whole("0.1.3", "files", "files").await;
+    assert_opens_intact("0.1.3", "files", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_4_opens_whole() {
-    opens_whole("0.1.4", "files", "files").await;
+    assert_opens_intact("0.1.4", "files", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_5_opens_whole() {
-    opens_whole("0.1.5", "files", "files").await;
+    assert_opens_intact("0.1.5", "files", "files").await;
 }
 
 #[tokio::test]
 async fn a_cluster_of_0_1_6_opens_whole() {
-    opens_whole("0.1.6", "files", "files").await;
+    assert_opens_intact("0.1.6", "files", "files").await;
 }

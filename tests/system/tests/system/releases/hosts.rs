@@ -19,7 +19,7 @@ const HOST: u64 = 3;
 
 /// Starts the archived cluster in `folder` and checks the data that is common to all releases. Returns the cluster, its
 /// multi-node host and a client for further checks.
-async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
+async fn open_and_check(folder: &Path) -> (TestCluster, Host, Client) {
     let mut config_of_host = None;
     let start = TestCluster::start_with(3, Some(folder.to_owned()), |config| {
         config.shards = 4;
@@ -68,7 +68,7 @@ async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_setting() {
     let folder = unpack("0.1.2/hosts");
-    let (_cluster, _host, _client) = open_whole(folder.path()).await;
+    let (_cluster, _host, _client) = open_and_check(folder.path()).await;
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_
     let listed = fs::read_to_string(folder.path().join("topic-keys.txt")).unwrap();
     check_stored_keys(&Vec::from_iter(listed.lines().map(str::to_owned)));
 
-    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    let (_cluster, _host, client) = open_and_check(folder.path()).await;
     check_timers(&client, Origin::Directories).await;
 }
 
@@ -93,7 +93,7 @@ async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_r
     let released_run = read("2/runs");
     assert!(released_run.ends_with(" killed\n"), "{released_run}");
 
-    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    let (_cluster, _host, client) = open_and_check(folder.path()).await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;
     check_timers(&client, Origin::Directories).await;
@@ -107,7 +107,7 @@ async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_r
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_5_with_a_host_opens_whole_with_its_tickets_for_single_keys() {
     let folder = unpack("0.1.5/hosts");
-    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    let (_cluster, _host, client) = open_and_check(folder.path()).await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;
     check_single_keys(&client, folder.path()).await;
@@ -121,7 +121,7 @@ async fn a_cluster_of_0_1_6_with_a_host_opens_whole_with_its_limits_and_a_file_s
     let limits = read("2/limits");
     assert!(limits.starts_with("1 "), "the archive has format 1 of this file: {limits}");
 
-    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    let (_cluster, _host, client) = open_and_check(folder.path()).await;
     check_pages_and_skip(&client).await;
     check_tickets(&client, folder.path()).await;
     check_single_keys(&client, folder.path()).await;

@@ -32,15 +32,15 @@ pub(super) async fn check_tickets(client: &Client, folder: &Path) {
 
 async fn check_rights(client: &Client, folder: &Path) {
     let service = Service::start(client.clone(), Limits::default(), &[]).unwrap();
-    let (_, hello) = greet(&service, &folder.join("revoked.ticket")).await;
-    assert_eq!(verdict(&hello), "Denied");
+    let (_, hello) = authenticate(&service, &folder.join("revoked.ticket")).await;
+    assert_eq!(outcome(&hello), "Denied");
 
-    let (mut backend, hello) = greet(&service, &folder.join("backend.ticket")).await;
+    let (mut backend, hello) = authenticate(&service, &folder.join("backend.ticket")).await;
     assert_eq!(hello["result"]["user"], "backend", "{hello}");
     let created = backend.call("create_topic", json!({"topic": "room.7", "timeout": "60s"})).await.unwrap();
-    assert_eq!(verdict(&created), "ok", "{created}");
+    assert_eq!(outcome(&created), "ok", "{created}");
 
-    let (mut ada, hello) = greet(&service, &folder.join("ada.ticket")).await;
+    let (mut ada, hello) = authenticate(&service, &folder.join("ada.ticket")).await;
     assert_eq!(hello["result"]["user"], "ada", "{hello}");
     let calls = [
         ("get", json!({"key": "key-1"}), "ok"),
@@ -52,7 +52,7 @@ async fn check_rights(client: &Client, folder: &Path) {
         ("history", json!({"topic": "room.7"}), "ok"),
         ("history", json!({"topic": "jobs"}), "Denied"),
     ];
-    check_verdicts(&mut ada, calls).await;
+    check_outcomes(&mut ada, calls).await;
 }
 
 /// Checks the single-key permissions that the ticket of user `ada` has in archives from release 0.1.5 and later.
@@ -67,34 +67,34 @@ pub(super) async fn check_single_keys(client: &Client, folder: &Path) {
     ];
     let check = async {
         let service = Service::start(client.clone(), Limits::default(), &[]).unwrap();
-        let (mut ada, _) = greet(&service, &folder.join("ada.ticket")).await;
-        check_verdicts(&mut ada, calls).await;
+        let (mut ada, _) = authenticate(&service, &folder.join("ada.ticket")).await;
+        check_outcomes(&mut ada, calls).await;
     };
     LocalSet::new().run_until(check).await;
 }
 
-async fn check_verdicts(socket: &mut Socket, calls: impl IntoIterator<Item = (&str, Value, &str)>) {
+async fn check_outcomes(socket: &mut Socket, calls: impl IntoIterator<Item = (&str, Value, &str)>) {
     for (method, mut params, expected) in calls {
         params["timeout"] = "60s".into();
         let answer = socket.call(method, params).await.unwrap();
-        assert_eq!(verdict(&answer), expected, "{method}: {answer}");
+        assert_eq!(outcome(&answer), expected, "{method}: {answer}");
     }
 }
 
 /// Opens a WebSocket and authenticates with the ticket in `file`, retrying if the server's short handshake timeout
 /// expires. Returns the socket and the server's response.
-async fn greet(service: &Service, file: &Path) -> (Socket, Value) {
+async fn authenticate(service: &Service, file: &Path) -> (Socket, Value) {
     let ticket = fs::read_to_string(file).unwrap();
     let attempt = async || {
         let mut socket = Socket::open(service).await.ok_or(Value::Null)?;
         let hello = socket.call("hello", json!({"ticket": ticket.trim()})).await.ok_or(Value::Null)?;
-        if matches!(verdict(&hello), "ok" | "Denied") { Ok((socket, hello)) } else { Err(hello) }
+        if matches!(outcome(&hello), "ok" | "Denied") { Ok((socket, hello)) } else { Err(hello) }
     };
     until(WAIT, attempt).await.expect("the server judges the ticket")
 }
 
 /// Returns the error kind of a JSON-RPC response, or `ok` if it succeeded.
-fn verdict(answer: &Value) -> &str {
+fn outcome(answer: &Value) -> &str {
     answer.get("error").map_or("ok", |error| error["data"]["kind"].as_str().unwrap())
 }
 

@@ -8,7 +8,7 @@ use kv_client::console::options::Range;
 
 use super::{
     name,
-    session::{ReadOptions, Session, stopped},
+    session::{ReadOptions, Session, exit_with_state},
 };
 use crate::{
     backup::{At, Verified},
@@ -55,7 +55,7 @@ pub(super) async fn scan(session: Session, wanted: Scan, output: &Output) -> Res
 
     let mut list = List::new(wanted.keys_only, output);
     let mut batches = verified.scan(keys);
-    while let Some(batch) = batches.try_next().await.map_err(stopped("The list is truncated."))? {
+    while let Some(batch) = batches.try_next().await.map_err(exit_with_state("The list is truncated."))? {
         list.write(&batch).await?;
     }
     match verified.left_out() {
@@ -67,7 +67,8 @@ pub(super) async fn scan(session: Session, wanted: Scan, output: &Output) -> Res
 pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Result<(), Exit> {
     let session = session.for_reading(&wanted.source.reading)?;
     let verified = open(&session, &wanted.source).await?;
-    let entry = session.with_progress(verified.get(wanted.key.as_encoded_bytes())).await.map_err(stopped(""))?;
+    let entry =
+        session.with_progress(verified.get(wanted.key.as_encoded_bytes())).await.map_err(exit_with_state(""))?;
     let entry = entry.ok_or(Exit::NotFound)?;
     write_entry(&entry.key, &entry.value, entry.revision, None, output)
 }
@@ -76,8 +77,10 @@ pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Resul
 /// another shard may record whether a transaction's write was committed.
 async fn open(session: &Session, source: &Source) -> Result<Verified, Exit> {
     let store = session.open(&source.url).await?;
-    let backup =
-        session.with_progress(store.find(source.at.as_ref().unwrap_or(&At::Newest))).await.map_err(stopped(""))?;
+    let backup = session
+        .with_progress(store.find(source.at.as_ref().unwrap_or(&At::Newest)))
+        .await
+        .map_err(exit_with_state(""))?;
     eprintln!("reading {}", name(&backup));
-    session.with_progress(store.salvage(&backup)).await.map_err(stopped(""))
+    session.with_progress(store.salvage(&backup)).await.map_err(exit_with_state(""))
 }

@@ -12,7 +12,7 @@ mod verify;
 use kv_client::admin::format::size;
 use serde_json::{Value, json};
 
-use self::session::{Session, StoreTimeout, URLS, stopped};
+use self::session::{Session, StoreTimeout, URLS, exit_with_state};
 use crate::{
     backup::{Backup, Error},
     options::Common,
@@ -72,7 +72,7 @@ pub(crate) async fn run(common: &Common, command: BackupCommand, output: &Output
 
 async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit> {
     let store = session.open(url).await?;
-    let listed = session.with_progress(store.list()).await.map_err(stopped(""))?;
+    let listed = session.with_progress(store.list()).await.map_err(exit_with_state(""))?;
     let rows = listed.iter().flatten().map(|backup| {
         let encrypted = if backup.is_encrypted { "yes" } else { "no" }.to_owned();
         let protected = if backup.is_protected { "yes" } else { "no" }.to_owned();
@@ -96,7 +96,7 @@ async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit>
 fn report_errors(mut errors: Vec<Error>, advice: &str) -> Result<(), Exit> {
     let last = errors.pop();
     errors.iter().for_each(|error| eprintln!("kv: {error}"));
-    last.map_or(Ok(()), Err).map_err(stopped(advice))
+    last.map_or(Ok(()), Err).map_err(exit_with_state(advice))
 }
 
 fn time(backup: &Backup) -> String {

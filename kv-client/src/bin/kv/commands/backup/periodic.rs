@@ -14,7 +14,7 @@ use kv_client::{ErrorKind, text};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    session::{Session, stopped},
+    session::{Session, exit_with_state},
     take::{NOT_MADE, check_pruned, print_result},
 };
 use crate::{
@@ -85,11 +85,13 @@ impl PeriodicBackup<'_> {
                 }
                 Err(RunError::Other(Error::Interrupted)) => return Ok(()),
                 Err(RunError::Setup(error)) if !has_succeeded || is_abandoned(&error) => {
-                    return Err(stopped(NOT_MADE)(error));
+                    return Err(exit_with_state(NOT_MADE)(error));
                 }
                 Err(RunError::Setup(error) | RunError::Other(error)) => {
-                    stopped("No backup was made. Earlier ones are intact, and this command tries again.")(error)
-                        .report();
+                    exit_with_state("No backup was made. Earlier ones are intact, and this command tries again.")(
+                        error,
+                    )
+                    .report();
                 }
             }
 

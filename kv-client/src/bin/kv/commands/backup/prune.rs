@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     as_json, name,
-    session::{Session, stopped},
+    session::{Session, exit_with_state},
 };
 use crate::{
     backup::{At, Pruned, Retention},
@@ -105,13 +105,13 @@ pub(super) async fn prune(session: &Session, wanted: Prune, output: &Output) -> 
             store.prune(&retention).await
         }
     };
-    let pruned = session.with_progress_and_cleanup(pruning).await.map_err(stopped(LEFT_WHOLE))?;
+    let pruned = session.with_progress_and_cleanup(pruning).await.map_err(exit_with_state(LEFT_WHOLE))?;
     print_result(&pruned, wanted.dry_run, output)
 }
 
 pub(super) async fn protect(session: &Session, wanted: Protect, output: &Output) -> Result<(), Exit> {
     let store = session.open(&wanted.url).await?;
-    let backup = session.with_progress_and_cleanup(store.protect(&wanted.at)).await.map_err(stopped(""))?;
+    let backup = session.with_progress_and_cleanup(store.protect(&wanted.at)).await.map_err(exit_with_state(""))?;
     if output.format == Format::Json {
         return output.line(as_json(&backup));
     }
@@ -121,7 +121,7 @@ pub(super) async fn protect(session: &Session, wanted: Protect, output: &Output)
 pub(super) async fn remove(session: &Session, wanted: Remove, output: &Output) -> Result<(), Exit> {
     let store = session.open(&wanted.url).await?;
     let pruned = session.with_progress_and_cleanup(store.remove(&wanted.ids, wanted.force)).await;
-    print_result(&pruned.map_err(stopped("`kv backup list` shows the backups that are left."))?, false, output)
+    print_result(&pruned.map_err(exit_with_state("`kv backup list` shows the backups that are left."))?, false, output)
 }
 
 fn print_result(Pruned { removed, kept, freed_bytes }: &Pruned, is_dry_run: bool, output: &Output) -> Result<(), Exit> {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     name,
-    session::{ReadOptions, Session, StoreTimeout, URLS, stopped},
+    session::{ReadOptions, Session, StoreTimeout, URLS, exit_with_state},
 };
 use crate::{
     backup::{At, Backup, Error, Plan, Preview, Selection, Store, Verified, cancel_restore, check_restore},
@@ -92,13 +92,13 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
     let store = session.open(url).await?;
     let client = common.connect().await?;
 
-    let prepared = prepare(&session, &store, &client, &args).await.map_err(unchanged)?;
-    prepared.check_has_keys(&args).map_err(unchanged)?;
+    let prepared = prepare(&session, &store, &client, &args).await.map_err(exit_unchanged)?;
+    prepared.check_has_keys(&args).map_err(exit_unchanged)?;
     let new_users = if args.with_users { print_new_users(&client, &prepared.verified).await? } else { Vec::new() };
     if args.dry_run {
         return prepared.print_dry_run(&args, &new_users, output);
     }
-    if (prepared.needs_consent() || !new_users.is_empty()) && !args.yes {
+    if (prepared.needs_confirmation() || !new_users.is_empty()) && !args.yes {
         confirm(&prepared.backup)?;
     }
 
@@ -113,7 +113,8 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
         ),
     };
     let writing = prepared.write(&client, args.with_users);
-    let (written, users, mut left_out) = session.with_progress_and_cleanup(writing).await.map_err(stopped(&state))?;
+    let (written, users, mut left_out) =
+        session.with_progress_and_cleanup(writing).await.map_err(exit_with_state(&state))?;
     left_out.iter().for_each(|sentence| eprintln!("kv: {sentence}"));
     left_out.extend(prepared.left_out());
 
@@ -191,7 +192,7 @@ impl PreparedRestore {
         }))
     }
 
-    fn needs_consent(&self) -> bool {
+    fn needs_confirmation(&self) -> bool {
         self.preview().is_some_and(|preview| self.is_foreign || preview.overwritten + preview.other_ttls > 0)
     }
 
@@ -225,17 +226,18 @@ impl PreparedRestore {
 }
 
 async fn cancel(common: &Common, output: &Output) -> Result<(), Exit> {
-    let message = match cancel_restore(&common.connect().await?).await.map_err(stopped("Run the command again."))? {
-        true => "the restore is cancelled; the cluster serves the part of the backup that was written",
-        false => "no restore is in progress",
-    };
+    let message =
+        match cancel_restore(&common.connect().await?).await.map_err(exit_with_state("Run the command again."))? {
+            true => "the restore is cancelled; the cluster serves the part of the backup that was written",
+            false => "no restore is in progress",
+        };
     progress::report(message, true, output)
 }
 
-fn unchanged(error: Error) -> Exit {
+fn exit_unchanged(error: Error) -> Exit {
     let after_damage = "Nothing was written. `kv backup verify` shows which backups are intact; choose one with --at. \
         If this one's manifest is intact, --skip-damaged restores its intact shards.";
-    stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
+    exit_with_state(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
 }
 
 fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, args: &Restore) {
@@ -264,7 +266,7 @@ fn warn_if_no_effect(preview: &Preview) {
 
 /// Prints the users that the restore would add to the cluster, and returns their names.
 async fn print_new_users(client: &Client, verified: &Verified) -> Result<Vec<String>, Exit> {
-    let present = client.admin().users().await.map_err(|error| unchanged(error.into()))?;
+    let present = client.admin().users().await.map_err(|error| exit_unchanged(error.into()))?;
     let mut users = verified.users();
     users.retain(|(name, _)| present.users.iter().all(|user| user.name != *name));
 

@@ -76,7 +76,7 @@ impl Session {
     }
 
     pub(super) async fn open(&self, url: &str) -> Result<Store, Exit> {
-        self.with_progress(Store::open(url, self.options.clone())).await.map_err(stopped(""))
+        self.with_progress(Store::open(url, self.options.clone())).await.map_err(exit_with_state(""))
     }
 
     /// Runs `work` while showing its progress, as a bar on a terminal and as periodic lines otherwise. Warnings are
@@ -148,7 +148,7 @@ fn read_identities(path: &Path) -> Result<String, Exit> {
 
 /// Returns a function that converts a backup error to an `Exit`. The message is followed by `state`, which tells the
 /// user what state the failure left things in.
-pub(super) fn stopped(state: &str) -> impl Fn(Error) -> Exit {
+pub(super) fn exit_with_state(state: &str) -> impl Fn(Error) -> Exit {
     move |error| {
         let message = format!("{error}\n    {state}").trim_end().to_owned();
         match error {

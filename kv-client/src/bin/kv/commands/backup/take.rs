@@ -9,7 +9,7 @@ use super::{
     as_json, name,
     periodic::{self, PeriodicBackup},
     prune::Rules,
-    session::{Session, stopped},
+    session::{Session, exit_with_state},
 };
 use crate::{
     backup::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Retention, Store, Taken},
@@ -88,7 +88,7 @@ pub(super) async fn run(common: &Common, args: Take, session: Session, output: &
 
     let client = common.connect().await?;
     let taking = async { Store::create(&url, session.options.clone()).await?.back_up(&client, &options).await };
-    let taken = session.with_progress_and_cleanup(taking).await.map_err(stopped(NOT_MADE))?;
+    let taken = session.with_progress_and_cleanup(taking).await.map_err(exit_with_state(NOT_MADE))?;
     print_result(&taken, output)?;
     check_pruned(&taken, &options)
 }

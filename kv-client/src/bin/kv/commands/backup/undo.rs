@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{
     as_json,
-    session::{ReadOptions, Session, StoreTimeout, URLS, stopped},
+    session::{ReadOptions, Session, StoreTimeout, URLS, exit_with_state},
     time,
 };
 use crate::{
@@ -64,10 +64,10 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
     let store = session.open(&args.url).await?;
     let client = common.connect().await?;
 
-    let (window, undo) = prepare(&session, &store, &client, &args).await.map_err(unchanged)?;
+    let (window, undo) = prepare(&session, &store, &client, &args).await.map_err(exit_unchanged)?;
     let preview = match args.dry_run {
         true => list_keys(&session, &undo, &client, output).await?,
-        false => session.with_progress(undo.preview(&client, |_, _, _| {})).await.map_err(unchanged)?,
+        false => session.with_progress(undo.preview(&client, |_, _, _| {})).await.map_err(exit_unchanged)?,
     };
     print_preview(&window, &preview, &args.url);
     explain_no_changes(&undo, &preview, &args);
@@ -76,8 +76,11 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
 
     if preview.changed > 0 && !args.skip_changed {
         print_json(&window, &preview, false, output)?;
-        let advice =
-            format!("nothing was written; --skip-changed undoes the other {}, with {}", preview.undone, ends(&window));
+        let advice = format!(
+            "nothing was written; --skip-changed undoes the other {}, with {}",
+            preview.undone,
+            window_flags(&window)
+        );
         return Err(Exit::Status(CONFLICT, Some(advice)));
     }
     if args.dry_run {
@@ -90,8 +93,9 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
         if !args.yes {
             confirm(preview.undone, &window)?;
         }
-        let state = format!("Some keys may have been undone. To finish, run the command again with {}.", ends(&window));
-        report = session.with_progress_and_cleanup(undo.apply(&client)).await.map_err(stopped(&state))?;
+        let state =
+            format!("Some keys may have been undone. To finish, run the command again with {}.", window_flags(&window));
+        report = session.with_progress_and_cleanup(undo.apply(&client)).await.map_err(exit_with_state(&state))?;
     }
 
     if report.changed != preview.changed {
@@ -99,7 +103,7 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
     }
     print_json(&window, &report, true, output)?;
     if report.changed > 0 && !args.skip_changed {
-        let advice = format!("{}; --dry-run lists them, with {}", summary(&report), ends(&window));
+        let advice = format!("{}; --dry-run lists them, with {}", summary(&report), window_flags(&window));
         return Err(Exit::Status(CONFLICT, Some(advice)));
     }
     if output.format == Format::Json { Ok(()) } else { output.line(format!("OK  {}", summary(&report))) }
@@ -127,10 +131,10 @@ async fn prepare(
     Ok((window, undo))
 }
 
-fn unchanged(error: Error) -> Exit {
+fn exit_unchanged(error: Error) -> Exit {
     let after_damage =
         "Nothing was written. `kv backup verify` shows which backups are intact; choose two by their ids.";
-    stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { "Nothing was written." })(error)
+    exit_with_state(if matches!(error, Error::Damaged(_)) { after_damage } else { "Nothing was written." })(error)
 }
 
 /// Previews the undo, printing one line per changed key. Shows no progress bar, which would garble the lines.
@@ -143,7 +147,7 @@ async fn list_keys(session: &Session, undo: &Undo, client: &Client, output: &Out
         }
     };
     let preview = undo.preview(client, list).await;
-    failure.into_inner().map_or_else(|| preview.map_err(unchanged), Err)
+    failure.into_inner().map_or_else(|| preview.map_err(exit_unchanged), Err)
 }
 
 fn print_key(key: &[u8], kind: ChangeKind, verdict: Verdict, output: &Output) -> Result<(), Exit> {
@@ -180,7 +184,7 @@ fn print_preview(window: &Window, preview: &UndoReport, url: &str) {
     eprintln!("{times}: {} deleted, {overwritten} overwritten, {created} created", counted(deleted));
     // Print the backup ids, because an age or `newest` resolves differently over time. A second run would then also
     // undo the writes made since the first.
-    eprintln!("to repeat or finish this undo, use {}", ends(window));
+    eprintln!("to repeat or finish this undo, use {}", window_flags(window));
     if preview.undone > 0 {
         eprintln!("the good writes of this window are undone too");
         eprintln!("a transaction is undone only in part if one of its keys is skipped, left out or outside the prefix");
@@ -275,7 +279,7 @@ fn print_changed_keys(UndoReport { changed, changed_examples, .. }: &UndoReport)
     }
 }
 
-fn ends(window: &Window) -> String {
+fn window_flags(window: &Window) -> String {
     format!("--from {} --to {}", window.earlier.id, window.later.id)
 }
 
@@ -307,7 +311,10 @@ fn print_json(window: &Window, report: &UndoReport, is_applied: bool, output: &O
 
 fn confirm(keys: u64, window: &Window) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
-        return Err(Exit::Usage(format!("nothing was written; confirm the above with --yes, and {}", ends(window))));
+        return Err(Exit::Usage(format!(
+            "nothing was written; confirm the above with --yes, and {}",
+            window_flags(window)
+        )));
     }
     let question = format!("Undo {}?", counted(keys));
     if input::prompt_yes_no(&question) { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }

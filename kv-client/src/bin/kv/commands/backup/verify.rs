@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::{
     name, report_errors,
-    session::{ReadOptions, Session, stopped},
+    session::{ReadOptions, Session, exit_with_state},
 };
 use crate::{
     backup::{At, Backup, Error, Store},
@@ -30,7 +30,7 @@ pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Resu
     let store = session.open(&args.url).await?;
     let mut backups = Vec::new();
     if args.at.is_none() {
-        backups = session.with_progress(store.list()).await.map_err(stopped(""))?;
+        backups = session.with_progress(store.list()).await.map_err(exit_with_state(""))?;
     }
     if backups.is_empty() {
         backups.push(session.with_progress(store.find(args.at.as_ref().unwrap_or(&At::Newest))).await);

@@ -148,15 +148,15 @@ mod tests {
         NodeStatus { node: NodeId(id), address: format!("host:{id}"), zone: String::new(), report: Ok(report) }
     }
 
-    fn reading(nodes: Vec<NodeStatus>) -> UsageSample {
+    fn sample(nodes: Vec<NodeStatus>) -> UsageSample {
         let status = ClusterStatus { cluster: ClusterId(1), map_version: MapVersion(1), nodes, shards: Vec::new() };
         UsageSample { client_cpu: Duration::ZERO, status }
     }
 
     #[test]
     fn nodes_of_one_process_are_counted_once() {
-        let before = reading(vec![node(1, 5, 10), node(2, 5, 10), node(3, 6, 10)]);
-        let after = reading(vec![node(1, 5, 30), node(2, 5, 30), node(3, 6, 15)]);
+        let before = sample(vec![node(1, 5, 10), node(2, 5, 10), node(3, 6, 10)]);
+        let after = sample(vec![node(1, 5, 30), node(2, 5, 30), node(3, 6, 15)]);
         let usage = Usage::between(&before, &after).processes.unwrap();
         assert_eq!(usage.len(), 2);
         assert_eq!((&usage[0].nodes[..], usage[0].log_syncs), (&[NodeId(1), NodeId(2)][..], 20 + 40));
@@ -167,11 +167,11 @@ mod tests {
 
     #[test]
     fn half_an_account_is_none() {
-        let before = reading(vec![node(1, 5, 10), node(2, 6, 10)]);
+        let before = sample(vec![node(1, 5, 10), node(2, 6, 10)]);
         let mut silent = node(2, 6, 20);
         silent.report = Err("no answer".to_owned());
         for after in [vec![node(1, 5, 20), node(2, 7, 1)], vec![node(1, 5, 20), silent], vec![node(1, 5, 20)]] {
-            assert!(Usage::between(&before, &reading(after)).processes.is_none());
+            assert!(Usage::between(&before, &sample(after)).processes.is_none());
         }
     }
 }

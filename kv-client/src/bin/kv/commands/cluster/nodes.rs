@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     maintenance::{NodeSelector, can_stop},
-    notes::{differs_from_host, in_progress_text, lost_quorums, nodes_that, notes, version},
+    notes::{differs_from_host, in_progress_text, lost_quorums, nodes_with_verb, notes, version},
 };
 use crate::{
     input,
@@ -155,8 +155,8 @@ async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>,
         admin.cancel_drain(*node).await.map_err(Exit::Admin)?;
     }
 
-    let Some(nodes_stay) = nodes_that(leaving.iter().copied(), "stays, and takes", "stay, and take") else {
-        let nodes_are = nodes_that(members.into_iter(), "is", "are").unwrap_or_default();
+    let Some(nodes_stay) = nodes_with_verb(leaving.iter().copied(), "stays, and takes", "stay, and take") else {
+        let nodes_are = nodes_with_verb(members.into_iter(), "is", "are").unwrap_or_default();
         return report(&format!("nothing to cancel: {nodes_are} not being removed"), true, output);
     };
     let done = format!("{nodes_stay} replicas again");
@@ -182,7 +182,7 @@ async fn invite(admin: &Admin, host: &str, output: &Output) -> Result<(), Exit> 
         eprintln!("node {node} has not confirmed the invitation: {error}");
     }
     let ids: Vec<_> = invitation.through.iter().map(|node| node.0).collect();
-    let nodes_let = nodes_that(invitation.through.iter().copied(), "lets", "let").unwrap_or_default();
+    let nodes_let = nodes_with_verb(invitation.through.iter().copied(), "lets", "let").unwrap_or_default();
     output.line(match output.format {
         Format::Json => json!({ "host": host, "through": ids }).to_string(),
         Format::Table | Format::Raw => format!("{nodes_let} {host} join within an hour"),
@@ -245,7 +245,7 @@ async fn remove(
         removal = removal.allow_fewer_replicas();
     }
 
-    let nodes_are = nodes_that(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
+    let nodes_are = nodes_with_verb(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
     let told = OperationMessages {
         begun: format!("{nodes_are} being removed"),
         done: format!("{nodes_are} removed"),
@@ -263,7 +263,7 @@ fn confirm_fewer_replicas(forecast: &Forecast) -> Result<(), Exit> {
         ));
     }
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
-    let silent = nodes_that(forecast.silent.iter().copied(), "is", "are");
+    let silent = nodes_with_verb(forecast.silent.iter().copied(), "is", "are");
     let although = silent.map_or_else(|| " anyway".to_owned(), |silent| format!(" although {silent} silent"));
     match input::prompt_yes_no(&format!("Remove {them}{although}?")) {
         true => Ok(()),

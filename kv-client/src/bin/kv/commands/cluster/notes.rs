@@ -27,9 +27,10 @@ pub(crate) fn notes(layout: &Layout) -> Vec<String> {
     let of_nodes = hosts
         .iter()
         .chain(layout.nodes.iter().filter(|node| differs_from_host(layout, node)))
-        .filter_map(|node| of_node(layout, node));
-    let of_shards = [single_copies(layout), pairs(layout), crowded(layout)].into_iter().flatten();
-    links.chain(upgrade(layout)).chain(of_shards).chain(of_nodes).collect()
+        .filter_map(|node| node_note(layout, node));
+    let of_shards =
+        [single_replica_note(layout), two_replica_note(layout), crowded_zone_note(layout)].into_iter().flatten();
+    links.chain(upgrade_note(layout)).chain(of_shards).chain(of_nodes).collect()
 }
 
 /// Formats the cluster's current fault tolerance, for example "can lose now: 1 node, 1 zone", followed by the number of
@@ -49,7 +50,7 @@ pub(crate) fn tolerance(layout: &Layout) -> String {
 
 /// Formats a list of nodes followed by the singular or plural verb, for example "node 1 is" or "nodes 1, 2 and 3 are".
 /// Returns `None` if the list is empty.
-pub(crate) fn nodes_that(nodes: impl Iterator<Item = NodeId>, one: &str, several: &str) -> Option<String> {
+pub(crate) fn nodes_with_verb(nodes: impl Iterator<Item = NodeId>, one: &str, several: &str) -> Option<String> {
     let numbers: Vec<_> = nodes.map(|node| node.to_string()).collect();
     Some(match numbers.split_last()? {
         (last, []) => format!("node {last} {one}"),
@@ -78,7 +79,8 @@ pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
         shard.leader.is_none() && 2 * silent.count() >= shard.replicas.len()
     };
     let shards = shards_have(layout, is_lost)?;
-    let silent = nodes_that(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
+    let silent =
+        nodes_with_verb(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
     Some(format!(
         "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are permanently lost, stop \
          the others and run `kv-server recover` on their data directories. If transactions must stay atomic, restore a \
@@ -86,7 +88,7 @@ pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
     ))
 }
 
-fn upgrade(layout: &Layout) -> Option<String> {
+fn upgrade_note(layout: &Layout) -> Option<String> {
     if layout.is_level_held {
         return Some(format!(
             "the level is held at {}, so that nodes can be rolled back; `kv upgrade finish` releases the hold",
@@ -99,7 +101,8 @@ fn upgrade(layout: &Layout) -> Option<String> {
 
     if layout.level >= Level::MEMBERS.0 {
         let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
-        let silent = nodes_that(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
+        let silent =
+            nodes_with_verb(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
         return Some(format!(
             "the cluster works at level {}; it rises to {} a minute after all nodes are upgraded and answer{silent}",
             layout.level,
@@ -109,8 +112,8 @@ fn upgrade(layout: &Layout) -> Option<String> {
 
     let nodes =
         |is_too_old| layout.nodes.iter().filter(move |node| node.is_too_old == is_too_old).map(|node| node.node);
-    let old = nodes_that(nodes(Some(true)), "is upgraded", "are upgraded");
-    let silent = nodes_that(nodes(None), "answers or is removed", "answer or are removed");
+    let old = nodes_with_verb(nodes(Some(true)), "is upgraded", "are upgraded");
+    let silent = nodes_with_verb(nodes(None), "answers or is removed", "answer or are removed");
     let missing: Vec<_> = old.into_iter().chain(silent).collect();
     Some(match missing.is_empty() {
         true => "members can change once the nodes have agreed on their version, within about a minute".to_owned(),
@@ -118,17 +121,17 @@ fn upgrade(layout: &Layout) -> Option<String> {
     })
 }
 
-fn single_copies(layout: &Layout) -> Option<String> {
+fn single_replica_note(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.replicas.len() == 1)?;
     let advice = match layout.replication {
         Some(1) if layout.setting("replication").is_some() => "; `kv config set replication 3` adds replicas",
         Some(1) => "; the cluster was bootstrapped with `--replication 1`",
-        _ => &if_too_few_hosts(layout),
+        _ => &add_host_advice(layout),
     };
     Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
 }
 
-fn crowded(layout: &Layout) -> Option<String> {
+fn crowded_zone_note(layout: &Layout) -> Option<String> {
     let crowded = layout.crowded_shards();
     let shards = shards_have(layout, |shard| crowded.binary_search(&shard.shard).is_ok())?;
     let advice = if layout.level < Level::ZONE_PLACEMENT.0 {
@@ -139,13 +142,13 @@ fn crowded(layout: &Layout) -> Option<String> {
     Some(format!("{shards} half of the replicas or more in one zone, and can't survive its loss\n    {advice}"))
 }
 
-fn pairs(layout: &Layout) -> Option<String> {
+fn two_replica_note(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.planned_nodes().len() == 2)?;
-    let advice = if_too_few_hosts(layout);
+    let advice = add_host_advice(layout);
     Some(format!("{shards} only two replicas, and both must run{advice}"))
 }
 
-fn if_too_few_hosts(layout: &Layout) -> String {
+fn add_host_advice(layout: &Layout) -> String {
     if layout.hosts().len() < 3 { format!("; {} adds a node", layout.command_to_add_node()) } else { String::new() }
 }
 
@@ -158,7 +161,7 @@ pub(crate) fn differs_from_host(layout: &Layout, node: &Node) -> bool {
     })
 }
 
-fn of_node(layout: &Layout, node: &Node) -> Option<String> {
+fn node_note(layout: &Layout, node: &Node) -> Option<String> {
     let id = node.node;
     let takers = layout.active_hosts();
     let is_planned = layout.shards.iter().any(|shard| shard.planned_nodes().contains(&id));

@@ -9,7 +9,7 @@ use kv_client::{
 use kv_core::level::Level;
 use serde_json::{Value, json};
 
-use super::notes::{META, in_progress_text, nodes_that, notes, shards_have, tolerance, version};
+use super::notes::{META, in_progress_text, nodes_with_verb, notes, shards_have, tolerance, version};
 use crate::{
     options::{Common, typed},
     output::{Format, Output, bytes, exit::Exit, progress::Display, table},
@@ -117,11 +117,11 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let has_to_go = |node: &NodeId| member_state(layout, *node).is_some_and(|standing| !standing.takes_replicas());
 
     let parts = [
-        nodes_that(nodes(None), "does not answer", "do not answer"),
-        nodes_that(nodes(None).filter(has_to_go), "still has", "still have")
+        nodes_with_verb(nodes(None), "does not answer", "do not answer"),
+        nodes_with_verb(nodes(None).filter(has_to_go), "still has", "still have")
             .map(|nodes| format!("{nodes} replicas of shards that would stop if another node stopped")),
-        nodes_that(nodes(Some(false)), "is not ready", "are not ready"),
-        nodes_that(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
+        nodes_with_verb(nodes(Some(false)), "is not ready", "are not ready"),
+        nodes_with_verb(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
         shards_have(layout, |shard| shard.leader.is_none()).map(|shards| format!("{shards} no leader")),
     ];
     let links = layout.broken_links.iter().map(ToString::to_string);
@@ -138,7 +138,8 @@ fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let hosts = detail.nodes.iter().filter(|(id, node)| {
         can_join && layout.host_of(**id) == **id && node.host_members > Some(layout.members_of(**id).len())
     });
-    nodes_that(hosts.map(|(id, _)| *id), "runs", "run").map(|hosts| format!("{hosts} members that have not joined yet"))
+    nodes_with_verb(hosts.map(|(id, _)| *id), "runs", "run")
+        .map(|hosts| format!("{hosts} members that have not joined yet"))
 }
 
 /// Describes the cluster changes that `--settled` is still waiting for, or returns `None` if there are none.

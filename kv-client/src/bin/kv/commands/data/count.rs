@@ -64,7 +64,7 @@ async fn count(source: Source, keys: Keys, wanted: Count, output: &Output) -> Re
             }
         }
     }
-    output.part(text).await
+    output.write_chunk(text).await
 }
 
 fn row((prefix, totals): (&Bytes, &Totals)) -> [String; 7] {

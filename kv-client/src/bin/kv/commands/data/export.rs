@@ -33,7 +33,7 @@ pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, outp
         if snapshot && let Err(Exit::Stopped(error, _)) = &ended {
             let mut text = Vec::new();
             json_line(&mut text, &json!({ "incomplete": error.to_string() }));
-            let _or_the_reader_is_gone = output.part(text).await;
+            let _or_the_reader_is_gone = output.write_chunk(text).await;
         }
         ended
     })
@@ -48,7 +48,7 @@ async fn write_all(mut parts: ScanBatches, output: &Output) -> Result<(), Exit> 
     while let Some(part) = parts.next().await.map_err(incomplete)? {
         let mut text = Vec::new();
         part.iter().for_each(|entry| json_line(&mut text, &record::of_entry(entry)));
-        output.part(text).await?;
+        output.write_chunk(text).await?;
         bar.inc(part.len() as u64);
     }
     if !bar.is_hidden() {

@@ -117,7 +117,7 @@ impl<'a> List<'a> {
                 }
             }
         }
-        self.output.part(text).await
+        self.output.write_chunk(text).await
     }
 
     pub(crate) fn end(self) -> Result<(), Exit> {

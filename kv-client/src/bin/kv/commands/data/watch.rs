@@ -71,7 +71,7 @@ async fn follow(
         // so a watch that resumes from it misses nothing.
         let at_hand = if text.len() < PART_BYTES { watching.next().now_or_never() } else { None };
         if !matches!(at_hand, Some(Some(Ok(_)))) {
-            let mut writing = pin!(output.part(std::mem::take(&mut text)));
+            let mut writing = pin!(output.write_chunk(std::mem::take(&mut text)));
             tokio::select! {
                 result = &mut writing => result?,
                 () = &mut signalled => {

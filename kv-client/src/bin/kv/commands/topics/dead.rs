@@ -26,7 +26,7 @@ pub(crate) struct DeadLetterSelection {
     #[command(flatten)]
     groups: Groups,
     /// Limit the command to these messages, such as 0-17,0-23
-    #[arg(long, value_name = "PARTITION-OFFSET", value_delimiter = ',', value_parser = place)]
+    #[arg(long, value_name = "PARTITION-OFFSET", value_delimiter = ',', value_parser = parse_message_id)]
     message: Vec<(u32, u64)>,
 }
 
@@ -37,7 +37,7 @@ pub(super) enum DeadLetterAction {
     Discard { is_confirmed: bool },
 }
 
-fn place(typed: &str) -> Result<(u32, u64), String> {
+fn parse_message_id(typed: &str) -> Result<(u32, u64), String> {
     let parse = |(partition, offset): (&str, &str)| partition.parse().ok().zip(offset.parse().ok());
     typed
         .trim()
@@ -61,7 +61,7 @@ pub(super) async fn list(client: &Client, groups: Groups, output: &Output) -> Re
         while let Some(message) = dead.next().await.transpose()? {
             let mut text = if output.format == Format::Table { format!("group {name}  ").into() } else { Vec::new() };
             add_message(&mut text, &message, || json!({ "group": name, "reason": message.reason }), output);
-            output.part(text).await?;
+            output.write_chunk(text).await?;
         }
     }
     Ok(())

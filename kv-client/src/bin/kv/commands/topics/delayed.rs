@@ -26,7 +26,7 @@ pub(super) async fn list(topic: Topic, output: &Output) -> Result<(), Exit> {
                 json_line(&mut text, &object);
             }
         }
-        output.part(text).await?;
+        output.write_chunk(text).await?;
     }
     Ok(())
 }

@@ -77,7 +77,7 @@ impl Follower<'_> {
 
             // Handle an error only after the messages received before it have been printed.
             let gathered = first.and_then(|first| self.gather(&first));
-            let mut writing = pin!(output.part(std::mem::take(&mut self.text)));
+            let mut writing = pin!(output.write_chunk(std::mem::take(&mut self.text)));
             tokio::select! {
                 result = &mut writing => result?,
                 _ = signals.next() => match timeout(LAST_WRITE_MAX, writing).await {

@@ -53,10 +53,10 @@ fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
         let mut router = router();
         let mut attempt = attempt(OperationKind::SessionWrite);
         assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(0), 0)), Some(frozen));
-        assert!(attempt.ends_at_silence());
+        assert!(attempt.aborts_on_silence());
 
         round(&mut attempt, &mut router, LastResult::NoAnswer, &still_leads, SILENCE_TIMEOUT_MICROS);
-        assert!(!attempt.ends_at_silence(), "a slow node must get enough time once");
+        assert!(!attempt.aborts_on_silence(), "a slow node must get enough time once");
         let (asked, _) =
             round(&mut attempt, &mut router, LastResult::Nothing, &still_leads, SILENCE_TIMEOUT_MICROS + 10_000);
         assert_eq!(asked, nodes()[1..]);
@@ -71,7 +71,7 @@ fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
 
 #[test]
 fn a_write_without_a_session_waits_for_a_silent_node() {
-    assert!(!attempt(OperationKind::Write).ends_at_silence());
+    assert!(!attempt(OperationKind::Write).aborts_on_silence());
 }
 
 #[test]

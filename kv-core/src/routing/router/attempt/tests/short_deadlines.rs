@@ -16,7 +16,7 @@ fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<N
 }
 
 /// Returns the node that a read with a long deadline is sent to first.
-fn asks(router: &mut Router, at: Time) -> Option<NodeId> {
+fn first_node(router: &mut Router, at: Time) -> Option<NodeId> {
     sent_to(&attempt(OperationKind::Read).next(router, LastResult::Nothing, at, 0))
 }
 
@@ -37,7 +37,7 @@ fn a_short_deadline_that_passes_costs_its_caller_only() {
         for round in 0..1_000 {
             let at = Time(round * 100);
             assert_eq!(failing_read(&mut router, last, at), Some(nodes()[2]), "{last:?}, round {round}");
-            assert_eq!(asks(&mut router, at.plus_micros(SHORT)), Some(nodes()[2]), "{last:?}, round {round}");
+            assert_eq!(first_node(&mut router, at.plus_micros(SHORT)), Some(nodes()[2]), "{last:?}, round {round}");
         }
     }
 }
@@ -50,7 +50,7 @@ fn an_answer_that_comes_too_late_for_its_caller_shows_that_the_node_is_up() {
         assert_eq!(failing_read(&mut router, LastResult::NoAnswer, at), Some(nodes()[0]));
         router.node_answered(nodes()[0], at.plus_micros(1_000));
     }
-    assert_eq!(asks(&mut router, Time(4 * SECOND)), Some(nodes()[0]));
+    assert_eq!(first_node(&mut router, Time(4 * SECOND)), Some(nodes()[0]));
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_node_from_which_nothing_comes_is_passed_over_however_short_the_deadlines_ar
     let asked: Vec<_> =
         (0..=10).map(|round| failing_read(&mut router, LastResult::NoAnswer, Time(round * SECOND / 10))).collect();
     assert_eq!(asked, [Some(nodes()[0]); 11], "the node is skipped only after a second of silence");
-    assert_eq!(asks(&mut router, Time(SECOND + 2 * SHORT)), Some(nodes()[1]));
+    assert_eq!(first_node(&mut router, Time(SECOND + 2 * SHORT)), Some(nodes()[1]));
 }
 
 #[test]
@@ -68,6 +68,6 @@ fn a_trial_that_was_too_short_to_tell_leaves_it_to_the_next_caller() {
     router.node_failed(nodes()[0], Time(0), 0);
     let due = Time(super::super::super::NODE_BACKOFF_MICROS_MIN);
     assert_eq!(failing_read(&mut router, LastResult::NotSent, due), Some(nodes()[0]));
-    assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[0]), "it need not wait for another turn");
-    assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[1]), "and one is enough");
+    assert_eq!(first_node(&mut router, due.plus_micros(SHORT)), Some(nodes()[0]), "it need not wait for another turn");
+    assert_eq!(first_node(&mut router, due.plus_micros(SHORT)), Some(nodes()[1]), "and one is enough");
 }

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{PATIENCE, in_time, store::Store, text};
+use super::{PATIENCE, store::Store, text, with_timeout};
 use crate::{
     etcd::wire::{StatusRequest, maintenance_client::MaintenanceClient},
     systems::{NODES, System, UNARY_CONNECTIONS},
@@ -39,7 +39,7 @@ impl Cluster {
         let directory = tempfile::tempdir_in(data).map_err(|error| format!("{}: {error}", data.display()))?;
         let cluster = Self { system: System::start(kind, server, settings, directory.path()).await?, directory };
         if kind.is_kv() {
-            in_time("settled cluster", cluster.settled()).await?;
+            with_timeout("settled cluster", cluster.settled()).await?;
         }
         Ok(cluster)
     }

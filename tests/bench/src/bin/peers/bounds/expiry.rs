@@ -26,11 +26,12 @@ use tokio::{
 };
 
 use super::{
-    PATIENCE, Run, in_time, joined, millis,
+    PATIENCE, Run, joined, millis,
     store::{Store, Visit, bytes},
     table::{Bound, Table},
     value,
     watches::{Watched, Watches},
+    with_timeout,
 };
 
 const PREFIX: &str = "ttl/";
@@ -111,7 +112,7 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
 
     // Unwatched keys may expire slightly after the last watched key.
     sleep(Duration::from_secs(2)).await;
-    in_time("end of the scan", prober.scan(PREFIX, &mut NoKey)).await?;
+    with_timeout("end of the scan", prober.scan(PREFIX, &mut NoKey)).await?;
 
     let mut add = |name: &str, digits, bound, value| table.row(name, digits, bound).add(run.kind, value);
     add("keys with deadlines", 0, Bound::None, keys as f64);

@@ -25,10 +25,10 @@ use tokio::{
 use super::{
     Run,
     cluster::Cluster,
-    in_time, joined, millis,
+    joined, millis,
     store::Store,
     table::{Bound, Table},
-    value,
+    value, with_timeout,
 };
 use crate::{systems::NODES, values::new_value};
 
@@ -80,7 +80,7 @@ async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, St
         sleep(HEALTHY).await;
         begin(fault, cluster, leader)
     };
-    let time = HEALTHY + fault.lasts();
+    let time = HEALTHY + fault.duration();
     let (callers, pace) = if fault == Fault::Kill { (OVERWRITE.callers, SATURATED_PACE) } else { (0, PACE) };
     let (paced, load, slow_disk) =
         tokio::join!(put_steadily(&store, pace, time), saturate(&store, callers, time), make_fault);
@@ -116,7 +116,7 @@ async fn put_steadily(store: &Store, pace: Duration, time: Duration) -> Result<V
         }
         let store = store.clone();
         puts.spawn(async move {
-            in_time("answer to a put", put(&store, number, value(number))).await?;
+            with_timeout("answer to a put", put(&store, number, value(number))).await?;
             Ok(Put { began, took: start.elapsed() - began })
         });
     }
@@ -135,7 +135,7 @@ async fn saturate(store: &Store, callers: u32, time: Duration) -> Result<Vec<Put
             while start.elapsed() < time {
                 let began = start.elapsed();
                 let value = new_value(DATA_SETS[0].value_bytes);
-                in_time("answer to a put", put(&store, fastrand::u64(..KEYS), value)).await?;
+                with_timeout("answer to a put", put(&store, fastrand::u64(..KEYS), value)).await?;
                 puts.push(Put { began, took: start.elapsed() - began });
             }
             Ok(puts)
@@ -169,9 +169,9 @@ fn report(fault: Fault, kind: Kind, puts: &[Put], table: &mut Table) {
         let latencies: Vec<_> = chosen.map(|put| millis(put.took)).collect();
         quantile(&latencies, share).unwrap_or(0.0)
     };
-    let end = HEALTHY + fault.lasts();
+    let end = HEALTHY + fault.duration();
 
-    let mut add = |name, value| table.row(&fault.figure(name), 1, Bound::None).add(kind, value);
+    let mut add = |name, value| table.row(&fault.metric_name(name), 1, Bound::None).add(kind, value);
     add(P99_BEFORE, latency(Duration::ZERO, UNTOUCHED, 0.99));
     if fault == Fault::SlowDisk {
         add(P99_AFTER, latency(HEALTHY + REACTION, end, 0.99));

@@ -124,7 +124,7 @@ fn millis(time: Duration) -> f64 {
 }
 
 /// Awaits `work` with a timeout of [`PATIENCE`]. `what` names the awaited result in the timeout error.
-async fn in_time<T>(what: &str, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn with_timeout<T>(what: &str, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::time::timeout(PATIENCE, work).await.map_err(|_| format!("no {what} within {PATIENCE:?}"))?
 }
 

@@ -16,10 +16,10 @@ use tonic::transport::Channel;
 use super::{
     Run, VALUE_BYTES,
     cluster::Cluster,
-    in_time, joined, millis,
+    joined, millis,
     store::{Store, Visit, bytes, ranges},
     table::{Bound, Table},
-    text, value,
+    text, value, with_timeout,
 };
 use crate::measure::cpu_of_threads;
 
@@ -108,7 +108,7 @@ async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Sc
             }
         }
     };
-    in_time("checkpoint of all entries", checkpointed).await?;
+    with_timeout("checkpoint of all entries", checkpointed).await?;
     scan(&cluster, entries, async |checker| store.scan(PREFIX, checker).await).await
 }
 
@@ -135,7 +135,7 @@ async fn scan(
     let mut checker = ScanChecker { left: entries, first: None };
     let before = cpu_of_threads(&processes)?;
     let began = Instant::now();
-    in_time("end of the scan", read(&mut checker)).await?;
+    with_timeout("end of the scan", read(&mut checker)).await?;
     let cpu = cpu_of_threads(&processes)?.saturating_sub(before);
     if cpu.is_zero() {
         return Err("this kernel does not tell the CPU time of threads in /proc/PID/task/TID/schedstat".to_owned());

@@ -9,11 +9,12 @@ use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 use super::{
     Run,
     cluster::Cluster,
-    in_time, millis,
+    millis,
     store::bytes,
     table::{Bound, Table},
     value,
     watches::{Change, Watched, Watches},
+    with_timeout,
 };
 use crate::{measure::Usage, systems::NODES};
 
@@ -72,7 +73,7 @@ async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), 
         let began = Instant::now();
         let ((revision, answered), (change, came)) =
             tokio::try_join!(async { Ok((store.put(&key, value(number)).await?, millis(began.elapsed()))) }, async {
-                Ok::<_, String>((in_time("event", watches.next()).await?, millis(began.elapsed())))
+                Ok::<_, String>((with_timeout("event", watches.next()).await?, millis(began.elapsed())))
             },)?;
         check(&change, &Change { watch: 1, key: bytes(&key), revision, value: Some(value(number)) })?;
         after_answer.push(came - answered);
@@ -125,7 +126,7 @@ async fn cost(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usi
 
     for id in (1..=WATCHERS).step_by(CHECKED_EVERY) {
         let revision = store.put(&key(id), value(id)).await?;
-        let change = in_time("event", async { changes.recv().await.ok_or("no watcher is left")? }).await?;
+        let change = with_timeout("event", async { changes.recv().await.ok_or("no watcher is left")? }).await?;
         check(&change, &Change { watch: id, key: bytes(&key(id)), revision, value: Some(value(id)) })?;
     }
     Ok((quiet.resident_bytes.saturating_sub(before), quiet.cpu.saturating_sub(started.cpu)))

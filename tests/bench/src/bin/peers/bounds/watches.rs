@@ -10,9 +10,8 @@ use tokio::sync::Semaphore;
 use tonic::{Streaming, transport::Channel};
 
 use super::{
-    in_time,
     store::{bytes, end_of},
-    text,
+    text, with_timeout,
 };
 use crate::etcd::wire::{self, watch_client::WatchClient};
 
@@ -73,7 +72,7 @@ impl Watches {
         let mut this = Self { responses, started: 0, changes: VecDeque::new() };
         while this.started < watches.len() {
             let before = this.started;
-            in_time("start of a watch", this.receive()).await?;
+            with_timeout("start of a watch", this.receive()).await?;
             room.add_permits(this.started - before);
         }
         Ok(this)

@@ -32,13 +32,13 @@ pub(super) async fn fill(system: &System, keys: &Keys, value_bytes: usize) -> Re
     let write_from = async |(first, driver): (u64, &Driver)| {
         let numbers = (first..keys.count).take(puts);
         let batch: Vec<_> = numbers.map(|number| (keys.key(number), new_value(value_bytes))).collect();
-        write_patiently(driver, &batch).await
+        write_with_retries(driver, &batch).await
     };
     let batches = (0..keys.count).step_by(puts).zip(drivers.iter().cycle());
     stream::iter(batches).map(write_from).buffer_unordered(BATCHES_OUT).try_collect().await
 }
 
-async fn write_patiently(driver: &Driver, batch: &[(String, Bytes)]) -> Result<(), String> {
+async fn write_with_retries(driver: &Driver, batch: &[(String, Bytes)]) -> Result<(), String> {
     for _ in 0..ATTEMPTS {
         match timeout(ATTEMPT_WAIT, write(driver, batch)).await {
             Ok(Ok(())) => return Ok(()),

@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fs::File, io::Write, path::Path, time::Instant}
 use kv_bench::{
     fault::Fault,
     kind::Kind,
-    manual::ranged,
+    manual::median_with_range,
     results::{Line, Series},
     workload::{DATA_SETS, DataSet, OVERWRITE, Workload},
 };
@@ -200,7 +200,8 @@ impl Run<'_> {
     /// Saves one system's results for a workload, and prints them except for the timelines.
     fn report(&mut self, load: &str, kind: Kind, series: Vec<Series>) -> Result<(), String> {
         let printed = series.iter().filter(|series| !series.is_timeline());
-        let figures: Vec<_> = printed.map(|series| format!("{} {}", series.figure, ranged(&series.runs))).collect();
+        let figures: Vec<_> =
+            printed.map(|series| format!("{} {}", series.figure, median_with_range(&series.runs))).collect();
         self.say(&format!("{load} on {}: {}", kind.name(), figures.join("; ")));
 
         series.into_iter().try_for_each(|series| self.save(&Line::Series(series)))

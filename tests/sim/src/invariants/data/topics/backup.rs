@@ -30,7 +30,7 @@ struct PartitionKeys<'a> {
 /// # Errors
 /// Fails if a partition's head record doesn't match its stored messages, or if a consumer group is unknown to the head
 /// or ahead of it. Also fails if the partition doesn't deliver its messages after a restore.
-pub fn judge_backup(entries: &[(Key, Entry)]) -> CheckResult {
+pub fn check_backup(entries: &[(Key, Entry)]) -> CheckResult {
     let mut partitions = BTreeMap::<Partition, PartitionKeys<'_>>::new();
     for (key, entry) in entries {
         let Some((partition, kind)) = Partition::of_key(key.as_bytes()) else { continue };

@@ -122,7 +122,7 @@ impl Deliveries {
 
     /// Checks whether the partition's head can omit a message as far as this group is concerned, because the group
     /// settled it or it is waiting in a retry timer or the return queue.
-    pub(super) fn can_do_without(&self, offset: u64) -> bool {
+    pub(super) fn can_unlist(&self, offset: u64) -> bool {
         offset < self.next && matches!(self.states.get(&offset), None | Some(DeliveryState::AwaitingRetry(_)))
     }
 
@@ -229,7 +229,7 @@ impl Deliveries {
             }
             let passed = rules.listed.range(self.next..).next().filter(|first| times.lists_retries && **first < offset);
             ensure(passed.is_none(), REACHES_ALL, || format!("a claim of {offset} passes over {passed:?}"))?;
-            self.judge_choice((offset, attempts), rules, times)?;
+            self.check_choice((offset, attempts), rules, times)?;
 
             if offset >= self.next {
                 self.evict_idle_delivery(times);
@@ -249,11 +249,11 @@ impl Deliveries {
 
         let length = claimed.deliveries.len();
         let is_whole = length == count as usize || (length < count as usize && !self.can_claim(rules, times));
-        ensure(is_whole, IN_ORDER, || format!("the claim could go on with {:?}", self.choice(rules, times)))
+        ensure(is_whole, IN_ORDER, || format!("the claim could go on with {:?}", self.claim_candidates(rules, times)))
     }
 
-    fn judge_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &CommandTimes<'_>) -> CheckResult {
-        let choice = self.choice(rules, times);
+    fn check_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &CommandTimes<'_>) -> CheckResult {
+        let choice = self.claim_candidates(rules, times);
         let is_new_first = choice.compete && self.prefers_new_message;
         let right = if is_new_first { choice.new } else { choice.retry.or(choice.new) };
         self.prefers_new_message ^= choice.compete;
@@ -265,11 +265,11 @@ impl Deliveries {
     }
 
     pub(super) fn can_claim(&self, rules: Rules<'_>, times: &CommandTimes<'_>) -> bool {
-        let choice = self.choice(rules, times);
+        let choice = self.claim_candidates(rules, times);
         choice.retry.or(choice.new).is_some()
     }
 
-    fn choice(&self, rules: Rules<'_>, times: &CommandTimes<'_>) -> ClaimCandidates {
+    fn claim_candidates(&self, rules: Rules<'_>, times: &CommandTimes<'_>) -> ClaimCandidates {
         let is_due = |(_, open): &(u64, &OpenDelivery)| open.hidden.is_over(times);
         let pending = self.open().count();
         let running = self.open().filter(|(_, open)| open.is_running(times)).count();

@@ -187,7 +187,7 @@ impl Ledger {
             Ok(result) => self.done(action, result, times)?,
             Err(refusal) => self.refused(action, *refusal, new)?,
         }
-        self.take_parked();
+        self.record_parked();
         std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, Some(action), new))?;
 
         match (action, &run.result) {
@@ -376,7 +376,7 @@ impl Ledger {
     }
 
     fn delay(&mut self, new: &[Value], delay: Ttl, times: &CommandTimes<'_>) -> CheckResult {
-        self.judge_new(new)?;
+        self.check_new(new)?;
         self.delayed.extend(new.iter().map(|message| (message.clone(), HiddenPeriod::new(delay, times))));
         Ok(())
     }
@@ -387,12 +387,12 @@ impl Ledger {
         let is_own = written.iter().cloned().eq((first..).zip(new.iter().cloned()));
         ensure(is_own, STORED_ONCE, || format!("{written:?} are other messages"))?;
 
-        self.judge_new(new)?;
+        self.check_new(new)?;
         new.iter().for_each(|message| self.store(message.clone()));
         Ok(())
     }
 
-    fn judge_new(&self, new: &[Value]) -> CheckResult {
+    fn check_new(&self, new: &[Value]) -> CheckResult {
         let is_known =
             |message| self.published.contains(message) || self.delayed.iter().any(|(delayed, _)| delayed == message);
         ensure(!new.iter().any(is_known), STORED_ONCE, || format!("{new:?} were stored before"))?;
@@ -407,7 +407,7 @@ impl Ledger {
 
     /// Records the messages that the current command or expiry parked (removed from the partition's list without
     /// deleting them). [`Self::end`] checks them.
-    fn take_parked(&mut self) {
+    fn record_parked(&mut self) {
         let Self { listed, head, deleted, records, .. } = self;
         let parked: Vec<_> = listed
             .iter()
@@ -478,16 +478,16 @@ impl Ledger {
 
         for offset in std::mem::take(&mut self.records.newly_parked) {
             ensure(!times.lists_retries, REACHES_ALL, || format!("{offset} is stored, but no longer listed"))?;
-            let is_free = self.limits.is_queue && self.groups.values().all(|group| group.can_do_without(offset));
+            let is_free = self.limits.is_queue && self.groups.values().all(|group| group.can_unlist(offset));
             ensure(is_free && self.records.is_pinned(offset), KEPT, || format!("the head no longer names {offset}"))?;
             self.records.ever_outside_head.insert(offset);
         }
 
-        self.judge_head()?;
-        self.judge_timers(times)
+        self.check_head()?;
+        self.check_timers(times)
     }
 
-    fn judge_head(&self) -> CheckResult {
+    fn check_head(&self) -> CheckResult {
         let head = &self.head;
         ensure(head.next == self.next(), NO_GAP, || format!("{head:?} follows {} messages", self.next()))?;
         let counts = (size_of_all(self.messages(&self.listed)).1, self.dropped, self.limits);
@@ -505,10 +505,10 @@ impl Ledger {
         ensure(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
     }
 
-    fn judge_timers(&self, times: &CommandTimes<'_>) -> CheckResult {
+    fn check_timers(&self, times: &CommandTimes<'_>) -> CheckResult {
         let records = &self.records;
         let parked = self.stored.difference(&self.listed).map(|offset| (*offset, &self.published[*offset as usize]));
-        records.judge_counts(&parked.collect())?;
+        records.check_counts(&parked.collect())?;
         let has_options = (records.extra.tuning, records.extra.is_ordered) == (self.tuning, self.is_ordered);
         ensure(has_options, COUNTED, || format!("{:?} should have {:?}", records.extra, self.tuning))?;
 

@@ -29,7 +29,7 @@ use kv_core::{
     watch::Event,
 };
 
-pub use self::{backup::judge_backup, ledger::Ledger};
+pub use self::{backup::check_backup, ledger::Ledger};
 use super::expiry::ExpiryChecker;
 use crate::invariants::facts::{TopicRun, TopicStep};
 

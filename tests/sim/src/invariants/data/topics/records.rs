@@ -122,7 +122,7 @@ impl Records {
 
     /// Checks that all counts in the partition's records match the keys that exist. `parked` holds the messages that
     /// are stored but not listed.
-    pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> CheckResult {
+    pub(super) fn check_counts(&self, parked: &BTreeMap<u64, &Value>) -> CheckResult {
         let extra = &self.extra;
         let amount = |(count, bytes)| MessageTotals { count, bytes };
         let delayed = amount(size_of_all(self.delayed()));

@@ -232,11 +232,11 @@ fn a_backup_with_keys_of_two_moments_is_refused() {
     let before = fixture.entries.clone();
     fixture.run(append("z")).unwrap();
     (0..3).for_each(|_| _ = fixture.claim("a"));
-    assert_eq!(judge_backup(&Vec::from_iter(fixture.entries.clone())), Ok(()));
+    assert_eq!(check_backup(&Vec::from_iter(fixture.entries.clone())), Ok(()));
     for key in [partition().head().clone(), partition().message(2), partition().group(&name("a"))] {
         let mut mixed = before.clone();
         mixed.insert(key.clone(), fixture.entries[&key].clone());
-        assert_eq!(judge_backup(&Vec::from_iter(mixed)).unwrap_err().0, BACKED_UP, "{key:?}");
+        assert_eq!(check_backup(&Vec::from_iter(mixed)).unwrap_err().0, BACKED_UP, "{key:?}");
     }
 }
 

@@ -23,7 +23,7 @@ use crate::invariants::{
 
 impl Shard {
     /// Checks whether any of the transaction's keys is locked, or any key in the topic partition that it operates on.
-    pub(super) fn meets_a_lock(&self, transaction: &Transaction) -> bool {
+    pub(super) fn is_blocked_by_lock(&self, transaction: &Transaction) -> bool {
         self.locks.keys().any(|locked| {
             transaction.keys().any(|key| key == locked)
                 || transaction.topic.iter().any(|command| locked.as_bytes().starts_with(command.partition.prefix()))

@@ -142,7 +142,7 @@ impl Shard {
         let lock_of = |key: &Key| decide.granted.iter().find(|lock| lock.key == *key);
         let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
         let own = Transaction { topic: whole.topic.clone(), ..own };
-        if own.keys().any(|key| !self.owns(key)) || self.meets_a_lock(&own) {
+        if own.keys().any(|key| !self.owns(key)) || self.is_blocked_by_lock(&own) {
             return outcome_of(AbortReason::Aborted);
         }
 

@@ -32,7 +32,7 @@ impl Shard {
                 self.effects.push(Effect::Blocked(command.clone(), (at.index, self.header.term)));
                 return CommandOutcome::Locked;
             }
-            Command::Transact(one) if one.keys().all(|key| self.owns(key)) && self.meets_a_lock(one) => {
+            Command::Transact(one) if one.keys().all(|key| self.owns(key)) && self.is_blocked_by_lock(one) => {
                 return CommandOutcome::Locked;
             }
             Command::Write(write) if self.owns(&write.key) => self.write(write),

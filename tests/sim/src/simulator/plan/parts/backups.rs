@@ -23,7 +23,7 @@ pub struct Backups {
 impl Plan {
     /// Turns the plan into a run that focuses on backups. A third of these runs stay at feature level 4, where the
     /// operator's own cut steps pause the writes.
-    pub fn aim_at_backups(&mut self) {
+    pub fn focus_on_backups(&mut self) {
         self.add_backups();
         if self.stream("level of backups").u32(..3) == 0 {
             self.members.level = Level::FOURTH.0;
@@ -37,7 +37,7 @@ impl Plan {
         self.disable_cuts();
         let mut rng = self.stream("aimed at backups");
         if rng.u32(..4) > 0 {
-            self.aim_at_transactions();
+            self.focus_on_transactions();
             self.data.watches = 0;
             self.members.moves = [0.0, 12.0][rng.usize(..2)];
         } else {

@@ -93,7 +93,7 @@ impl Plan {
     /// Turns the plan into a short run that focuses on scans, transactions and other data operations, with many watches
     /// and splits. In a quarter of these runs, clocks jump frequently. Independently, in a quarter of them, network
     /// partitions last longer than a watch's idle timeout.
-    pub fn aim_at_data(&mut self) {
+    pub fn focus_on_data(&mut self) {
         let mut rng = self.stream("aimed at data");
         self.disable_cuts();
         self.faults_micros = rng.u64(10..=25) * 1_000_000;
@@ -134,9 +134,9 @@ impl Plan {
     /// Turns the plan into a short run that focuses on cross-shard transactions. Clients often retry a transaction
     /// while the first coordinator is still processing it, and two-phase commit steps are delayed, duplicated or
     /// dropped.
-    pub fn aim_at_transactions(&mut self) {
+    pub fn focus_on_transactions(&mut self) {
         self.divergences.often = 0.0;
-        self.aim_at_data();
+        self.focus_on_data();
         let mut rng = self.stream("aimed at transactions");
         self.faults_micros = rng.u64(10..=25) * 1_000_000;
         self.shards = rng.u64(2..=4);

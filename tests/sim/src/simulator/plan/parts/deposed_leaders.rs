@@ -24,7 +24,7 @@ impl Plan {
     /// elected without the other's vote.
     pub(crate) fn draw_stale_leaders(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "unaware leaders"));
-        if rng.u32(..100) < SHARE_PERCENT && self.voters(ShardId(1)) >= 3 && self.faults.happen() {
+        if rng.u32(..100) < SHARE_PERCENT && self.voters(ShardId(1)) >= 3 && self.faults.any_enabled() {
             self.unaware.often = 8.0 + 20.0 * rng.f64();
         }
     }

@@ -25,7 +25,7 @@ impl Plan {
 
     /// Turns the plan into a short run that focuses on read leases. Leaders are deposed repeatedly, and clocks drift by
     /// up to the maximum that leases allow.
-    pub fn aim_at_leases(&mut self) {
+    pub fn focus_on_leases(&mut self) {
         let mut rng = self.stream("aimed at leases");
         self.disable_cuts();
         self.nodes = [3, 3, 5][rng.usize(..3)];

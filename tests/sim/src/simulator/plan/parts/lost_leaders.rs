@@ -25,7 +25,7 @@ impl Plan {
     /// writes, short client timeouts, and a client network that delays requests for longer than an election takes.
     pub(crate) fn draw_losses(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "lost leaders"));
-        if rng.u32(..100) >= SHARE_PERCENT || self.voters(ShardId(1)) < 3 || !self.faults.happen() {
+        if rng.u32(..100) >= SHARE_PERCENT || self.voters(ShardId(1)) < 3 || !self.faults.any_enabled() {
             return;
         }
         self.losses.often = 20.0 + 40.0 * rng.f64();

@@ -121,7 +121,7 @@ impl Members {
 
     /// Returns whether this run has joins, moves, splits or other operations that change the membership of Raft groups.
     #[must_use]
-    pub fn change(&self) -> bool {
+    pub fn has_changes(&self) -> bool {
         self.joins > 0 || self.moves + self.stands + self.settings > 0.0 || self.splits > 0 || self.own_splits > 0
     }
 

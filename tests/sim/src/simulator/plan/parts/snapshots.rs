@@ -58,7 +58,7 @@ impl Plan {
             pause_micros_max: [200_000, 3_000_000][rng.usize(..2)],
             keep_micros_max: [2_000_000, 20_000_000, 80_000_000][rng.usize(..3)],
             abandoned_percent: [0, 0, 0, 0, 10, 90][rng.usize(..6)],
-            fault_ppm: if self.faults.happen() { [0, 2_000, 10_000][rng.usize(..3)] } else { 0 },
+            fault_ppm: if self.faults.any_enabled() { [0, 2_000, 10_000][rng.usize(..3)] } else { 0 },
             replaced_files_max: [u64::MAX, u64::MAX, 4][rng.usize(..3)],
         };
         if rng.u32(..4) == 0 {
@@ -75,10 +75,10 @@ impl Plan {
 
     /// Turns the plan into a short run with many snapshots. Half of these runs consist mostly of cross-shard
     /// transactions, and the others keep their generated parameters.
-    pub fn aim_at_snapshots(&mut self) {
+    pub fn focus_on_snapshots(&mut self) {
         let mut rng = self.stream("aimed at snapshots");
         if rng.bool() {
-            self.aim_at_transactions();
+            self.focus_on_transactions();
             self.data.watches = 0;
         }
         self.faults_micros = self.faults_micros.min(30_000_000);

@@ -6,12 +6,12 @@ use crate::simulator::plan::{Data, Plan};
 impl Plan {
     /// Turns the plan into a short run with a busy topic, using the same faults as runs that focus on transactions or
     /// backups.
-    pub fn aim_at_topics(&mut self) {
+    pub fn focus_on_topics(&mut self) {
         let mut rng = self.stream("aimed at topics");
         if rng.u32(..3) == 0 {
             self.add_backups()
         } else {
-            self.aim_at_transactions()
+            self.focus_on_transactions()
         }
         self.data = Data {
             operations_per_second: 5,

@@ -68,7 +68,7 @@ pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
 }
 
 /// Cuts the receiver's power at a random disk operation around the install of its second Raft snapshot.
-pub(super) fn crash_in_a_further_round(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn crash_in_second_round(stage: &mut ScenarioDriver) -> StepResult {
     let (_, receiver) = begin(stage)?;
     stage.until("a further round begins", |world| {
         streams(world, receiver) != Ok(0) && streams(world, receiver) != Ok(1)

@@ -60,7 +60,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a move outlasts the log in memory", catch_up::little_memory, catch_up::move_under_writes),
     ("a move outlasts its streams", catch_up::short_streams, catch_up::move_under_writes),
     ("a move outlasts the log on disk", catch_up::little_log, catch_up::move_under_writes),
-    ("the power goes in a further round", catch_up::little_memory, catch_up::crash_in_a_further_round),
+    ("the power goes in a further round", catch_up::little_memory, catch_up::crash_in_second_round),
     ("the leader crashes with the drop, and all before their merges", frequent_marks, splits::drop_interrupted),
     ("a replica applies two splits and their drops at once", two_splits, splits::drops_replayed),
     ("a shard moves before its dropped half is merged away", short_log, splits::move_after_drop),

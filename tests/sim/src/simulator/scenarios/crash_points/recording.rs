@@ -132,7 +132,7 @@ fn play(world: &mut World) {
     let links = world.peer_links_of(NODE);
     world.network.cut_all(&links);
     world.run_until(5_500_000);
-    world.network.fix_all(&links);
+    world.network.uncut_all(&links);
     world.run_until(7_500_000);
 
     world.stop(NODE, false, "killed");

@@ -92,7 +92,7 @@ pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
 /// Runs the simulation for `micros` microseconds, and returns how long the shard was leaderless while a time entry was
 /// in a log but not yet applied anywhere. Replicas measure time from when they apply such an entry, so the shard's time
 /// falls behind by that amount. `timed` tracks the index of the latest time entry.
-fn pass_with_loss(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex>) -> u64 {
+fn run_measuring_lost_time(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex>) -> u64 {
     const STEP_MICROS: u64 = 10_000;
     let note = |entry: &LogEntry| {
         if decode_batch(&entry.data).is_ok_and(|commands| matches!(commands.first(), Some(Command::Time(_)))) {
@@ -120,14 +120,14 @@ pub(crate) fn rolling_restarts(stage: &mut ScenarioDriver) -> StepResult {
     let mut due = write_with_long_ttl(stage)?;
     let timed = Cell::default();
     for round in 0..6 {
-        due += pass_with_loss(stage, 2 * SECOND, &timed);
+        due += run_measuring_lost_time(stage, 2 * SECOND, &timed);
         stage.until("the shard has a leader", |world| world.leader_of(SHARD).is_some())?;
         let leader = leader(stage)?;
         for step in 1..=3 {
             let node = (leader + step) % 3;
             stage.world.stop(node, true, "loses power");
             stage.world.schedule_start(node, if step == 3 && round % 2 == 0 { SECOND } else { SECOND / 100 });
-            due += pass_with_loss(stage, 3 * SECOND / 2, &timed);
+            due += run_measuring_lost_time(stage, 3 * SECOND / 2, &timed);
         }
     }
     assert_expired_at(stage, due + SECOND);

@@ -47,7 +47,7 @@ pub(super) fn small_nodes(plan: &mut Plan) {
 
 /// Many clients write large values faster than checkpoints can flush them. Over 99% of concurrent small puts must still
 /// succeed on their first attempt.
-pub(super) fn short_puts(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn small_puts(stage: &mut ScenarioDriver) -> StepResult {
     const CALLERS: usize = 64;
     const STEPS: usize = 600;
     stage.world.closing = true;

@@ -47,8 +47,8 @@ const SCENARIOS: &[Scenario] = &[
     ("readers lock keys beside due timers", timers::long_held_locks, timers::readers_lock_a_partition),
     ("delayed messages come due on a full disk", timers::small_disk, timers::due_messages_fill_the_disk),
     ("forged timers come due", default_plan, timers::forged_timers),
-    ("long puts fill the log of a shard", heavy_writers::small_shard, heavy_writers::short_puts),
-    ("long puts fill the memory of all nodes", heavy_writers::small_nodes, heavy_writers::short_puts),
+    ("long puts fill the log of a shard", heavy_writers::small_shard, heavy_writers::small_puts),
+    ("long puts fill the memory of all nodes", heavy_writers::small_nodes, heavy_writers::small_puts),
     (
         "a shard is written faster than the rate of its replacement",
         heavy_writers::slow_moves,

@@ -25,10 +25,10 @@ pub(crate) fn short_history(plan: &mut Plan) {
 /// position, and the nodes must not use more memory.
 pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.add_watch(KeyRange::key(&key(0, 0)), false, 0);
-    pass(stage, 12);
+    run_checking_history_size(stage, 12);
     for _ in 0..3 {
         stage.world.restart_watch(0);
-        pass(stage, 4);
+        run_checking_history_size(stage, 4);
         let status = stage.world.machines[0].shard_status(SHARD).ok_or("the node has a replica")?;
         let place = stage.world.data.watches[0].token_revision().ok_or("the watch has started")?;
         if place.0 + status.history_revisions < status.revision.0 {
@@ -46,9 +46,9 @@ pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     }
 
     stage.world.pause_watch(0, 12 * SECOND);
-    pass(stage, 6);
+    run_checking_history_size(stage, 6);
     write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
-    pass(stage, 6);
+    run_checking_history_size(stage, 6);
     stage.until("the stopped watch has lost its place", |world| world.data.watches[0].losses > 0)?;
     write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
     stage.world.wait_for(stage.world.now + SECOND, watch::NAME, World::undelivered_change);
@@ -57,7 +57,7 @@ pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
 
 /// Runs the simulation for `seconds` seconds, and fails the run if any node's watch history exceeds twice its limit.
 /// Nodes trim their histories on every tick.
-fn pass(stage: &mut ScenarioDriver, seconds: u64) {
+fn run_checking_history_size(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
         stage.run_for(SECOND / 10);
         let nodes = stage.world.machines.iter().filter_map(|machine| machine.process.as_ref());

@@ -45,7 +45,7 @@ const SCENARIOS: &[Scenario] = &[
     ("an operator chooses leaders", default_plan, placement::choices),
     ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),
     ("a node is killed while another is slow", default_plan, failover::kill_with_slow_node),
-    ("a node's links lose long messages", step_down::long_values, step_down::long_messages_are_lost),
+    ("a node's links lose long messages", step_down::large_values, step_down::large_messages_are_lost),
     ("a node is drained while another is slow", step_down::little_load, step_down::drain_with_slow_node),
     ("a node of the leader zone stops", step_down::shared_zone, step_down::stop_in_the_leader_zone),
     ("a node of the leader zone is killed", step_down::shared_zone, step_down::kill_in_the_leader_zone),

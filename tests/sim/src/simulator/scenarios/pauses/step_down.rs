@@ -25,7 +25,7 @@ const STEPS_DOWN: &str = "a node that should not lead gives way";
 /// Index of the node that [`shared_zone`] places in a different zone from the other two.
 const OUTSIDER: usize = 2;
 
-pub(super) fn long_values(plan: &mut Plan) {
+pub(super) fn large_values(plan: &mut Plan) {
     plan.shards = 3;
     plan.workload.value_bytes_max = 2_000;
     plan.workload.operations_per_second = 30;
@@ -65,7 +65,7 @@ fn expect_no_leadership(stage: &mut ScenarioDriver, node: usize) {
 
 /// Drops large messages on a leader's links, and checks that its shards keep committing. Heartbeats still get through,
 /// so the followers have no reason to start an election.
-pub(super) fn long_messages_are_lost(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn large_messages_are_lost(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let mut links = stage.world.peer_links_of(victim);
     if stage.world.plan.stream("one way").bool() {

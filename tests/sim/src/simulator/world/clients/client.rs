@@ -287,7 +287,7 @@ impl World {
                 }
 
                 let may_be_sent_again = open.in_session || written_key(&open.operation).is_none();
-                let ends_at_silence = open.attempt.ends_at_silence() && wait_micros(&operation) == 0;
+                let ends_at_silence = open.attempt.aborts_on_silence() && wait_micros(&operation) == 0;
                 here.last_request += 1;
                 let id = RequestId(here.last_request);
                 open.request = Some(id);
@@ -362,7 +362,7 @@ impl World {
         if here.open.get(&number).is_some_and(|open| open.request == Some(request)) {
             let is_gone = matches!(last, LastResult::NodeDown | LastResult::ConnectionLost);
             self.advance_operation(client, number, last);
-            if is_gone && self.plan.members.change() {
+            if is_gone && self.plan.members.has_changes() {
                 // As in production, refresh the map: the node may have been replaced or removed.
                 self.ask_for_map(client);
             }

@@ -343,7 +343,7 @@ impl Machine {
 
         let worker = Worker::new(Box::new(self.disk.files()), Box::new(self.store.clone()))
             .with_chunks_of(plan.chunk_bytes_max)
-            .with_slices_of(plan.slice_records_max)
+            .with_step_records_max(plan.slice_records_max)
             .with_compaction_trigger(plan.merge_deltas)
             .with_compression(block_bytes)
             .with_memory(memory_bytes)

@@ -189,7 +189,7 @@ impl Network {
     }
 
     /// Removes the messages that exceed the size limit of the link from `from` to `to`.
-    pub fn drop_long(&self, from: Endpoint, to: Endpoint, messages: &mut Vec<PeerMessage>) {
+    pub fn drop_oversized(&self, from: Endpoint, to: Endpoint, messages: &mut Vec<PeerMessage>) {
         let bytes_max = self.message_bytes_max[from * self.ends + to];
         if bytes_max < usize::MAX {
             messages.retain(|message| message.estimated_bytes() <= bytes_max);
@@ -202,14 +202,14 @@ impl Network {
     }
 
     /// Removes one cut from a link. Does nothing if the network was healed in the meantime.
-    pub fn fix(&mut self, from: Endpoint, to: Endpoint) {
+    pub fn uncut(&mut self, from: Endpoint, to: Endpoint) {
         let cuts = &mut self.cuts[from * self.ends + to];
         *cuts = cuts.saturating_sub(1);
     }
 
     /// Removes one cut from each of the given directed links.
-    pub fn fix_all(&mut self, links: &[(Endpoint, Endpoint)]) {
-        links.iter().for_each(|(from, to)| self.fix(*from, *to));
+    pub fn uncut_all(&mut self, links: &[(Endpoint, Endpoint)]) {
+        links.iter().for_each(|(from, to)| self.uncut(*from, *to));
     }
 
     /// Checks whether the link from `from` to `to` is open, meaning that it has no cuts.
@@ -264,9 +264,9 @@ mod tests {
         network.cut(0, 1);
         assert!(matches!(network.send(0, 0, 1, 0), Delivery::Lost(Some(_))));
         assert!(matches!(network.send(0, 1, 0, 0), Delivery::Arrives(_, None)));
-        network.fix(0, 1);
+        network.uncut(0, 1);
         assert!(!network.is_open(0, 1));
-        network.fix(0, 1);
+        network.uncut(0, 1);
         assert!(network.is_open(0, 1));
     }
 

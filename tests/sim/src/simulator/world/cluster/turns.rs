@@ -165,7 +165,7 @@ impl World {
         }
 
         if let Some(map) = new_map {
-            self.take_map(node, &map);
+            self.store_new_map(node, &map);
         }
         if let Some(users) = new_users {
             self.store_users(node, start, users);
@@ -216,7 +216,7 @@ impl World {
 
     pub(crate) fn send(&mut self, from: usize, to: usize, lane: usize, mut messages: Vec<PeerMessage>) {
         self.filter_stale_leader_messages(from, to, &mut messages);
-        self.network.drop_long(from, to, &mut messages);
+        self.network.drop_oversized(from, to, &mut messages);
         if messages.is_empty() {
             return self.spare.push(messages);
         }

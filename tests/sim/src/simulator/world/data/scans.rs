@@ -120,7 +120,7 @@ impl World {
         match (result, &mut scanning.merge) {
             (Ok(Answer::Page(page)), Some(merge)) => {
                 scanning.unanswered -= 1;
-                match merge.take(*page) {
+                match merge.handle_page(*page) {
                     Err(error) => self.fail(scan::NAME, error.to_string()),
                     Ok(()) if scanning.unanswered == 0 => self.continue_scan(number),
                     Ok(()) => {}

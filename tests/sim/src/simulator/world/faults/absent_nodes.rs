@@ -51,7 +51,7 @@ impl World {
             self.trace.mark(self.now, Some(node), || "comes back".to_owned());
             if self.plan.operated.away_cut_off {
                 let links = self.links_of(node);
-                self.network.fix_all(&links);
+                self.network.uncut_all(&links);
             }
             if !self.machines[node].runs() && self.machines[node].refused.is_none() {
                 self.schedule_start(node, 0);

@@ -473,7 +473,7 @@ mod tests {
 
     fn with_leases(seed: u64, clock_rate_bursts: f64) -> Report {
         let mut plan = Plan::draw(seed, Options::default());
-        plan.aim_at_leases();
+        plan.focus_on_leases();
         plan.bursts.per_minute[Burst::ClockRate as usize] = clock_rate_bursts;
         plan.bursts.lasts_micros = 8_000_000;
         run(plan, Trace::new(None)).0

@@ -229,7 +229,7 @@ impl World {
     /// Ends a temporary fault, or moves it to its next stage.
     pub(crate) fn fix(&mut self, fix: &Fix) {
         match fix {
-            Fix::Links(links) => self.network.fix_all(links),
+            Fix::Links(links) => self.network.uncut_all(links),
             Fix::SlowDisk(node) => self.machines[*node].slow_factor = 1,
             Fix::DiskFull(node) => self.machines[*node].bound_free_bytes(None),
             Fix::BecomeZombie { node, pause } => self.pause_and_cut_off(*node, *pause),

@@ -98,7 +98,7 @@ impl World {
             return Some((map_is_state::NAME, what));
         }
 
-        let holdings: Vec<NodeContents> = self.machines.iter().filter_map(Machine::holding).collect();
+        let holdings: Vec<NodeContents> = self.machines.iter().filter_map(Machine::contents).collect();
         let left = nothing_left_over::check(&map, groups, &holdings).err();
         let left = left.or_else(|| (0..self.machines.len()).find_map(|node| self.dropped_on_disk(node)))?;
         Some((nothing_left_over::NAME, left))
@@ -151,7 +151,7 @@ impl World {
 
 impl Machine {
     /// Returns the replicas and files that the node holds, or `None` if it is not running.
-    fn holding(&self) -> Option<NodeContents> {
+    fn contents(&self) -> Option<NodeContents> {
         let status = self.process.as_ref()?.node.status();
         let mut files = self.disk.files();
         let mut holding = NodeContents {

@@ -18,7 +18,7 @@ impl World {
     /// Returns the fault atlas, after updating it with the current Raft group memberships.
     pub(crate) fn atlas(&mut self) -> &mut Atlas {
         // A cluster also plans moves automatically when a node has been unresponsive for a long time.
-        if self.plan.members.change() || !self.membership.plans.is_empty() {
+        if self.plan.members.has_changes() || !self.membership.plans.is_empty() {
             let groups = self.shards().into_iter().filter_map(|shard| Some((shard, self.group(shard)?))).collect();
             // During a split, all replicas of the parent shard may be needed until a quorum of the new replicas exists.
             self.injector.atlas.update_groups(groups, !self.membership.map.members.splits.is_empty());

@@ -73,7 +73,7 @@ impl Machine {
 impl World {
     /// Records that a node received a new shard map, and stores the map on the node's disk. If the disk is full, the
     /// node keeps running and the previously stored map stays on disk.
-    pub(crate) fn take_map(&mut self, node: usize, map: &ShardMap) {
+    pub(crate) fn store_new_map(&mut self, node: usize, map: &ShardMap) {
         self.trace.log(self.now, || {
             format!("n{} has map {} of {} shards, {:?}", node + 1, map.version, map.shards.len(), map.members)
         });

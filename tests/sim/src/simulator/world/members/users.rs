@@ -130,7 +130,7 @@ impl World {
     /// Checks a node's user table after the node starts or receives a new table.
     pub(crate) fn check_users(&mut self, node: usize) {
         let Some(process) = &self.machines[node].process else { return };
-        if let Err(what) = self.membership.users.checker.decides_by(node, process.node.users()) {
+        if let Err(what) = self.membership.users.checker.record_enforced(node, process.node.users()) {
             self.fail(NAME, what);
         }
     }

@@ -105,7 +105,7 @@ impl World {
                 let told = self.observer.known(node, *shard).appended;
                 for entry in found.entries.iter().filter(|entry| entry.index > told) {
                     self.observer.record_change(*shard, entry);
-                    facts.push(Fact::Appended { place, entry: mark(entry) });
+                    facts.push(Fact::Appended { place, entry: fingerprint(entry) });
                 }
             }
 
@@ -124,7 +124,7 @@ impl World {
                 vote: voted(found.hard_state.vote),
                 commit: found.hard_state.commit,
                 boundary: (found.boundary.index, found.boundary.term),
-                entries: found.entries.iter().map(mark).collect(),
+                entries: found.entries.iter().map(fingerprint).collect(),
             });
         }
 
@@ -165,7 +165,7 @@ impl World {
             }
             Record::Entry { entry, .. } => {
                 known.appended = entry.index;
-                facts.push(Fact::Appended { place: known.view.place, entry: mark(entry) });
+                facts.push(Fact::Appended { place: known.view.place, entry: fingerprint(entry) });
             }
             Record::Install { install, .. } => {
                 known.appended = install.index;
@@ -230,7 +230,7 @@ fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
     }
 }
 
-fn mark(entry: &LogEntry) -> EntryFingerprint {
+fn fingerprint(entry: &LogEntry) -> EntryFingerprint {
     // A configuration change is stored in the entry's context, in the core's own encoding.
     let hash = hash_entry(entry.kind as u8, &entry.data)
         ^ hash_entry(0, &entry.context).wrapping_mul(u64::from(!entry.context.is_empty()));

@@ -300,7 +300,7 @@ impl Observer {
         self.logged.fill((ReplicaId(0), ReplicaId(0)));
         self.unreported.iter_mut().for_each(Vec::clear);
         self.committed = (0..self.shards as u64).map(ShardId).map(last).collect();
-        self.checkers.judge_after_loss(model);
+        self.checkers.reset_after_loss(model);
     }
 
     fn report(&mut self, fact: &Fact) -> Result<(), Violation> {

@@ -183,7 +183,7 @@ impl World {
         }
 
         let pause_micros_max = match result {
-            Ok(answer) => self.take_readers_answer(&mut reader, &asked, answer),
+            Ok(answer) => self.handle_reader_answer(&mut reader, &asked, answer),
             // Below level 5, a request to open a snapshot is legitimately rejected as invalid.
             Err(error) if error.kind() == ErrorKind::Invalid && reader.reading.is_some() => {
                 Err(("who keeps to the rules is not told otherwise", error.to_string()))
@@ -201,7 +201,7 @@ impl World {
 
     /// Checks the response to a snapshot reader's request, and returns the maximum delay before the reader's next
     /// request, in microseconds.
-    fn take_readers_answer(
+    fn handle_reader_answer(
         &mut self,
         reader: &mut Reader,
         asked: &PendingRequest,
@@ -211,7 +211,7 @@ impl World {
             (Answer::Snapshot(answer), _) => *answer,
             (answer, Some(reading)) => {
                 self.count_snapshot("read");
-                return match reading.take(&asked.request, &answer) {
+                return match reading.check_answer(&asked.request, &answer) {
                     Err(what) if !self.divergence.was_altered(asked.node, asked.shard) => Err((snapshot::NAME, what)),
                     _ => Ok(reading.pause_micros_max()),
                 };

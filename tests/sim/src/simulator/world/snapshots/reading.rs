@@ -115,7 +115,7 @@ impl OpenSnapshot {
 
     /// Checks the response to a get or page request against the snapshot's expected contents, and advances the current
     /// scan.
-    pub(super) fn take(&mut self, request: &SnapshotRequest, answer: &Answer) -> Result<(), String> {
+    pub(super) fn check_answer(&mut self, request: &SnapshotRequest, answer: &Answer) -> Result<(), String> {
         match (request, answer) {
             (SnapshotRequest::Get(_, key), Answer::Got { entry, .. }) => self.contents.check_get(key, entry.as_ref()),
             (SnapshotRequest::Page(_, request), Answer::Page(page)) => {

@@ -109,7 +109,7 @@ fn on_new_streams(mut each: impl FnMut(u32, &mut Vec<u8>) + 'static) -> PieceGen
 }
 
 /// Sends `begin` followed by the chunks from `again`, discarding all responses, until the server closes the connection.
-pub(super) async fn endless(
+pub(super) async fn send_forever(
     crowd: &AttackState,
     stream: TcpStream,
     begin: Vec<u8>,
@@ -124,7 +124,7 @@ pub(super) async fn endless(
 
 /// Sends `begin` once and then `again` repeatedly, until the server closes the connection.
 pub(super) async fn flood(crowd: &AttackState, stream: TcpStream, begin: &[u8], again: &[u8]) -> io::Result<()> {
-    endless(crowd, stream, begin.to_vec(), repeating(again)).await
+    send_forever(crowd, stream, begin.to_vec(), repeating(again)).await
 }
 
 async fn write_forever(

@@ -187,7 +187,7 @@ async fn attack_on(
         }
         (flood, _) => {
             let (begin, again) = floods::of(flood, state.port);
-            floods::endless(state, stream, begin, again).await
+            floods::send_forever(state, stream, begin, again).await
         }
     }
 }

@@ -285,7 +285,7 @@ async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit>
                 }
             }
         }
-        output.part(text).await?;
+        output.write_chunk(text).await?;
     }
     if header.is_some() { output.line("no blobs") } else { Ok(()) }
 }

@@ -103,7 +103,7 @@ fn json_value(object: &str) -> Option<Vec<u8>> {
         }
     }
     let mut quotes = Quotes::default();
-    Some(found?.bytes().filter(|byte| quotes.cover(*byte) || !byte.is_ascii_whitespace()).collect())
+    Some(found?.bytes().filter(|byte| quotes.advance(*byte) || !byte.is_ascii_whitespace()).collect())
 }
 
 /// Parses the field name or value that follows the `{`, `:` or `,` at offset `at` of a valid JSON object, and returns
@@ -255,7 +255,7 @@ mod tests {
     }
 
     /// Returns `text` in every combination of line ending (LF, CR LF, CR) and encoding (UTF-8, UTF-16LE, UTF-16BE).
-    fn as_editors_save(text: &str) -> Vec<Vec<u8>> {
+    fn all_encodings(text: &str) -> Vec<Vec<u8>> {
         let mut files = Vec::new();
         for end in ["\n", "\r\n", "\r"] {
             let text = text.replace('\n', end);
@@ -287,7 +287,7 @@ mod tests {
 
             for from_line in [1, 2] {
                 let expected = outcome(text.as_bytes(), from_line);
-                for file in as_editors_save(&text) {
+                for file in all_encodings(&text) {
                     for cut in 0..=file.len() {
                         let (before, behind) = file.split_at(cut);
                         let found = outcome(before.chain(behind), from_line);
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(whole.0.iter().map(|entry| &entry.key).collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(whole.1, Ok(()));
 
-        for file in as_editors_save(DUMP) {
+        for file in all_encodings(DUMP) {
             for cut in 1..file.len() {
                 let (before, behind) = file.split_at(cut);
                 assert_eq!(outcome(before.chain(behind), 1), whole, "{}", before.escape_ascii());
@@ -320,7 +320,7 @@ mod tests {
         let exported = r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}{"key_hex":"00ff","value64":"","revision":7}"#;
         let array = format!("[{GOOD},\n{{\"key\":\"b\",\n\"value\":[1.5, {{\"c\":\"]\"}}]}}]");
         let leased = r#"[{"key":"YQ==","create_revision":1,"lease":"7","value":"MQ=="}]"#;
-        let files = [exported, &array, DUMP, leased].into_iter().flat_map(as_editors_save);
+        let files = [exported, &array, DUMP, leased].into_iter().flat_map(all_encodings);
         let seeds = files.map(|file| with_mode(40, &file)).collect();
 
         Target { name: "import", runs: 3_000, bytes_max: 2_048, seeds }.run_on_text(|input| {
@@ -375,7 +375,7 @@ mod tests {
     fn an_entry_may_be_longer_than_the_buffer() {
         let value = "ü\"\\ and so on ".repeat(10_000);
         let text = format!("{}\n{GOOD}x", serde_json::json!({ "key": "long", "value": value }));
-        for file in as_editors_save(&text) {
+        for file in all_encodings(&text) {
             let (entries, end) = outcome(&file[..], 1);
             assert_eq!(entries.len(), 1);
             assert_eq!(entries[0].value, value);
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn a_whole_line_is_given_out_before_the_next_read() {
-        for file in as_editors_save(&format!("{GOOD}\n{GOOD}\n")) {
+        for file in all_encodings(&format!("{GOOD}\n{GOOD}\n")) {
             let (entries, end) = outcome(file.as_slice().chain(Stalled), 1);
             assert_eq!(entries.len(), 2, "{}", file.escape_ascii());
             assert_eq!(end, Err(InputError { line: 3, cause: "it can't be read: it would wait".to_owned() }));

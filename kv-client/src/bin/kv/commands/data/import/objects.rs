@@ -280,7 +280,7 @@ impl Brackets {
         loop {
             at += self.quotes.plain_bytes(&piece[at..]);
             let Some(&byte) = piece.get(at) else { return (at, None) };
-            match (self.quotes.cover(byte), byte) {
+            match (self.quotes.advance(byte), byte) {
                 (true, b'\n') => return (at, Some(Err(ENDS_WITHIN_QUOTES))),
                 // No value is allowed here, so this brace starts the next object and the current one is truncated.
                 (false, b'{') if self.last != b':' && self.open.last() != Some(&b'[') => {
@@ -315,7 +315,7 @@ pub(super) struct Quotes {
 impl Quotes {
     /// Processes the next byte of JSON text, and returns whether the byte is part of a string literal. The enclosing
     /// quotes count as part of the literal.
-    pub(super) fn cover(&mut self, byte: u8) -> bool {
+    pub(super) fn advance(&mut self, byte: u8) -> bool {
         let was_open = self.is_open;
         self.is_open ^= byte == b'"' && !self.is_escaped;
         self.is_escaped = was_open && byte == b'\\' && !self.is_escaped;

@@ -123,7 +123,7 @@ impl ProcessTree {
         let preexisting_children = is_alone.then(|| if commands.reap() { all() } else { BTreeMap::new() });
 
         let number = commands.started + 1;
-        let id = command.env(MARK_VARIABLE, mark(number)).spawn()?.id();
+        let id = command.env(MARK_VARIABLE, command_id(number)).spawn()?.id();
         let termination = Arc::default();
         commands.running.insert(id, Arc::clone(&termination));
         commands.started = number;
@@ -192,7 +192,7 @@ impl ProcessTree {
                 strangers.get(&id).is_none_or(|old| old.started != process.started)
             }
             _ => {
-                let own = format!("{MARK_VARIABLE}={}", mark(self.number));
+                let own = format!("{MARK_VARIABLE}={}", command_id(self.number));
                 let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
                 environment.split(|byte| *byte == 0).any(|variable| variable == own.as_bytes())
             }
@@ -206,7 +206,7 @@ impl Drop for ProcessTree {
     }
 }
 
-fn mark(number: u64) -> String {
+fn command_id(number: u64) -> String {
     format!("{}-{number}", std::process::id())
 }
 

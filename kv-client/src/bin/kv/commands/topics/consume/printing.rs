@@ -106,7 +106,7 @@ impl Printer<'_> {
             add_message(&mut text, delivery, || json!({ "attempts": delivery.attempts }), self.output);
         }
         let mut writing = pin!(async {
-            self.output.part(text).await?;
+            self.output.write_chunk(text).await?;
             self.pipe.drained().await
         });
 

@@ -106,7 +106,7 @@ impl CallGenerator<'_> {
             && self.rng.u32(..5) > 0
     }
 
-    fn is_spread(&mut self) -> bool {
+    fn is_cross_shard(&mut self) -> bool {
         !self.is_draining && self.rng.u32(..100) < self.plan.spread_percent
     }
 
@@ -127,7 +127,7 @@ impl CallGenerator<'_> {
         if self.rng.bool() {
             let tag = ring::hash_tag(self.partition.head().as_bytes()).escape_ascii();
             transaction.increments.push((Key::new(format!("{{{tag}}}total")).expect("it is short"), by));
-            if self.is_spread() {
+            if self.is_cross_shard() {
                 let total = Key::new(format!("{{t{}}}total", self.rng.usize(..KEYS.0))).expect("it is short");
                 transaction.increments.extend(self.rng.bool().then_some((total, by)));
                 transaction.mutations.push(self.put());
@@ -223,7 +223,11 @@ impl CallGenerator<'_> {
     /// it also locks that key.
     fn inspect(&mut self, key: Key) -> Transaction {
         let reads = vec![key, self.partition.message(self.unused_offset())];
-        Transaction { reads, mutations: Vec::from_iter(self.is_spread().then(|| self.put())), ..Transaction::default() }
+        Transaction {
+            reads,
+            mutations: Vec::from_iter(self.is_cross_shard().then(|| self.put())),
+            ..Transaction::default()
+        }
     }
 
     /// Generates a transaction that publishes messages. Occasionally the batch is large, which leaves more messages

@@ -79,7 +79,7 @@ impl World {
     /// open.
     pub(crate) fn flap(&mut self, cuts: Vec<CutLink>, are_cut: bool, period: u64, until: u64) {
         if are_cut {
-            self.network.fix_all(&cuts);
+            self.network.uncut_all(&cuts);
             if self.now >= until {
                 return;
             }
@@ -102,7 +102,7 @@ impl World {
 
     /// Partitions a node from its peers for a while, and resets its connections so that both sides detect the partition
     /// immediately.
-    pub(crate) fn reject(&mut self, node: usize) {
+    pub(crate) fn isolate_with_reset(&mut self, node: usize) {
         let cuts = self.peer_links_of(node);
         self.network.cut_all(&cuts);
         self.reset_connections_of(node);

@@ -119,7 +119,7 @@ impl World {
                 self.begin_burst(burst);
                 self.schedule_burst();
             }
-            BurstEvent::Fix(cuts) => self.network.fix_all(&cuts),
+            BurstEvent::Fix(cuts) => self.network.uncut_all(&cuts),
             BurstEvent::Flap { cuts, are_cut, period, until } => self.flap(cuts, are_cut, period, until),
             BurstEvent::Clear(burst) => self.network.disturbances.clear(burst),
             BurstEvent::Transfer { period, until } => self.transfer_again(period, until),
@@ -144,9 +144,9 @@ impl World {
                 self.schedule_burst_event(lasts, BurstEvent::Clear(burst));
             }
             Burst::Reset => self.reset_some(node),
-            Burst::Reject => self.reject(node),
+            Burst::Reject => self.isolate_with_reset(node),
             Burst::Slow => self.slow_down(node),
-            Burst::LongLoss => self.lose_long_messages(node),
+            Burst::LongLoss => self.drop_large_messages(node),
             Burst::CrashLoop => self.begin_crash_loop(node),
             Burst::Sites => self.draw_sites(),
             Burst::Clog => self.clog(node),

@@ -8,7 +8,7 @@ use crate::simulator::world::{World, faults::injector::FaultKind};
 
 impl World {
     /// Makes a node's outgoing links, and possibly its incoming links, silently drop large messages for a while.
-    pub(super) fn lose_long_messages(&mut self, node: usize) {
+    pub(super) fn drop_large_messages(&mut self, node: usize) {
         let mut links = self.peer_links_of(node);
         if self.bursts.rng.bool() {
             links.retain(|(from, _)| *from == node);

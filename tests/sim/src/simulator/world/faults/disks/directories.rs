@@ -63,7 +63,7 @@ impl World {
         if self.all_are_bootstrapped() {
             *self.counts.disk_faults.entry(FAILED_NAMES).or_default() += 1;
             self.trace.log(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));
-            self.machines[node].disk.fail_names_after(before);
+            self.machines[node].disk.fail_directory_op_after(before);
             // Few writes create a WAL segment, so a fault at a random write would hardly ever hit one.
             if self.directory_faults.segments.bool() {
                 let node = self.directory_faults.segments.usize(..self.machines.len());

@@ -38,7 +38,7 @@ impl DiskInjector {
     pub fn new(plan: &Plan) -> Self {
         let mut rng = plan.stream("disk faults");
         let mut kinds = KINDS.to_vec();
-        kinds.retain(|_| rng.u8(..3) == 0 && plan.faults.happen());
+        kinds.retain(|_| rng.u8(..3) == 0 && plan.faults.any_enabled());
         for (_, _, often) in &mut kinds {
             *often *= 0.3 + 1.4 * rng.f64();
         }

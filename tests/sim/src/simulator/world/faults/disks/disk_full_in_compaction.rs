@@ -40,7 +40,7 @@ impl Plan {
     /// Randomly chooses how many compactions in this run hit a full disk. Only some seeds have any.
     pub(crate) fn draw_disk_full_compactions(&mut self) {
         let mut rng = self.stream("full merges drawn");
-        if rng.bool() && self.faults.happen() && self.merge_deltas < COMPACTION_TRIGGER_FILES {
+        if rng.bool() && self.faults.any_enabled() && self.merge_deltas < COMPACTION_TRIGGER_FILES {
             self.full_merges = rng.u64(1..=4);
         }
     }

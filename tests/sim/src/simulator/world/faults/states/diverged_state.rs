@@ -261,7 +261,7 @@ mod tests {
 
     /// Returns a running three-node cluster with no random faults, a checkpoint mark every two seconds, and little Raft
     /// log retention.
-    fn calm() -> World {
+    fn fault_free_world() -> World {
         let mut plan = Plan::draw(1, Options { light: true, ..Options::default() });
         plan.settings.checkpoint_ticks = 40;
         plan.settings.kept_bytes_max = 2 * 1024;
@@ -290,7 +290,7 @@ mod tests {
     #[ignore = "slow"]
     fn a_state_that_differs_is_found_at_the_next_mark_and_replaced_by_the_majoritys() {
         for follower in [false, true] {
-            let mut world = calm();
+            let mut world = fault_free_world();
             let node = (leader(&world) + usize::from(follower)) % 3;
             assert!(world.alter(node, SHARD, 7));
             assert!(world.still_diverged().is_some());
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     #[ignore = "slow"]
     fn a_record_of_the_key_index_that_rots_unread_is_found_by_the_scrub() {
-        let mut world = calm();
+        let mut world = fault_free_world();
         let node = (leader(&world) + 1) % 3;
         assert!(world.alter_tree(node, SHARD));
         assert!(world.still_diverged().is_some());
@@ -313,7 +313,7 @@ mod tests {
     #[test]
     #[ignore = "slow"]
     fn without_a_majority_the_shard_stops_and_says_so_until_there_is_one() {
-        let mut world = calm();
+        let mut world = fault_free_world();
         let wrong = leader(&world);
         let right = (wrong + 1) % 3;
         let away = (wrong + 2) % 3;
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     #[ignore = "slow"]
     fn a_wrong_leader_with_a_lagging_follower_never_spreads_its_state() {
-        let mut world = calm();
+        let mut world = fault_free_world();
         let wrong = leader(&world);
         let away = (wrong + 1) % 3;
         world.stop(away, true, "is taken away");

@@ -84,7 +84,7 @@ impl Plan {
     /// Randomly chooses how many times the run makes a replica fetch a checkpoint twice. Only some seeds do so at all.
     pub(crate) fn draw_refetched(&mut self) {
         let mut rng = self.stream("refetched drawn");
-        if rng.bool() && self.faults.happen() && self.nodes > 2 {
+        if rng.bool() && self.faults.any_enabled() && self.nodes > 2 {
             self.refetched = rng.u64(1..=4);
         }
     }
