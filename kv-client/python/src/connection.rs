@@ -63,7 +63,7 @@ impl Connection {
     }
 
     pub(crate) fn lifeline(&self) -> Lifeline {
-        Lifeline { cut: watch::Sender::new(false), closing: Arc::clone(&self.closing) }
+        Lifeline { cancelled: watch::Sender::new(false), closing: Arc::clone(&self.closing) }
     }
 
     /// Runs `work` in a separate task, so that it is never dropped halfway. If the caller drops the returned future,
@@ -105,7 +105,7 @@ fn stop_reason(has_failed: bool) -> StopReason {
 /// A handle that keeps background tasks running. The tasks stop when its last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Lifeline {
-    cut: watch::Sender<bool>,
+    cancelled: watch::Sender<bool>,
     closing: Arc<watch::Sender<Option<StopReason>>>,
 }
 
@@ -113,29 +113,29 @@ impl Lifeline {
     /// Returns a stop signal for a task tied to this lifeline. A call must not take the signal before it starts
     /// running, or closing could wait forever for a call that never starts.
     pub(crate) fn stop(&self) -> StopSignal {
-        StopSignal { cut: self.cut.subscribe(), closing: self.closing.subscribe() }
+        StopSignal { cancelled: self.cancelled.subscribe(), closing: self.closing.subscribe() }
     }
 
     pub(crate) fn cancel(&self) {
-        self.cut.send_replace(true);
+        self.cancelled.send_replace(true);
     }
 
     /// Returns whether all tasks tied to this lifeline have finished.
     pub(crate) fn is_finished(&self) -> bool {
-        self.cut.is_closed()
+        self.cancelled.is_closed()
     }
 
     /// Stops the tasks tied to this lifeline and waits for them to clean up.
     pub(crate) async fn close(&self) {
         self.cancel();
-        self.cut.closed().await;
+        self.cancelled.closed().await;
     }
 }
 
 /// Signals a background task to stop. The task holds the signal until it has finished cleaning up.
 #[derive(Clone)]
 pub(crate) struct StopSignal {
-    cut: watch::Receiver<bool>,
+    cancelled: watch::Receiver<bool>,
     closing: watch::Receiver<Option<StopReason>>,
 }
 
@@ -146,7 +146,7 @@ impl StopSignal {
         let closing = async { self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause) };
         tokio::select! {
             biased;
-            _ = self.cut.wait_for(|is_cut| *is_cut) => StopReason::Owner,
+            _ = self.cancelled.wait_for(|is_cut| *is_cut) => StopReason::Owner,
             Some(cause) = closing => cause,
         }
     }

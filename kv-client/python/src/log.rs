@@ -40,7 +40,7 @@ pub(crate) struct Log {
 #[derive(Default)]
 struct PendingWarnings {
     warnings: VecDeque<String>,
-    missed: u64,
+    dropped: u64,
 }
 
 impl Log {
@@ -63,7 +63,7 @@ impl Log {
     }
 
     pub(crate) fn take(&self) -> Vec<String> {
-        let PendingWarnings { mut warnings, missed } = std::mem::take(&mut *locked(&self.unread));
+        let PendingWarnings { mut warnings, dropped: missed } = std::mem::take(&mut *locked(&self.unread));
         if missed > 0 {
             warnings.push_front(format!("{missed} earlier client warnings were dropped"));
         }
@@ -74,7 +74,7 @@ impl Log {
         let mut unread = locked(&self.unread);
         if unread.warnings.len() == WARNINGS_MAX {
             unread.warnings.pop_front();
-            unread.missed += 1;
+            unread.dropped += 1;
         }
         unread.warnings.push_back(warning);
         drop(unread);

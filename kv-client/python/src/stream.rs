@@ -31,18 +31,18 @@ pub(crate) struct Item {
     value: Box<dyn Reply>,
     bytes: usize,
     /// The position from which to resume the stream after this item.
-    place: Option<ResumePosition>,
+    resume_position: Option<ResumePosition>,
 }
 
 impl Item {
     /// Creates a stream item that accounts for `bytes` in the buffer. `value` must not convert to Python's `None`,
     /// which means that no item is available.
     pub(crate) fn new(bytes: usize, value: impl Reply) -> Self {
-        Self { value: Box::new(value), bytes, place: None }
+        Self { value: Box::new(value), bytes, resume_position: None }
     }
 
     pub(crate) fn with_resume_position(self, place: impl Display + Send + Sync + 'static) -> Self {
-        Self { place: Some(Box::new(place)), ..self }
+        Self { resume_position: Some(Box::new(place)), ..self }
     }
 }
 
@@ -55,7 +55,7 @@ struct Buffer {
     /// can't be mistaken for a normal end of stream.
     end: Option<Result<()>>,
     /// The resume position after the last item that Python took.
-    place: Option<ResumePosition>,
+    resume_position: Option<ResumePosition>,
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
@@ -73,7 +73,7 @@ impl Stream {
         place: Option<ResumePosition>,
         source: impl futures_util::Stream<Item = kv_client::Result<Item>> + Send + 'static,
     ) -> Self {
-        let buffer = watch::Sender::new(Buffer { place, ..Buffer::default() });
+        let buffer = watch::Sender::new(Buffer { resume_position: place, ..Buffer::default() });
         let reading = StreamState { buffer: buffer.clone(), lifeline: connection.lifeline() };
 
         let mut stop = reading.lifeline.stop();
@@ -139,7 +139,7 @@ impl Stream {
             popped = match buffer.items.pop_front() {
                 Some(item) => Some(item.map(|item| {
                     buffer.bytes -= item.bytes;
-                    buffer.place = item.place;
+                    buffer.resume_position = item.resume_position;
                     item.value
                 })),
                 None => buffer.end.clone().and_then(Result::err).map(Err),
@@ -161,7 +161,7 @@ impl Stream {
     /// Returns the watch token or subscriber position from which to resume after the items taken so far.
     #[getter]
     fn place(&self) -> Result<String> {
-        Ok(self.0.get()?.buffer.borrow().place.as_ref().map(ToString::to_string).unwrap_or_default())
+        Ok(self.0.get()?.buffer.borrow().resume_position.as_ref().map(ToString::to_string).unwrap_or_default())
     }
 
     /// Returns a call that waits until an item is available or the stream ends.

@@ -33,7 +33,7 @@ const CONCURRENT_GETS_MAX: usize = 32;
 const EXAMPLES_MAX: usize = 10;
 
 const TICKETS: &[u8] = b"tickets/";
-const TICKETS_LEFT_OUT: &str = "the tickets of WebSockets are left out, since some may have been revoked; \
+const TICKETS_SKIPPED_MESSAGE: &str = "the tickets of WebSockets are left out, since some may have been revoked; \
     to bring them back, restore the prefix tickets/ from the same backup";
 
 /// Selects the keys to restore into a live cluster.
@@ -188,7 +188,7 @@ impl Verified {
         preview.keys += chosen.keys() + chosen.present_keys;
         preview.missing += chosen.missing_keys;
         preview.left_out = std::mem::take(&mut chosen.left_out);
-        preview.left_out.extend(has_withheld.into_inner().then(|| TICKETS_LEFT_OUT.to_owned()));
+        preview.left_out.extend(has_withheld.into_inner().then(|| TICKETS_SKIPPED_MESSAGE.to_owned()));
         chosen.overwritten.iter().for_each(|manifest| preview.record_overwritten(manifest.clone()));
         Ok(Plan { verified: self.clone(), selection, chosen: Arc::new(chosen), preview })
     }

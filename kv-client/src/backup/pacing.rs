@@ -74,8 +74,8 @@ impl Pacing {
 struct Gate {
     /// Queues the waiting batches. The batch at the front holds this mutex, and is the only one that waits on the
     /// `left` notification.
-    line: tokio::sync::Mutex<()>,
-    left: Notify,
+    queue: tokio::sync::Mutex<()>,
+    permit_released: Notify,
     state: Mutex<State>,
 }
 
@@ -92,12 +92,12 @@ struct State {
 
 impl Gate {
     async fn enter(&self) -> Permit<'_> {
-        let _first_in_line = self.line.lock().await;
+        let _first_in_line = self.queue.lock().await;
         loop {
             if let Some(permit) = self.try_enter() {
                 return permit;
             }
-            self.left.notified().await;
+            self.permit_released.notified().await;
         }
     }
 
@@ -140,7 +140,7 @@ impl Permit<'_> {
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         lock(&self.gate.state).in_flight -= 1;
-        self.gate.left.notify_one();
+        self.gate.permit_released.notify_one();
     }
 }
 

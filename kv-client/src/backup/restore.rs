@@ -97,7 +97,7 @@ impl Verified {
     }
 
     async fn restore_all(&self, client: &Client) -> Result<u64> {
-        let wants: Filter = match self.whole_parts.clone() {
+        let wants: Filter = match self.complete_parts.clone() {
             Some(whole) => Shared::new(move |key, value| whole.has(key, value).unwrap_or(true)),
             None => Shared::new(|_, _| true),
         };
@@ -134,13 +134,13 @@ impl Verified {
     /// # Errors
     /// Fails if the store fails.
     pub async fn leave_out_torn_parts(&mut self) -> Result<()> {
-        if self.corrupt_shards.is_empty() || self.whole_parts.is_some() {
+        if self.corrupt_shards.is_empty() || self.complete_parts.is_some() {
             return Ok(());
         }
         self.store.tracker.begin("looking for topics and blobs", self.backup.stored_bytes);
         let mut chosen = self.catalog(self.all_shards(), Keys::all(), false, |_| ready(Ok(()))).await?;
         self.left_out.append(&mut chosen.left_out);
-        self.whole_parts = Some(Shared::new(chosen));
+        self.complete_parts = Some(Shared::new(chosen));
         Ok(())
     }
 

@@ -26,7 +26,7 @@ struct Warnings {
     untaken: Vec<String>,
     /// Warnings already issued in the operation's current phase. Used to suppress duplicates, since the same problem
     /// can occur for every file.
-    given: BTreeSet<String>,
+    issued: BTreeSet<String>,
 }
 
 /// The progress of an operation on a backup store.
@@ -64,7 +64,7 @@ impl Tracker {
 
     pub(super) fn begin(&self, doing: &'static str, total_bytes: u64) {
         *lock(&self.progress) = Progress { doing, done_bytes: 0, total_bytes };
-        lock(&self.warnings).given.clear();
+        lock(&self.warnings).issued.clear();
     }
 
     pub(super) fn expect_more(&self, bytes: u64) {
@@ -74,7 +74,7 @@ impl Tracker {
     pub(super) fn warn(&self, warning: impl Into<String>) {
         let warning = warning.into();
         let mut warnings = lock(&self.warnings);
-        if !warnings.given.insert(warning.clone()) {
+        if !warnings.issued.insert(warning.clone()) {
             return;
         }
         tracing::warn!("{warning}");

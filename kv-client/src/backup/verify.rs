@@ -35,7 +35,7 @@ pub struct Verified {
     /// Manifest indexes of the shards that are skipped because they are corrupt.
     pub(super) corrupt_shards: BTreeSet<usize>,
     /// The topics and blobs that are still complete without the corrupt shards. `None` until they have been determined.
-    pub(super) whole_parts: Option<Arc<Chosen>>,
+    pub(super) complete_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
 }
 
@@ -182,7 +182,7 @@ impl Verified {
             store: store.clone(),
             backup: backup.clone(),
             corrupt_shards: damage.iter().map(|(at, _)| *at).collect(),
-            whole_parts: None,
+            complete_parts: None,
             left_out: left_out.collect(),
             reader: Arc::new(reader),
         }

@@ -63,7 +63,7 @@ impl Bucket {
             bucket: self.clone(),
             is_deep: false,
             is_disk_full: false,
-            foreign: None,
+            decode_error: None,
             pieces_max: u64::MAX,
             on_progress: Box::new(drop),
             done: Collected::default(),
@@ -92,7 +92,7 @@ impl Bucket {
             for entry in entries {
                 collect.visit(&entry).await?;
             }
-            collect.foreign.map_or(Ok(()), Err)
+            collect.decode_error.map_or(Ok(()), Err)
         };
         if let Err(error) = collected.await {
             tracing::warn!(%error, "the blob is written, but some garbage in its bucket was not collected yet");
@@ -113,7 +113,7 @@ pub struct Collect<'a> {
     is_disk_full: bool,
     /// The error for the first bucket record that could not be decoded. The collection continues, and returns this
     /// error when it is done.
-    foreign: Option<Error>,
+    decode_error: Option<Error>,
     pieces_max: u64,
     on_progress: OnProgress<'a>,
     done: Collected,
@@ -180,7 +180,7 @@ impl<'a> Collect<'a> {
         for upload in unowned {
             self.collect_orphan(upload).await?;
         }
-        self.foreign.map_or(Ok(self.done), Err)
+        self.decode_error.map_or(Ok(self.done), Err)
     }
 
     /// Decodes the registration record of a blob upload, and garbage-collects the upload if its lease or grace period
@@ -193,7 +193,7 @@ impl<'a> Collect<'a> {
         };
         match advanced {
             Err(error) if error.kind() == ErrorKind::Invalid => {
-                self.foreign.get_or_insert(error);
+                self.decode_error.get_or_insert(error);
                 Ok(())
             }
             other => other,

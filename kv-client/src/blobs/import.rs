@@ -101,7 +101,7 @@ struct DeferredKeys {
     manifests: BTreeMap<String, Blob>,
     /// The imported records that track unfinished or garbage uploads (registrations and their timers). Maps each key to
     /// its upload id, value and time to live.
-    upkeep: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
+    registrations_and_timers: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
 }
 
 impl BucketImport {
@@ -131,14 +131,14 @@ impl BucketImport {
                 (self.bucket.timer_key(upload), upload)
             }
         };
-        lock(&self.deferred).upkeep.insert(key, (upload, value, ttl));
+        lock(&self.deferred).registrations_and_timers.insert(key, (upload, value, ttl));
         Ok(false)
     }
 
     /// Finishes the bucket's import by writing the deferred metadata: first the blob manifests, then the records that
     /// track unfinished or garbage uploads. Returns the number of keys written, and the blobs that had to be skipped.
     pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobImportOutcome)>)> {
-        let DeferredKeys { manifests, upkeep } = std::mem::take(&mut *lock(&self.deferred));
+        let DeferredKeys { manifests, registrations_and_timers } = std::mem::take(&mut *lock(&self.deferred));
         let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
         let mut written = 0;
         let mut left_out = Vec::new();
@@ -153,7 +153,7 @@ impl BucketImport {
         }
 
         // Garbage in the source remains garbage. Key order ensures that timers are written before their registrations.
-        for (key, (upload, value, ttl)) in upkeep {
+        for (key, (upload, value, ttl)) in registrations_and_timers {
             if !uploads.contains(&upload) {
                 written += u64::from(self.write(key, value, ttl, false).await?);
             }

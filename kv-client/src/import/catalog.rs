@@ -46,7 +46,7 @@ struct UploadKeys {
     pieces: u64,
     has_selected_pieces: bool,
     /// Whether the backup has a blob manifest or an upload registration that references this upload.
-    is_named: bool,
+    is_referenced: bool,
 }
 
 /// The topics and blobs that a restore will write, along with the results of comparing them with the cluster.
@@ -81,10 +81,10 @@ impl Catalog {
         let bucket = self.buckets.entry(name.to_owned()).or_default();
         match role {
             BlobKey::Manifest(blob) => {
-                bucket.uploads.entry(blob.upload()).or_default().is_named = true;
+                bucket.uploads.entry(blob.upload()).or_default().is_referenced = true;
                 bucket.selected.extend(is_selected.then_some(blob));
             }
-            BlobKey::Registration(upload) => bucket.uploads.entry(upload).or_default().is_named = true,
+            BlobKey::Registration(upload) => bucket.uploads.entry(upload).or_default().is_referenced = true,
             BlobKey::Piece(upload, _) => {
                 let upload = bucket.uploads.entry(upload).or_default();
                 upload.pieces += 1;
@@ -131,7 +131,7 @@ impl BucketKeys {
     /// missing or not selected. A piece that was already garbage in the source is not expected to have a manifest.
     fn pieces_left_out(&self, bucket: &str) -> Option<String> {
         let mut selected = self.uploads.values().filter(|upload| upload.has_selected_pieces);
-        if let unnamed @ 1.. = selected.clone().filter(|upload| !upload.is_named).count() {
+        if let unnamed @ 1.. = selected.clone().filter(|upload| !upload.is_referenced).count() {
             return Some(format!("blobs without their names are left out of the bucket {bucket}: {unnamed}"));
         }
         let advice = format!("choose a blob by its key, {BLOBS}{bucket}/o/NAME");

@@ -39,17 +39,17 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// of the wall clock is treated like a suspend.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
-    steady: Instant,
+    monotonic: Instant,
     wall: SystemTime,
 }
 
 impl Moment {
     pub(crate) fn now() -> Self {
-        Self { steady: Instant::now(), wall: SystemTime::now() }
+        Self { monotonic: Instant::now(), wall: SystemTime::now() }
     }
 
     pub(crate) fn elapsed(self) -> Duration {
-        self.steady.elapsed().max(self.wall.elapsed().unwrap_or_default())
+        self.monotonic.elapsed().max(self.wall.elapsed().unwrap_or_default())
     }
 
     /// Sleeps until `time` has elapsed since this moment on either clock.

@@ -8,7 +8,7 @@ use super::binary::{BinaryDetector, is_unmarked_utf16};
 
 /// The byte emitted in place of an invalid UTF-16 code unit. It is never valid in UTF-8, so later validation rejects
 /// the output.
-const NO_TEXT: u8 = 0xff;
+const INVALID_BYTE: u8 = 0xff;
 /// Size of the read buffer for text input.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of UTF-16 input bytes consumed to produce one output byte: the LF after a CR, plus a surrogate pair.
@@ -33,7 +33,7 @@ pub struct Decoder<R> {
     /// Whether the previous byte was a CR, in which case a following LF belongs to the same line ending.
     is_after_return: bool,
     /// The first invalid UTF-16 code unit in the input, if any.
-    pub(super) first_wrong: Option<Unit>,
+    pub(super) first_invalid: Option<Unit>,
 }
 
 /// A UTF-16 code unit read from the input.
@@ -90,7 +90,7 @@ impl<R: Read> Decoder<R> {
         unit: Option<ByteOrder>,
         detector: Option<BinaryDetector>,
     ) -> Self {
-        Self { input, unit, detector, ahead: None, rest: Vec::new(), is_after_return: false, first_wrong: None }
+        Self { input, unit, detector, ahead: None, rest: Vec::new(), is_after_return: false, first_invalid: None }
     }
 
     /// Returns whether the current line or an earlier one is binary, meaning that it contains a control character or is
@@ -178,9 +178,9 @@ impl<R: Read> Decoder<R> {
             if let Some(Ok(character)) = char::decode_utf16(whole).next() {
                 self.rest.extend(character.encode_utf8(&mut [0; 4]).bytes().rev());
             } else {
-                self.first_wrong.get_or_insert(first);
+                self.first_invalid.get_or_insert(first);
                 self.ahead = second;
-                self.rest = vec![NO_TEXT];
+                self.rest = vec![INVALID_BYTE];
             }
         }
         Ok(self.rest.pop())

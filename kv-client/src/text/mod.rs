@@ -81,7 +81,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let decoded: Vec<u8> = std::iter::from_fn(|| decoder.next_byte().expect("a slice can be read")).collect();
     let text = std::str::from_utf8(&decoded).map_err(|error| {
         let (good, bad) = decoded.split_at(error.valid_up_to());
-        let what = match decoder.first_wrong {
+        let what = match decoder.first_invalid {
             None => format!("the byte 0x{:02x} is not valid UTF-8", bad[0]),
             Some(Unit::Whole(unit)) => format!("the code unit 0x{unit:04x} is not valid UTF-16"),
             Some(Unit::Half) => "it is UTF-16 that ends with an incomplete character".to_owned(),

@@ -15,7 +15,7 @@ use kv_server::testing::{TestCluster, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 /// Timeout for every wait. Only a failing test should reach it.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 async fn create(client: &Client, name: &str, options: TopicOptions) -> Topic {
     client.topic(name).create(options).await.unwrap();
@@ -27,7 +27,7 @@ async fn depth(topic: &Topic) -> u64 {
 }
 
 async fn received(subscriber: &mut Subscriber) -> Received {
-    tokio::time::timeout(PATIENCE, subscriber.next()).await.unwrap().unwrap().unwrap()
+    tokio::time::timeout(TIMEOUT, subscriber.next()).await.unwrap().unwrap().unwrap()
 }
 
 async fn message(subscriber: &mut Subscriber) -> Message {
@@ -41,7 +41,7 @@ async fn queue_with_scattered_retries(client: &Client, name: &str) -> (Topic, Ve
     let topic = create(client, name, TopicOptions::queue()).await;
     for _ in 0..10 {
         topic.publish_batch(["job"; 100]).await.unwrap();
-        let jobs = topic.consume("old").visibility(HOUR).batch(100).claim(PATIENCE).await.unwrap();
+        let jobs = topic.consume("old").visibility(HOUR).batch(100).claim(TIMEOUT).await.unwrap();
         for (first, verdict) in [(0, Verdict::RetryAfter(HOUR)), (1, Verdict::Done)] {
             topic.group("old").settle(jobs[first..].iter().step_by(2).map(Delivery::id), verdict).await.unwrap();
         }
@@ -216,7 +216,7 @@ async fn dropped_settled_and_expired_messages_do_not_count_among_the_last() {
     }
     check_from_the_end(&topic, &[2, 3, 4, 5, 6, 7]).await;
 
-    let jobs = topic.consume("workers").batch(6).claim(PATIENCE).await.unwrap();
+    let jobs = topic.consume("workers").batch(6).claim(TIMEOUT).await.unwrap();
     for index in [2, 3, 5] {
         jobs[index].ack().await.unwrap();
     }

@@ -59,7 +59,7 @@ async fn a_shard_without_a_leader_is_latency() {
         cluster
             .store
             .lock()
-            .plans
+            .write_faults
             .push_back(WriteFault::Refuse(refusal(v1::ErrorKind::NoQuorum, v1::Outcome::NotApplied)));
     }
     let receipt = client.put("a", "1").await.unwrap();
@@ -73,7 +73,7 @@ async fn a_shard_without_a_leader_is_latency() {
 async fn a_write_whose_answer_was_lost_runs_once() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
-    cluster.store.lock().plans.push_back(WriteFault::ApplyThenBreak);
+    cluster.store.lock().write_faults.push_back(WriteFault::ApplyThenBreak);
     let receipt = client.put("a", "1").if_absent().await.unwrap();
     assert_eq!(receipt.revision, Some(Revision(1)), "a second run would have been a conflict");
     let store = cluster.store.lock();
@@ -85,7 +85,7 @@ async fn a_conflict_that_was_remembered_is_final() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
-    cluster.store.lock().plans.push_back(WriteFault::ApplyThenBreak);
+    cluster.store.lock().write_faults.push_back(WriteFault::ApplyThenBreak);
     let error = client.put("a", "2").if_absent().await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
     assert_eq!(error.current(), Some(Revision(1)));
@@ -96,7 +96,7 @@ async fn an_expired_session_is_replaced_if_nothing_can_have_come_of_the_write() 
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
-    cluster.store.lock().plans.push_back(WriteFault::ExpireSessions);
+    cluster.store.lock().write_faults.push_back(WriteFault::ExpireSessions);
     client.put("a", "2").await.unwrap();
     let store = cluster.store.lock();
     assert_eq!((store.revision(), store.stamps()), (2, vec![(1, 1, 1), (1, 2, 2), (2, 1, 1)]));
@@ -106,7 +106,7 @@ async fn an_expired_session_is_replaced_if_nothing_can_have_come_of_the_write() 
 async fn an_expired_session_leaves_a_write_unknown_that_may_have_been_applied() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
-    cluster.store.lock().plans.extend([WriteFault::ApplyThenBreak, WriteFault::ExpireSessions]);
+    cluster.store.lock().write_faults.extend([WriteFault::ApplyThenBreak, WriteFault::ExpireSessions]);
     let error = client.put("a", "1").await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::SessionExpired, Outcome::Unknown));
     assert_eq!(cluster.store.lock().revision(), 1, "it is not run again under another session");
@@ -118,13 +118,13 @@ async fn a_write_without_an_answer_at_its_deadline_may_have_happened() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
-    cluster.store.lock().plans.push_back(WriteFault::Silence);
+    cluster.store.lock().write_faults.push_back(WriteFault::Silence);
 
     let _clock = StoppedClock::new();
     let deadline = Duration::from_millis(100);
     let put = tokio::spawn(async move { client.put("a", "2").deadline(deadline).await });
     let began = std::time::Instant::now();
-    while !cluster.store.lock().plans.is_empty() {
+    while !cluster.store.lock().write_faults.is_empty() {
         assert!(began.elapsed() < STOPPED_MAX, "the client never sends the write");
         tokio::task::yield_now().await;
     }
@@ -145,7 +145,7 @@ async fn a_write_that_is_refused_until_its_deadline_has_not_happened() {
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     let refused = WriteFault::Refuse(refusal(v1::ErrorKind::NoQuorum, v1::Outcome::NotApplied));
-    cluster.store.lock().plans.extend(vec![refused; 1_000]);
+    cluster.store.lock().write_faults.extend(vec![refused; 1_000]);
 
     // With a running clock, the deadline could expire while an attempt is in flight, making its outcome unknown. This
     // deadline is shorter than any retry backoff, so the client gives up right after the rejection.
@@ -160,7 +160,7 @@ async fn a_deadline_too_short_for_any_answer_does_not_affect_other_calls() {
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     for _ in 0..20 {
-        cluster.store.lock().plans.push_back(WriteFault::Silence);
+        cluster.store.lock().write_faults.push_back(WriteFault::Silence);
         let _in_vain = client.put("a", "2").deadline(Duration::from_millis(2)).await.unwrap_err();
         let _in_vain = client.get("a").deadline(Duration::from_micros(50)).await;
         client.get("a").await.unwrap();
@@ -185,7 +185,7 @@ async fn permanent_refusals_are_returned_at_once() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     let invalid = refusal(v1::ErrorKind::Invalid, v1::Outcome::NotApplied);
-    cluster.store.lock().plans.push_back(WriteFault::Refuse(invalid));
+    cluster.store.lock().write_faults.push_back(WriteFault::Refuse(invalid));
     let error = client.put("a", "1").await.unwrap_err();
     assert_eq!(
         (error.kind(), error.outcome(), error.to_string().as_str()),
@@ -252,7 +252,7 @@ async fn a_dropped_write_gives_its_place_back() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
-    cluster.store.lock().plans.push_back(WriteFault::Silence);
+    cluster.store.lock().write_faults.push_back(WriteFault::Silence);
     let mut silent = client.put("a", "2").into_future();
     while cluster.store.lock().stamps().len() < 2 {
         tokio::select! {
@@ -297,7 +297,7 @@ async fn an_async_write_whose_answer_was_lost_is_sent_again_as_sync() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     let nothing_came_of_it = refusal(v1::ErrorKind::Overloaded, v1::Outcome::NotApplied);
-    cluster.store.lock().plans.extend([WriteFault::Refuse(nothing_came_of_it), WriteFault::ApplyThenBreak]);
+    cluster.store.lock().write_faults.extend([WriteFault::Refuse(nothing_came_of_it), WriteFault::ApplyThenBreak]);
     let receipt = client.put("a", "1").durability(Durability::Async).await.unwrap();
     assert_eq!((receipt.revision, receipt.token), (Some(Revision(1)), None), "the answer is final");
 

@@ -84,7 +84,7 @@ fn exit_codes_show_the_result() {
     assert!(text(&nobody.stderr).contains("KV_ENDPOINTS"), "{nobody:?}");
     assert_eq!(text(&nobody.stderr).matches("refused").count(), 1, "{nobody:?}");
 
-    cluster.store.lock().plans.push_back(WriteFault::Silence);
+    cluster.store.lock().write_faults.push_back(WriteFault::Silence);
     let unknown = kv(&cluster, &["--timeout", "300ms", "put", "a", "3"]);
     assert_eq!(code(&unknown), 8, "{unknown:?}");
     assert!(text(&unknown.stderr).contains("once or not at all"), "{unknown:?}");
@@ -171,7 +171,7 @@ fn refusal() -> WriteFault {
 /// session stamps (idempotency keys) of the writes that reached the node.
 fn bench_with(faults: Vec<WriteFault>, options: &str) -> (Output, Vec<(u64, u64, u64)>) {
     let cluster = Cluster::start(1);
-    cluster.store.lock().plans.extend(faults);
+    cluster.store.lock().write_faults.extend(faults);
     let words = format!("bench --mix put -o json {options}");
     let bench = kv(&cluster, &words.split(' ').collect::<Vec<_>>());
     (bench, cluster.store.lock().stamps())

@@ -18,7 +18,7 @@ use tokio::{task::JoinSet, time};
 use crate::fake::Cluster;
 
 /// A generous timeout that only a failing test should hit.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Creates an empty topic named `room`. The fake node can't create topics, so the topic's keys are copied from an
 /// in-memory store.
@@ -26,7 +26,7 @@ async fn room(cluster: &Cluster) -> Topic {
     let memory = MemoryKv::new().client();
     memory.topic("room").create(TopicOptions::default()).await.unwrap();
 
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     for entry in memory.scan_prefix("topics/").await.unwrap() {
         client.put(entry.key, entry.value).await.unwrap();
     }
@@ -55,7 +55,7 @@ async fn expect_waits(cluster: &Cluster, expected: usize) {
         let began = Instant::now();
         loop {
             let count = store.lock().count(|operation| matches!(operation, Operation::AwaitMessages(_)));
-            if count >= expected || began.elapsed() > PATIENCE {
+            if count >= expected || began.elapsed() > TIMEOUT {
                 return count;
             }
             std::thread::sleep(Duration::from_millis(100));
@@ -97,6 +97,6 @@ async fn abandoned_waits_delay_nobody_and_a_subscriber_beyond_the_limit_is_told(
     expect_waits(&cluster, 64).await;
 
     time::resume();
-    let error = time::timeout(PATIENCE, subscribers.join_next()).await.unwrap().unwrap().unwrap();
+    let error = time::timeout(TIMEOUT, subscribers.join_next()).await.unwrap().unwrap().unwrap();
     assert!(error.message().contains("more clients"), "{error}");
 }

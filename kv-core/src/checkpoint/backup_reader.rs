@@ -242,7 +242,7 @@ impl BackupShard {
 struct Records {
     merged: MergedReader,
     /// The unconsumed records of the last batch, reversed so that the next record is at the end.
-    slice: Vec<(Bytes, Bytes)>,
+    batch: Vec<(Bytes, Bytes)>,
     is_verified: bool,
 }
 
@@ -252,22 +252,22 @@ impl Records {
         if merged.footer().map(|footer| (footer.digest, footer.header.arc)) != Some((shard.digest, shard.arc)) {
             return Err("the files hold another checkpoint than the manifest names".to_owned());
         }
-        Ok(Self { merged, slice: Vec::new(), is_verified: false })
+        Ok(Self { merged, batch: Vec::new(), is_verified: false })
     }
 
     fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Bytes)>, String> {
-        while self.slice.is_empty() && !self.is_verified {
+        while self.batch.is_empty() && !self.is_verified {
             self.read_batch(files).map_err(|CorruptFile(reason)| reason)?;
         }
-        Ok(self.slice.pop())
+        Ok(self.batch.pop())
     }
 
     fn read_batch(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
-        if self.merged.read_batch(files, &mut StepBudget::default(), &mut self.slice)? {
+        if self.merged.read_batch(files, &mut StepBudget::default(), &mut self.batch)? {
             self.merged.verify()?;
             self.is_verified = true;
         }
-        self.slice.reverse();
+        self.batch.reverse();
         Ok(())
     }
 }

@@ -56,7 +56,7 @@ pub use self::{
     },
     worker::Worker,
 };
-pub use crate::checkpoint::step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, StepReport};
+pub use crate::checkpoint::step::{STEP_BYTES_MAX, STEP_RECORDS_MAX, StepReport};
 pub use crate::checkpoint::{
     chain::compaction_policy::{COMPACTION_TRIGGER_FILES, COMPACTION_WIDTH, FILES_MAX},
     transfer::offers::OFFERS_MAX,

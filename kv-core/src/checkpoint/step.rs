@@ -4,10 +4,10 @@ use super::job::CheckpointEvent;
 use crate::storage::disk::{DiskError, DiskErrorKind, StoreError};
 
 /// Maximum number of records processed in one step.
-pub const SLICE_RECORDS_MAX: usize = 256;
+pub const STEP_RECORDS_MAX: usize = 256;
 
 /// Number of record bytes after which a step stops. A single record can exceed this limit.
-pub const SLICE_BYTES_MAX: usize = 1024 * 1024;
+pub const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The result of one step of the checkpoint worker.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub(crate) struct StepBudget {
 
 impl Default for StepBudget {
     fn default() -> Self {
-        Self::of(SLICE_RECORDS_MAX)
+        Self::of(STEP_RECORDS_MAX)
     }
 }
 
@@ -43,7 +43,7 @@ impl StepBudget {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.records >= self.records_max || self.bytes >= SLICE_BYTES_MAX
+        self.records >= self.records_max || self.bytes >= STEP_BYTES_MAX
     }
 
     /// Returns how many more records the budget allows.

@@ -29,7 +29,7 @@ pub struct NodeStatus {
     pub disk_full: bool,
     /// Whether the node is accepting puts even though its free disk space, excluding the reserve, is too small to
     /// compact its largest replica.
-    pub lacks_compaction_headroom: bool,
+    pub is_short_of_headroom: bool,
     /// Number of bytes of additional data that the node's disk can hold.
     pub usable_free_bytes: u64,
     /// Whether the node's WAL disk has been unresponsive for at least an election timeout.
@@ -43,7 +43,7 @@ pub struct NodeStatus {
     /// Oversized shards led by this node whose data a split wouldn't divide.
     pub indivisible: Vec<ShardId>,
     /// Whether any acknowledged async writes are still uncommitted.
-    pub has_undecided: bool,
+    pub has_uncommitted_async: bool,
     /// Number of reads that this node's leaders have served from a lease since startup, including reads on behalf of
     /// followers.
     pub leased_reads: u64,
@@ -110,13 +110,13 @@ impl Node {
             node: self.id(),
             shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
             disk_full: pressure.is_disk_full(),
-            lacks_compaction_headroom: pressure.disk.is_short_of_headroom(&self.environment.settings),
+            is_short_of_headroom: pressure.disk.is_short_of_headroom(&self.environment.settings),
             usable_free_bytes: self.environment.usable_free_bytes(),
             log_stalled: pressure.is_log_stalled(),
             slow: self.pings.slow_reason(),
             round_trips: self.pings.round_trips(),
             indivisible: self.planning.divisibility.indivisible(&self.replicas, settings.split_bytes),
-            has_undecided: self.has_uncommitted_async(),
+            has_uncommitted_async: self.has_uncommitted_async(),
             leased_reads: outbox.rounds.leased(),
             delayed_writes: self.pacer.delayed_writes(),
         }

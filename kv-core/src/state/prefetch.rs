@@ -30,7 +30,7 @@ use crate::{
 
 /// Size in bytes above which a prefetch dry run treats a topic partition's head as absent. Decoding forged heads would
 /// cost more than blocking on the disk.
-const TRIAL_HEAD_BYTES_MAX: usize = 64 * 1024;
+const DRY_RUN_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 impl ShardState {
     /// Calls `on_key` with the key of each record that `commands` may have to read from the key index. Returns whether
@@ -87,7 +87,7 @@ impl ShardState {
                 None
             });
             let entry = decode_record(record?).ok()?.entry;
-            if entry.value.as_bytes().len() > TRIAL_HEAD_BYTES_MAX
+            if entry.value.as_bytes().len() > DRY_RUN_HEAD_BYTES_MAX
                 && Partition::of_head(key.as_bytes().clone()).is_some()
             {
                 return None;

@@ -63,7 +63,7 @@ pub(crate) struct DiskSpace {
     /// Total size of the WAL's segments in bytes, including spares, or `None` before the WAL's first report.
     log_bytes: Option<u64>,
     /// Bytes of disk space that the WAL released while the disk was full, and has not reclaimed since.
-    lent_bytes: u64,
+    released_wal_bytes: u64,
     /// Number of bytes by which the WAL is smaller than its usual size, or `None` before the WAL's first report.
     unused_log_bytes: Option<u64>,
     /// Whether puts must leave `unused_log_bytes` free. This applies if the operator chose the reserve (so that the
@@ -113,7 +113,7 @@ impl DiskSpace {
         // unable to free anything. At low write rates the WAL never grows large, so the space that it has not used yet
         // counts too.
         let unused_log_bytes = self.needed_log_bytes(settings).filter(|_| self.keeps_unused_log_bytes);
-        compaction_bytes.min(self.lent_bytes).max(unused_log_bytes.unwrap_or(0))
+        compaction_bytes.min(self.released_wal_bytes).max(unused_log_bytes.unwrap_or(0))
     }
 
     /// Returns the part of `unused_log_bytes` that a compaction needs, assuming that it also uses the reserve down to
@@ -146,7 +146,7 @@ impl DiskSpace {
         SavedHeadroom {
             wants_compaction_headroom: self.headroom != CompactionHeadroom::Off,
             has_had_headroom: self.headroom == CompactionHeadroom::Reserved || self.keeps_unused_log_bytes,
-            lent_bytes: self.lent_bytes,
+            lent_bytes: self.released_wal_bytes,
         }
     }
 
@@ -158,7 +158,7 @@ impl DiskSpace {
         }
 
         self.compaction_bytes = Some(compaction_bytes);
-        self.lent_bytes = kept.lent_bytes;
+        self.released_wal_bytes = kept.lent_bytes;
         if !kept.wants_compaction_headroom {
             self.keeps_unused_log_bytes = kept.has_had_headroom;
         } else if kept.has_had_headroom {
@@ -176,9 +176,9 @@ impl DiskSpace {
 
         let before = self.log_bytes.replace(bytes).unwrap_or(bytes);
         if bytes > before {
-            self.lent_bytes = self.lent_bytes.saturating_sub(bytes - before);
+            self.released_wal_bytes = self.released_wal_bytes.saturating_sub(bytes - before);
         } else if self.is_full() {
-            self.lent_bytes = self.lent_bytes.saturating_add(before - bytes);
+            self.released_wal_bytes = self.released_wal_bytes.saturating_add(before - bytes);
         }
     }
 

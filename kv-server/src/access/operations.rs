@@ -41,26 +41,26 @@ pub(crate) struct Admission<'a> {
     caller: &'a Caller,
     users: Option<Arc<Users>>,
     user: Option<Arc<User>>,
-    meter: Option<Arc<UserRateLimiter>>,
+    rate_limiter: Option<Arc<UserRateLimiter>>,
 }
 
 impl<'a> Admission<'a> {
     pub(crate) fn new(security: &'a Security, caller: &'a Caller) -> Self {
         let users = security.users.table();
         let user = users.as_deref().and_then(|users| caller.user_in(users)).cloned();
-        let meter = user.as_ref().and_then(|user| security.users.rate_limiter(user.id));
+        let rate_limiter = user.as_ref().and_then(|user| security.users.rate_limiter(user.id));
         // The stream may have been opened before the connection limit was set.
-        if let (Some(meter), Some(connection)) = (&meter, &caller.origin.0)
-            && meter.connect(connection).is_err()
+        if let (Some(rate_limiter), Some(connection)) = (&rate_limiter, &caller.origin.0)
+            && rate_limiter.connect(connection).is_err()
         {
             connection.close();
         }
-        Self { security, caller, users, user, meter }
+        Self { security, caller, users, user, rate_limiter }
     }
 
     /// Returns whether the caller's user has rate limits.
     pub(crate) fn is_limited(&self) -> bool {
-        self.meter.is_some()
+        self.rate_limiter.is_some()
     }
 
     /// Returns the caller's user id, or `UserId::NOBODY` if the caller is not a known user.
@@ -99,7 +99,7 @@ impl<'a> Admission<'a> {
         };
         let opens_snapshot =
             matches!(operation, Operation::Snapshot(request) if matches!(**request, SnapshotRequest::Open(..)));
-        Ok(PendingCharge::new(self.meter.clone(), lines, opens_snapshot))
+        Ok(PendingCharge::new(self.rate_limiter.clone(), lines, opens_snapshot))
     }
 
     /// Returns whether a topic subscriber must fetch messages with separate gets instead of receiving them in the long
@@ -146,13 +146,13 @@ impl<'a> Admission<'a> {
         self.check_permission(user, &self.caller.credential, Need::ReadRange(range), || {
             self.range_line(user, what, range)
         })?;
-        self.meter.iter().for_each(|meter| meter.charge_bytes(bytes));
+        self.rate_limiter.iter().for_each(|meter| meter.charge_bytes(bytes));
         Ok(())
     }
 
     /// Charges an operation to the caller's rate limit, then checks the caller's permission.
     fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
-        if let Some(meter) = &self.meter {
+        if let Some(meter) = &self.rate_limiter {
             meter
                 .take(bytes)
                 .inspect_err(|error| self.security.audit.record_refusal(&line, "limited", error.message()))?;

@@ -88,7 +88,7 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         indivisible_shards: report.node.iter().flat_map(|node| &node.indivisible).map(|shard| shard.0).collect(),
         index_bytes: report.index_bytes,
         index_bytes_max: report.index_bytes_max,
-        lacks_merge_room: report.node.as_ref().is_some_and(|node| node.lacks_compaction_headroom),
+        lacks_merge_room: report.node.as_ref().is_some_and(|node| node.is_short_of_headroom),
         lost_file: shared.guard.last_loss().unwrap_or_default(),
         lacks_files: shared.guard.has_missing_files(),
         ..shared.vitals.to_wire()

@@ -58,7 +58,7 @@ impl fmt::Debug for SegmentAllocator {
 #[derive(Debug)]
 enum State {
     None,
-    Allocating { thread: JoinHandle<io::Result<File>>, demand: Arc<AllocationControl> },
+    Allocating { thread: JoinHandle<io::Result<File>>, control: Arc<AllocationControl> },
     Ready(File),
     Failed { error: DiskError, at: Instant },
 }
@@ -121,21 +121,21 @@ impl NextSegment {
         // There is no usable file and none is being created. First discard any file of a different length.
         self.stop();
         self.bytes = bytes;
-        let demand = Arc::<AllocationControl>::default();
+        let control = Arc::<AllocationControl>::default();
         let allocator = self.allocator.clone();
-        let shared = Arc::clone(&demand);
+        let shared = Arc::clone(&control);
         let thread =
             thread::Builder::new().name("log-next".to_owned()).spawn(move || allocator.allocate(bytes, &shared));
         // If the thread can't be spawned, `take` creates the file synchronously.
         let Ok(thread) = thread else { return Ok(true) };
-        self.state = State::Allocating { thread, demand };
+        self.state = State::Allocating { thread, control };
         Ok(false)
     }
 
     /// Records a WAL write, so that a preallocation in progress can keep pace with the WAL.
     pub(super) fn record_log_write(&self, bytes: usize) {
-        if let State::Allocating { demand, .. } = &self.state {
-            demand.log_bytes.fetch_add(bytes as u64, Relaxed);
+        if let State::Allocating { control, .. } = &self.state {
+            control.log_bytes.fetch_add(bytes as u64, Relaxed);
         }
     }
 
@@ -175,8 +175,8 @@ impl NextSegment {
 
     /// Cancels the preallocation thread, waits for it to exit, and removes its file.
     fn stop(&mut self) {
-        if let State::Allocating { demand, .. } = &self.state {
-            demand.is_cancelled.store(true, Relaxed);
+        if let State::Allocating { control, .. } = &self.state {
+            control.is_cancelled.store(true, Relaxed);
         }
         self.join();
         if let State::Ready(file) = std::mem::replace(&mut self.state, State::None) {
@@ -274,12 +274,12 @@ mod tests {
         for (block_bytes, expected) in [(4_096, PIECES), (512 * 1024, 17), (4 * 1024 * 1024, 3)] {
             let mut next = NextSegment::new(directory.path().join("next.new"));
             next.prepare(512).unwrap();
-            let State::Allocating { demand, .. } = &next.state else { panic!("{next:?}") };
+            let State::Allocating { control, .. } = &next.state else { panic!("{next:?}") };
 
             // Simulate the WAL writing one block during each sync of the new segment.
             let mut syncs = 0;
             for pieces in 1..=PIECES {
-                if demand.should_sync(pieces * CHUNK_BYTES) {
+                if control.should_sync(pieces * CHUNK_BYTES) {
                     syncs += 1;
                     next.record_log_write(block_bytes);
                 }

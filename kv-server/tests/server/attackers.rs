@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Timeout for each test step. It is much longer than any step needs, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 20;
 const UNREAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The server's limit on concurrent connections to its HTTP port.
@@ -40,7 +40,7 @@ async fn get_page(cluster: &TestCluster, path: &str) -> String {
     let mut stream = TcpStream::connect(cluster.addresses(1).unwrap().http.unwrap()).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: kv\r\n\r\n").as_bytes()).await.unwrap();
     let mut page = String::new();
-    timeout(PATIENCE, stream.read_to_string(&mut page)).await.expect("it is closed after its answer").unwrap();
+    timeout(TIMEOUT, stream.read_to_string(&mut page)).await.expect("it is closed after its answer").unwrap();
     page
 }
 
@@ -61,7 +61,7 @@ async fn idle_connections_make_room_for_clients_that_call() {
     let _silent = open_idle_connections(address, 2 * CONNECTIONS_MAX).await;
     // Both a client that connects while the port is at its connection limit and a client that connected earlier are
     // served.
-    let late = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
+    let late = Client::builder().endpoints([address.to_string()]).deadline(TIMEOUT).connect().await.unwrap();
     late.put("late", "2").await.unwrap();
     assert_eq!(late.get("early").await.unwrap().unwrap().value, "1");
     assert_eq!(early.get("late").await.unwrap().unwrap().value, "2");
@@ -138,7 +138,7 @@ async fn endless_messages_cost_their_connection() {
     // connection exceeds the memory limit.
     let address = cluster.addresses(1).unwrap().client;
     let speakers = [(); 3].map(|()| Box::pin(send_partial_messages(address, &[(4 * MIB, 3 * MIB)])));
-    drop(timeout(PATIENCE, futures_util::future::select_all(speakers)).await.expect("a connection is ended"));
+    drop(timeout(TIMEOUT, futures_util::future::select_all(speakers)).await.expect("a connection is ended"));
     until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
     until_metric(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");

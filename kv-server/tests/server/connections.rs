@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Timeout for each test step. It is much longer than any step needs, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 8;
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
@@ -89,7 +89,7 @@ impl RawH2Client {
                 }
             }
         };
-        timeout(PATIENCE, read).await.expect("something comes, or the connection ends")
+        timeout(TIMEOUT, read).await.expect("something comes, or the connection ends")
     }
 
     /// Waits until the call on the given stream completes. Fails if the server sends GOAWAY or closes the connection.
@@ -114,7 +114,7 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
         honest.wait_for_response(1).await.unwrap();
         idle.push(honest);
     }
-    let client = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().endpoints([address.to_string()]).deadline(TIMEOUT).connect().await.unwrap();
     client.put("k", "v").await.unwrap();
     // This connection has been idle the longest, so the server is closing it. The client has not read the GOAWAY yet,
     // and its call still gets a response.

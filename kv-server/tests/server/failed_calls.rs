@@ -14,7 +14,7 @@ use tonic::{
 };
 
 /// Timeout for each test step, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Prepends gRPC's 5-byte message prefix (compression flag and length) to `message`.
 fn framed(message: &[u8]) -> Bytes {
@@ -75,7 +75,7 @@ async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut bod
         body.trailers().await.unwrap().unwrap()
     };
 
-    let headers: HeaderMap = timeout(PATIENCE, ends).await.expect("the call ends");
+    let headers: HeaderMap = timeout(TIMEOUT, ends).await.expect("the call ends");
     connection.abort();
     Status::from_header_map(&headers).unwrap()
 }

@@ -14,7 +14,7 @@ use kv_server::{
 
 use crate::support::{http_get_at, read_all, until_layout, write_all};
 
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 const HOST: NodeId = NodeId(3);
 
 /// Starts a three-node cluster with TLS, users and some keys, and kills node 3. Also returns the configuration with
@@ -27,7 +27,7 @@ async fn cluster() -> (TestCluster, Client, Config) {
         last = Some(config.clone());
     });
     let mut cluster = start.await.unwrap();
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     write_all(&client, 0..30).await;
     cluster.kill(HOST.0).unwrap();
     (cluster, client, on_any_ports(last.unwrap()))
@@ -73,7 +73,7 @@ async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
     tokio::select! {
         ending = host.ended() => panic!("the host has ended with its member: {ending:?}"),
         () = async {
-            assert!(admin.remove([further]).wait(PATIENCE).await.unwrap().is_done());
+            assert!(admin.remove([further]).wait(TIMEOUT).await.unwrap().is_done());
             until(async || host.members().count() == 2).await;
             read_all(&client, 0..30).await;
         } => {}
@@ -84,7 +84,7 @@ async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
     until(async || host.members().map(Server::unready).eq([None, None])).await;
 
     cluster.join().await.unwrap();
-    assert!(admin.remove([HOST]).wait(PATIENCE).await.unwrap().is_done());
+    assert!(admin.remove([HOST]).wait(TIMEOUT).await.unwrap().is_done());
     assert!(matches!(host.ended().await, Ending::Failed(failure) if failure.message.contains("removed")));
     assert_eq!(admin.nodes().await.unwrap().len(), 3);
     read_all(&client, 0..30).await;
@@ -98,7 +98,7 @@ async fn members_share_the_http_port_and_the_directory_and_end_together() {
         Config { shards: 6, replication: 1, http_listen: Some("127.0.0.1:0".to_owned()), ..on_any_ports(alone) };
     let connect = async |host: &Host| {
         let endpoints = [host.first().addresses().client.to_string()];
-        Client::builder().endpoints(endpoints).deadline(PATIENCE).connect().await.unwrap()
+        Client::builder().endpoints(endpoints).deadline(TIMEOUT).connect().await.unwrap()
     };
     let host = Host::start(config.clone(), 2).unwrap();
     let client = connect(&host).await;

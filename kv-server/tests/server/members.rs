@@ -20,7 +20,7 @@ use tonic::{Code, transport::Channel};
 use crate::support::{read_all, scrape, start_cluster, write_all};
 
 /// Timeout for each test step, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster with four shards that raises its feature level one second after all nodes support the new level.
 async fn cluster(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
@@ -46,7 +46,7 @@ async fn until_level(cluster: &TestCluster, node: u64, level: u32) {
 }
 
 async fn ready(cluster: &TestCluster) {
-    if let Ok(ready) = timeout(PATIENCE, cluster.ready()).await {
+    if let Ok(ready) = timeout(TIMEOUT, cluster.ready()).await {
         return ready.unwrap();
     }
     let reasons = cluster.nodes().map(|node| (node, cluster.server(node).and_then(|server| server.unready())));
@@ -54,11 +54,11 @@ async fn ready(cluster: &TestCluster) {
 }
 
 async fn join(cluster: &mut TestCluster) -> u64 {
-    timeout(PATIENCE, cluster.join()).await.expect("it joins in time").unwrap()
+    timeout(TIMEOUT, cluster.join()).await.expect("it joins in time").unwrap()
 }
 
 async fn failure(cluster: &TestCluster, node: u64) -> Failure {
-    match timeout(PATIENCE, cluster.server(node).unwrap().ended()).await.expect("it ends in time") {
+    match timeout(TIMEOUT, cluster.server(node).unwrap().ended()).await.expect("it ends in time") {
         Ending::Failed(failure) => failure,
         other => panic!("node {node} ended with {other:?}"),
     }
@@ -186,7 +186,7 @@ async fn a_new_node_joins_takes_replicas_and_is_the_same_after_a_restart() {
     let identity = fs::read(cluster.data(4).join("identity")).unwrap();
     assert_eq!(identity[8..12], [2, 0, 0, 0], "release 0.1.0 refuses this format");
     assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8..12], [1, 0, 0, 0]);
-    timeout(PATIENCE, cluster.drain(1)).await.expect("node 1 is drained in time").unwrap();
+    timeout(TIMEOUT, cluster.drain(1)).await.expect("node 1 is drained in time").unwrap();
     assert!(map(&cluster, 4).await.shards.iter().all(|row| row.replicas.iter().any(|place| place.node == 4)));
     cluster.kill(1).unwrap();
     write_all(&client, 20..40).await;
@@ -213,7 +213,7 @@ async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
     // Wait until every shard has three replicas.
     until(|| has_replicas(&cluster, 3)).await;
     for node in [1, 2] {
-        timeout(PATIENCE, cluster.remove(node)).await.expect("the node is removed in time").unwrap();
+        timeout(TIMEOUT, cluster.remove(node)).await.expect("the node is removed in time").unwrap();
     }
     // Wait until every shard has a single replica.
     until(|| has_replicas(&cluster, 1)).await;
@@ -253,11 +253,11 @@ async fn a_removed_node_never_comes_back() {
 
     // A dead node can be removed too.
     cluster.kill(2).unwrap();
-    timeout(PATIENCE, cluster.remove(2)).await.expect("node 2 is removed in time").unwrap();
+    timeout(TIMEOUT, cluster.remove(2)).await.expect("node 2 is removed in time").unwrap();
     read_all(&client, 0..20).await;
 
     let removed = kv_server::Server::start(config.clone()).unwrap();
-    let Ending::Failed(refused) = timeout(PATIENCE, removed.ended()).await.unwrap() else { panic!("it is refused") };
+    let Ending::Failed(refused) = timeout(TIMEOUT, removed.ended()).await.unwrap() else { panic!("it is refused") };
     assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
     assert!(refused.message.contains("node 2 was removed from the cluster"), "{refused}");
     drop(removed);
@@ -267,7 +267,7 @@ async fn a_removed_node_never_comes_back() {
     let peers = vec![cluster.addresses(1).unwrap().peer.to_string()];
     let anew =
         kv_server::Server::start(Config::joining(peers, config.members[&NodeId(2)].clone(), &config.data)).unwrap();
-    timeout(PATIENCE, anew.ready()).await.unwrap();
+    timeout(TIMEOUT, anew.ready()).await.unwrap();
     assert_eq!((anew.node(), anew.ending()), (Some(NodeId(5)), None));
 
     // A running node exits when it is removed.
@@ -426,7 +426,7 @@ async fn a_node_finds_the_others_after_they_have_moved() {
     drop(cluster);
 
     // All nodes restart on new ports, including the node that joined.
-    let mut cluster = timeout(PATIENCE, start()).await.unwrap().unwrap();
+    let mut cluster = timeout(TIMEOUT, start()).await.unwrap().unwrap();
     assert_eq!(cluster.nodes().collect::<Vec<_>>(), [1, 2, 3, 4]);
     let client = cluster.client().await.unwrap();
     read_all(&client, 0..10).await;
@@ -472,7 +472,7 @@ async fn shards_are_split_while_clients_write() {
     };
     let splits = async {
         for shard in [1, 2, 5] {
-            let progress = admin.split(ShardId(shard)).wait(PATIENCE).await.unwrap();
+            let progress = admin.split(ShardId(shard)).wait(TIMEOUT).await.unwrap();
             assert!(progress.is_done(), "shard {shard}: {progress}");
         }
     };

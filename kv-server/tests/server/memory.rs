@@ -11,7 +11,7 @@ use tokio::{
 use crate::support::{scrape, start_cluster};
 
 /// Timeout for each test step, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1024 * 1024;
 
 /// Returns the sum of all samples in `metrics` that start with `name`: the total of a per-shard metric, or the value of
@@ -35,7 +35,7 @@ async fn bounds_follow_from_the_budget_and_hold_under_load() {
         let client = client.clone();
         writers.spawn(async move {
             for number in 0..64 {
-                client.put(format!("{writer}/{number}"), vec![writer; 64 * 1024]).deadline(PATIENCE).await.unwrap();
+                client.put(format!("{writer}/{number}"), vec![writer; 64 * 1024]).deadline(TIMEOUT).await.unwrap();
             }
         });
     }
@@ -51,6 +51,6 @@ async fn bounds_follow_from_the_budget_and_hold_under_load() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, shrinks).await.unwrap();
+    timeout(TIMEOUT, shrinks).await.unwrap();
     assert_eq!(client.get("7/63").await.unwrap().unwrap().value, vec![7; 64 * 1024]);
 }

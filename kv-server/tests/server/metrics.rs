@@ -17,7 +17,7 @@ use tonic::Code;
 use crate::support::scrape;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Scrapes all nodes and returns, for each prefix in `samples`, the cluster-wide sum of the matching samples.
 async fn sums<const N: usize>(cluster: &TestCluster, samples: [&str; N]) -> [f64; N] {
@@ -93,16 +93,16 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
             while sums(&cluster, ["kv_leased_reads_total "]).await == [before] {
                 key = "k".repeat(key.len() % 8 + 1);
                 for _ in 0..3 {
-                    client.get(key.as_str()).deadline(PATIENCE).await.unwrap();
+                    client.get(key.as_str()).deadline(TIMEOUT).await.unwrap();
                 }
             }
             key
         };
-        let key = tokio::time::timeout(PATIENCE, leased).await.unwrap();
+        let key = tokio::time::timeout(TIMEOUT, leased).await.unwrap();
 
         let others: Vec<u64> = cluster.nodes().filter(|other| *other != node).collect();
         cluster.partition(&[node], &others).unwrap();
-        client.put(key.as_str(), node.to_string()).deadline(PATIENCE).await.unwrap();
+        client.put(key.as_str(), node.to_string()).deadline(TIMEOUT).await.unwrap();
 
         let mut cut_off =
             KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap();
@@ -147,7 +147,7 @@ async fn peers_send_frames_where_they_can_and_grpc_through_a_proxy_for_http2() {
     cluster.kill(1).unwrap();
     let client = cluster.client().await.unwrap();
     for bytes in [1, 1_000_000] {
-        client.put("k", vec![7; bytes]).deadline(PATIENCE).await.unwrap();
+        client.put("k", vec![7; bytes]).deadline(TIMEOUT).await.unwrap();
     }
 }
 

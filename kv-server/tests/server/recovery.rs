@@ -20,7 +20,7 @@ use crate::support::{copy, data_files, random_value, read_all, start_cluster, un
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Timeout for each test step, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
     Command::new(SERVER).arg("recover").args(directories).args(more).stdin(Stdio::null()).output().unwrap()
@@ -92,17 +92,17 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
 
     // A lost node that returns anyway learns that the recovery excluded it, and exits.
     cluster.restart(1).unwrap();
-    let ending = timeout(PATIENCE, cluster.server(1).unwrap().ended()).await.expect("it ends in time");
+    let ending = timeout(TIMEOUT, cluster.server(1).unwrap().ended()).await.expect("it ends in time");
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!(failure.trouble, Trouble::DataDirectory, "{failure}");
     cluster.kill(1).unwrap();
 
     // Replace the lost nodes with new nodes.
     for _ in 0..2 {
-        timeout(PATIENCE, cluster.join()).await.expect("it joins in time").unwrap();
+        timeout(TIMEOUT, cluster.join()).await.expect("it joins in time").unwrap();
     }
     let mut admin = ClusterClient::connect(format!("http://{}", cluster.addresses(2).unwrap().client)).await.unwrap();
-    timeout(PATIENCE, async {
+    timeout(TIMEOUT, async {
         loop {
             let map = admin.topology(v1::TopologyRequest::default()).await.unwrap().into_inner().map.unwrap();
             if map.shards.iter().all(|row| row.replicas.len() == 3) && map.plans.is_empty() {
@@ -172,7 +172,7 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
 #[tokio::test]
 async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
     let mut cluster = start_cluster(1, 1, |_| {}).await;
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     let keys: Vec<_> = (0..20).map(|number| format!("key-{number}")).collect();
     let put_all = async |value: &'static str| {
         for key in &keys {
@@ -183,7 +183,7 @@ async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
     let left = cluster.data(1);
     let put_back = set_aside(&mut cluster, left.clone()).await;
     let shard = client.admin().layout().await.unwrap().shards.last().unwrap().shard;
-    client.admin().split(shard).wait(PATIENCE).await.unwrap();
+    client.admin().split(shard).wait(TIMEOUT).await.unwrap();
     put_all("lost").await;
     put_back(&mut cluster);
     assert_output(&recover(&[&left], &["--apply"]), 0, &["The cluster continues with node 1"]);
@@ -220,7 +220,7 @@ async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer
     cluster.kill(3).unwrap();
     copy(image.path(), &log);
     cluster.restart(3).unwrap();
-    let ending = timeout(PATIENCE, cluster.server(3).unwrap().ended()).await.expect("it ends in time");
+    let ending = timeout(TIMEOUT, cluster.server(3).unwrap().ended()).await.expect("it ends in time");
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!(failure.trouble, Trouble::DataDirectory, "{failure}");
     assert!(failure.message.contains("is an older copy"), "{failure}");

@@ -20,7 +20,7 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 use crate::support::start_cluster;
 
 /// Timeout for each test step, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn channel(address: impl std::fmt::Display) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
@@ -210,7 +210,7 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
         .await
         .unwrap()
         .into_inner();
-    let first = timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap();
+    let first = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap();
     let map = first.map.unwrap();
     assert_eq!((first.node, map.nodes.len(), map.shards.len()), (1, 3, 5));
 
@@ -220,7 +220,7 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
     let address = moved.addresses().client.to_string();
     assert_ne!(address, cluster.addresses(3).unwrap().client.to_string());
     loop {
-        let change = timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap().map.unwrap();
+        let change = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap().map.unwrap();
         assert!(change.version > map.version);
         if change.nodes.iter().any(|node| node.node == 3 && node.client_address == address) {
             break;
@@ -244,7 +244,7 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
         .into_inner();
     drop(moved);
     let moved = start(in_place_of(&cluster, 3, cluster.data(3))).await;
-    let next = timeout(PATIENCE, watch.message()).await.unwrap().unwrap().unwrap().map.unwrap();
+    let next = timeout(TIMEOUT, watch.message()).await.unwrap().unwrap().unwrap().map.unwrap();
     assert!(next.version > have);
     drop(moved);
 }
@@ -281,7 +281,7 @@ async fn the_data_of_another_cluster_is_refused_by_the_members() {
     one.kill(3).unwrap();
     other.kill(3).unwrap();
     let stranger = start(in_place_of(&one, 3, other.data(3))).await;
-    let ending = timeout(PATIENCE, stranger.ended()).await.unwrap();
+    let ending = timeout(TIMEOUT, stranger.ended()).await.unwrap();
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::DataDirectory, 3), "{failure}");
     assert!(failure.message.contains("the data directory belongs to another cluster"), "{failure}");
@@ -302,7 +302,7 @@ async fn a_member_with_another_configuration_fails_with_a_configuration_error() 
     });
     let _first = servers.next().unwrap();
     let second = servers.next().unwrap();
-    let ending = timeout(PATIENCE, second.ended()).await.unwrap();
+    let ending = timeout(TIMEOUT, second.ended()).await.unwrap();
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::Configuration, 2), "{failure}");
     assert!(failure.message.contains("start both with the same values"), "{failure}");
@@ -322,7 +322,7 @@ async fn a_client_at_the_wrong_port_gets_an_explanation() {
             if error.to_string().contains("is this its address for clients?") {
                 break;
             }
-            assert!(began.elapsed() < PATIENCE, "{error}");
+            assert!(began.elapsed() < TIMEOUT, "{error}");
         }
     }
 }

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use crate::support::start_cluster;
 
 /// Deadline for each call, far longer than any call should take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn status(cluster: &TestCluster, node: u64) -> Option<v1::StatusResponse> {
     let address = cluster.addresses(node).unwrap().client;
@@ -58,8 +58,8 @@ async fn a_rolling_restart_causes_no_errors() {
             for number in (0..).take_while(|_| !is_over.get()) {
                 let key = format!("{task}-{number}");
                 let began = Instant::now();
-                client.put(&key, "v").deadline(PATIENCE).await.unwrap_or_else(|error| panic!("{key}: {error}"));
-                let read = client.get(&key).deadline(PATIENCE).await;
+                client.put(&key, "v").deadline(TIMEOUT).await.unwrap_or_else(|error| panic!("{key}: {error}"));
+                let read = client.get(&key).deadline(TIMEOUT).await;
                 assert!(read.unwrap_or_else(|error| panic!("{key}: {error}")).is_some(), "{key} is lost");
                 longest.set(longest.get().max(began.elapsed()));
                 written.borrow_mut().push(key);

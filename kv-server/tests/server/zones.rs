@@ -20,7 +20,7 @@ use tonic::Request;
 use crate::support::until_layout;
 
 /// Timeout for each test step, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn small(config: &mut Config) {
     config.shards = 4;
@@ -58,19 +58,19 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     let layout = until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 0).await;
     assert_eq!((layout.tolerance.node_failures, layout.tolerance.zone_failures), (1, 1));
 
-    assert!(admin.drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
+    assert!(admin.drain(NodeId(5)).wait(TIMEOUT).await.unwrap().is_done());
     assert_eq!(admin.layout().await.unwrap().tolerance.zone_failures, 0);
     cluster.kill(5).unwrap();
     let gate = async { while !client.detailed_status().await.unwrap().is_caught_up() {} };
-    timeout(PATIENCE, gate).await.expect("a rolling restart can go on");
+    timeout(TIMEOUT, gate).await.expect("a rolling restart can go on");
     cluster.restart(5).unwrap();
-    assert!(admin.cancel_drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
+    assert!(admin.cancel_drain(NodeId(5)).wait(TIMEOUT).await.unwrap().is_done());
     // Wait until the cluster tolerates a zone failure again.
     until_layout(&admin, |layout| is_at_rest(layout) && layout.tolerance.zone_failures == 1).await;
 
     [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
     for key in 0..20 {
-        client.put(format!("key-{key}"), "v").deadline(PATIENCE).await.unwrap();
+        client.put(format!("key-{key}"), "v").deadline(TIMEOUT).await.unwrap();
     }
     // Wait until every shard is missing a replica.
     until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 5).await;
@@ -93,11 +93,11 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
     // Wait until node 3 is reported as unresponsive.
     let before = until_layout(&admin, |layout| layout.nodes[2].is_silent()).await;
 
-    let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(PATIENCE);
+    let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(TIMEOUT);
     let forecast = removal.forecast().await.unwrap().to_string();
     assert!(forecast.contains("node 3 is silent or dead, and not being removed: the removal waits"), "{forecast}");
     removal.await.unwrap();
-    admin.cancel_drain(NodeId(2)).deadline(PATIENCE).await.unwrap();
+    admin.cancel_drain(NodeId(2)).deadline(TIMEOUT).await.unwrap();
 
     cluster.restart(3).unwrap();
     // Wait until node 2 is active again.
@@ -138,7 +138,7 @@ async fn joins_deaths_and_recoveries_are_audited() {
                 }
             }
         };
-        timeout(PATIENCE, events).await.expect("the event is audited")
+        timeout(TIMEOUT, events).await.expect("the event is audited")
     };
 
     let joined = cluster.join_with(|config| config.audit_log = None, |_| {}).await.unwrap();
@@ -186,7 +186,7 @@ async fn a_node_avoids_a_partitioned_replica_in_its_zone() {
 
     // Only the neighbour misses the new value, so stale reads reveal which replica the gateway tries first.
     cluster.partition(&[neighbour], &[1, 2]).unwrap();
-    client.put(key.clone(), "new").deadline(PATIENCE).await.unwrap();
+    client.put(key.clone(), "new").deadline(TIMEOUT).await.unwrap();
     let mut is_new =
         async |consistency| Some(stub.get(get(&key, consistency)).await.ok()?.into_inner().entry.is_some());
     until(async || is_new(v1::Consistency::Stale).await == Some(false)).await;

@@ -42,7 +42,7 @@ pub const SECONDS: &str = "window s";
 pub const BUSY_AFTER: &str = "busy afterwards s";
 /// Metric name for the number of major compactions on one node across all rounds. For Valkey, it counts rewrites of the
 /// append-only file.
-pub const BASE_MERGES: &str = "base merges";
+pub const MAJOR_COMPACTIONS: &str = "base merges";
 
 /// Metric name for the number of WAL fsyncs per operation, summed over all nodes.
 pub const SYNCS: &str = "log syncs/op";
@@ -67,7 +67,7 @@ pub const DISK: &str = "disk MiB";
 #[derive(Clone, Copy, Debug)]
 pub struct Topology {
     /// Number of server processes that bootstrap the cluster.
-    pub founders: usize,
+    pub initial_members: usize,
     /// Number of server processes that join the cluster concurrently after bootstrap.
     pub joiners: usize,
     /// Number of cluster members (nodes) that each server process runs.
@@ -76,10 +76,10 @@ pub struct Topology {
 
 /// The cluster topologies that `peers --layouts` compares, with their labels.
 pub const LAYOUTS: [(&str, Topology); 4] = [
-    ("3 founders", Topology { founders: 3, joiners: 0, members: 1 }),
-    ("12 founders", Topology { founders: 12, joiners: 0, members: 1 }),
-    ("3 hosts of 4", Topology { founders: 3, joiners: 0, members: 4 }),
-    ("3 founders, 9 joined", Topology { founders: 3, joiners: 9, members: 1 }),
+    ("3 founders", Topology { initial_members: 3, joiners: 0, members: 1 }),
+    ("12 founders", Topology { initial_members: 12, joiners: 0, members: 1 }),
+    ("3 hosts of 4", Topology { initial_members: 3, joiners: 0, members: 4 }),
+    ("3 founders, 9 joined", Topology { initial_members: 3, joiners: 9, members: 1 }),
 ];
 
 /// The machine and server versions used in a benchmark session. The version is `None` for a server that was not

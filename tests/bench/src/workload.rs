@@ -44,8 +44,8 @@ pub const DATA_SETS: [DataSet; 3] = [
         value_bytes: 1_024,
         workloads: &[OVERWRITE, LOW_RATE, HIGH_RATE, YCSB_A, YCSB_C, LONE_PUT, LONE_GET],
     },
-    DataSet { keys: 4_000, value_bytes: 65_536, workloads: &[LONG_PUT] },
-    DataSet { keys: 100_000, value_bytes: 128, workloads: &[SHORT_PUT, SHORT_GET] },
+    DataSet { keys: 4_000, value_bytes: 65_536, workloads: &[LARGE_PUT] },
+    DataSet { keys: 100_000, value_bytes: 128, workloads: &[SMALL_PUT, SMALL_GET] },
 ];
 
 /// Overwrites uniformly chosen keys as fast as the system accepts them.
@@ -106,7 +106,7 @@ pub(crate) const LONE_PUT: Workload = Workload {
 pub(crate) const LONE_GET: Workload =
     Workload { name: "lone-get", label: "gets of one caller", put_percent: 0, ..LONE_PUT };
 
-pub(crate) const LONG_PUT: Workload = Workload {
+pub(crate) const LARGE_PUT: Workload = Workload {
     name: "put-64k",
     label: "puts of 64 KiB",
     callers: 16,
@@ -115,15 +115,15 @@ pub(crate) const LONG_PUT: Workload = Workload {
     ..OVERWRITE
 };
 
-pub(crate) const SHORT_PUT: Workload = Workload {
+pub(crate) const SMALL_PUT: Workload = Workload {
     name: "put-128",
     label: "puts of 128 B",
     secs: 2,
     systems: &[Kv, KvUnary, KvBaseline, KvGathered, KvLease, Etcd, Valkey],
     ..OVERWRITE
 };
-pub(crate) const SHORT_GET: Workload =
-    Workload { name: "get-128", label: "gets of 128 B", put_percent: 0, secs: 1, ..SHORT_PUT };
+pub(crate) const SMALL_GET: Workload =
+    Workload { name: "get-128", label: "gets of 128 B", put_percent: 0, secs: 1, ..SMALL_PUT };
 
 /// Returns the workloads of all data sets.
 pub fn all() -> impl Iterator<Item = &'static Workload> {

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Maximum number of attempts to submit a placement plan for a shard whose replicas keep changing concurrently.
-const PLANS_MAX: usize = 4;
+const PLAN_ATTEMPTS_MAX: usize = 4;
 
 /// The kind and parameters of an admin operation.
 #[derive(Clone, Debug)]
@@ -199,7 +199,7 @@ impl Submitter<'_> {
             // again.
             let now = fetch_cluster_detail(self.cluster).await?.layout.known_shard(shard)?.clone();
             plans += 1;
-            if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLANS_MAX {
+            if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLAN_ATTEMPTS_MAX {
                 return Err(refused);
             }
             known = now;

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Delay before retrying a failed request on the next node.
-const NEXT_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The result of a successful change to the cluster's users.
 #[derive(Clone, Debug)]
@@ -253,7 +253,7 @@ impl Admin {
                 return Err(error);
             }
             last = error;
-            sleep(NEXT_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
 
         Err(Error::not_applied(

@@ -196,7 +196,7 @@ fn check_url(value: &str) -> Checked {
     Ok(())
 }
 
-const NO_PATH: &str = "must be the path of a file, and not its content";
+const NOT_A_PATH_MESSAGE: &str = "must be the path of a file, and not its content";
 
 /// Checks that a setting looks like a file path rather than a file's contents. The file isn't read here: `object_store`
 /// reads it when it is needed.
@@ -205,16 +205,16 @@ fn check_path(value: &str) -> Checked {
     if is_like_a_path || std::path::Path::new(value).exists() {
         Ok(())
     } else {
-        Err(format!("names no file; it {NO_PATH}"))
+        Err(format!("names no file; it {NOT_A_PATH_MESSAGE}"))
     }
 }
 
 fn read_text(path: &str) -> Checked<String> {
     if path.contains("private_key") && path.contains('{') {
-        return Err(format!("{NO_PATH}; the key itself belongs in GOOGLE_SERVICE_ACCOUNT_KEY"));
+        return Err(format!("{NOT_A_PATH_MESSAGE}; the key itself belongs in GOOGLE_SERVICE_ACCOUNT_KEY"));
     }
-    let bytes =
-        std::fs::read(path).map_err(|error| format!("names a file that can't be read: {error}; it {NO_PATH}"))?;
+    let bytes = std::fs::read(path)
+        .map_err(|error| format!("names a file that can't be read: {error}; it {NOT_A_PATH_MESSAGE}"))?;
     text::decode(&bytes).map_err(|error| format!("names a file that is not text: {error}"))
 }
 

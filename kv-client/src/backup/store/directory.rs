@@ -24,11 +24,11 @@ use super::{
     is_hex,
     listing::{MANIFESTS, ORDER, PROTECTED},
     lock::{RUNNING, STALE_AFTER},
-    orphans::{NO_ORPHANS, ORPHANS},
+    orphans::{FIRST_BACKUP_MARKER, ORPHANS},
 };
 
 /// The permission bit that lets other users enter a directory (`o+x`).
-const OTHERS_ENTER: u32 = 0o001;
+const OTHERS_EXECUTE: u32 = 0o001;
 const OWNER_ONLY: u32 = 0o700;
 
 /// A local directory that is used as a backup store.
@@ -68,7 +68,7 @@ impl Directory {
     /// if it changed the permissions, or needed to but couldn't.
     pub(super) fn restrict_permissions(&self) -> Option<String> {
         let files = self.path.join(BACKUP_DIRECTORY);
-        let is_open = || files.metadata().is_ok_and(|metadata| metadata.mode() & OTHERS_ENTER != 0);
+        let is_open = || files.metadata().is_ok_and(|metadata| metadata.mode() & OTHERS_EXECUTE != 0);
         if !self.is_open_to_others() || !is_open() {
             return None;
         }
@@ -89,7 +89,7 @@ impl Directory {
     }
 
     fn is_open_to_others(&self) -> bool {
-        self.metadata.mode() & OTHERS_ENTER != 0
+        self.metadata.mode() & OTHERS_EXECUTE != 0
     }
 
     /// Chowns a path that root created in another user's directory to that user, whose own backups would otherwise
@@ -138,7 +138,7 @@ impl Directory {
         self.remove_partial_files_in(MANIFESTS, |name, _| name.ends_with(".json") && has_id(name))?;
         self.remove_partial_files_in(ORDER, |name, _| has_id(name))?;
         self.remove_partial_files_in(PROTECTED, |name, _| has_id(name))?;
-        self.remove_partial_files_in(ORPHANS, |name, _| name == NO_ORPHANS || has_id(name))?;
+        self.remove_partial_files_in(ORPHANS, |name, _| name == FIRST_BACKUP_MARKER || has_id(name))?;
         // These objects are written without holding the lock, so only remove stale ones.
         self.remove_partial_files_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;
         self.remove_partial_files_in(RUNNING, |name, half| has_id(name) && is_stale(half))

@@ -64,7 +64,7 @@ impl Failure {
             let (cause, advice) = advice_on_file(error);
             (cause, text, advice)
         } else if text.contains("redirect without LOCATION") {
-            (Cause::Refused, "the bucket is in another region".to_owned(), REGION)
+            (Cause::Refused, "the bucket is in another region".to_owned(), REGION_ADVICE)
         } else {
             (Cause::Refused, text, "")
         };
@@ -97,12 +97,12 @@ impl From<Failure> for Error {
     }
 }
 
-const FULL: &str = "free space there, for example with `kv backup prune`";
-const REGION: &str = "set AWS_REGION to the bucket's region";
+const FULL_ADVICE: &str = "free space there, for example with `kv backup prune`";
+const REGION_ADVICE: &str = "set AWS_REGION to the bucket's region";
 
 fn advice_on_file(error: &io::Error) -> (Cause, &'static str) {
     match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (Cause::Full, FULL),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (Cause::Full, FULL_ADVICE),
         io::ErrorKind::PermissionDenied => {
             (Cause::Refused, "run the command as the directory's owner, or make this user its owner with `chown -R`")
         }
@@ -137,13 +137,13 @@ impl<'a> ErrorResponse<'a> {
             ("InvalidObjectState" | "BlobArchived", _) => {
                 (Cause::Archived, "restore it from the archive tier, and keep lifecycle rules away from this path")
             }
-            (code, _) if code.contains("QuotaExceeded") || code.contains("StorageFull") => (Cause::Full, FULL),
-            (_, 507) => (Cause::Full, FULL),
+            (code, _) if code.contains("QuotaExceeded") || code.contains("StorageFull") => (Cause::Full, FULL_ADVICE),
+            (_, 507) => (Cause::Full, FULL_ADVICE),
             ("NoSuchUpload" | "InvalidPart" | "InvalidBlockList", _) => {
                 (Cause::Broken, "make sure that nothing aborts running uploads there")
             }
             ("NoSuchBucket" | "ContainerNotFound", _) => (Cause::Refused, "create the bucket, or correct the URL"),
-            ("AuthorizationHeaderMalformed" | "PermanentRedirect", _) => (Cause::Refused, REGION),
+            ("AuthorizationHeaderMalformed" | "PermanentRedirect", _) => (Cause::Refused, REGION_ADVICE),
             ("RequestTimeTooSkewed", _) => (Cause::Refused, "set the clock of this machine"),
             ("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AuthenticationFailed", _)
             | ("InvalidToken" | "ExpiredToken", _)

@@ -37,7 +37,7 @@ use crate::backup::error::{Error, Result};
 const FORMAT_FIRST: u32 = 1;
 pub(crate) const FORMAT_NEWEST: u32 = 2;
 /// The header of the only checkpoint file format that `kv` release 0.1.2 can read.
-const FIRST_FILE_HEAD: &[u8] = b"kvckpt\x01";
+const FIRST_FORMAT_FILE_HEADER: &[u8] = b"kvckpt\x01";
 /// Maximum size of a manifest in bytes. Larger manifests are treated as corrupt. A manifest for 16,384 shards with 64
 /// files each fits within this limit.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
@@ -102,7 +102,7 @@ pub struct Backup {
 
 /// Returns the lowest manifest format that can reference a checkpoint file starting with `first_bytes`.
 pub(crate) fn format_for(first_bytes: &[u8]) -> u32 {
-    if first_bytes.starts_with(FIRST_FILE_HEAD) { FORMAT_FIRST } else { FORMAT_NEWEST }
+    if first_bytes.starts_with(FIRST_FORMAT_FILE_HEADER) { FORMAT_FIRST } else { FORMAT_NEWEST }
 }
 
 impl Store {

@@ -27,7 +27,7 @@ use crate::backup::error::{Error, Result};
 
 pub(super) const ORPHANS: &str = "orphans";
 /// The name of the marker object which indicates that the store's first backup hasn't completed yet.
-pub(super) const NO_ORPHANS: &str = "none";
+pub(super) const FIRST_BACKUP_MARKER: &str = "none";
 /// Number of days for which a list of orphaned files protects them from pruning. Without a limit, deliberately deleted
 /// manifests would leak their files' space permanently.
 pub(super) const ORPHAN_DAYS: u64 = 30;
@@ -39,7 +39,7 @@ pub(super) struct Orphans {
     /// The names of the orphaned files that a prune must keep.
     pub(super) files: BTreeSet<String>,
     /// The paths of the orphan lists that have expired and can be deleted.
-    pub(super) ended_lists: Vec<Path>,
+    pub(super) expired_lists: Vec<Path>,
 }
 
 impl Store {
@@ -52,7 +52,7 @@ impl Store {
         let files = self.objects_in(BACKUP_DIRECTORY).await?;
         let list = Vec::from_iter(files.into_keys().filter(|name| is_file_name(name))).join("\n");
         if list.is_empty() {
-            return Ok(self.put(ORPHANS, NO_ORPHANS, "").await?);
+            return Ok(self.put(ORPHANS, FIRST_BACKUP_MARKER, "").await?);
         }
 
         self.tracker.warn(self.missing_manifests_message());
@@ -64,9 +64,9 @@ impl Store {
         if !self.awaits_first_backup().await? {
             return Ok(());
         }
-        match self.delete(&path(ORPHANS, NO_ORPHANS)).await {
+        match self.delete(&path(ORPHANS, FIRST_BACKUP_MARKER)).await {
             // Only an empty marker counts, so overwrite it instead. A scheduled backup may not have delete permission.
-            Err(failure) if failure.is_refusal() => Ok(self.put(ORPHANS, NO_ORPHANS, "ended").await?),
+            Err(failure) if failure.is_refusal() => Ok(self.put(ORPHANS, FIRST_BACKUP_MARKER, "ended").await?),
             deleted => Ok(deleted?),
         }
     }
@@ -89,7 +89,7 @@ impl Store {
                 continue;
             }
             if ends_all || age(&list, now) >= Duration::from_secs(ORPHAN_DAYS * 24 * 3_600) {
-                orphans.ended_lists.push(list.location);
+                orphans.expired_lists.push(list.location);
             } else if let Some(bytes) = self.read(&list.location, None).await? {
                 orphans.files.extend(String::from_utf8_lossy(&bytes).lines().map(str::to_owned));
             }
@@ -106,6 +106,6 @@ impl Store {
     }
 
     async fn awaits_first_backup(&self) -> Result<bool> {
-        Ok(self.objects_in(ORPHANS).await?.get(NO_ORPHANS).is_some_and(|marker| marker.size == 0))
+        Ok(self.objects_in(ORPHANS).await?.get(FIRST_BACKUP_MARKER).is_some_and(|marker| marker.size == 0))
     }
 }

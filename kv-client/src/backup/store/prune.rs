@@ -42,7 +42,7 @@ const PIN_TIME: Duration = Duration::from_secs(48 * 3_600);
 const CONCURRENT_DELETES_MAX: usize = 16;
 /// Maximum number of attempts at a prune. The prune restarts whenever its lock term ends, and fails after this many
 /// terms.
-const TERMS_MAX: usize = 4;
+const PRUNE_ATTEMPTS_MAX: usize = 4;
 
 /// The result of pruning a backup store.
 #[derive(Clone, Debug, Default)]
@@ -78,7 +78,7 @@ struct PrunePlan {
     kept: BTreeSet<String>,
     /// Names of the files to keep: those referenced by kept backups, plus the explicitly spared files.
     needed: BTreeSet<String>,
-    ended_orphan_lists: Vec<Path>,
+    expired_orphan_lists: Vec<Path>,
     ended_protections: Vec<Path>,
 }
 
@@ -227,7 +227,7 @@ impl Store {
     pub(crate) async fn prune_with(&self, pruning: &PruneOptions, lock: &StoreLock<'_>) -> Result<Pruned> {
         self.tracker.begin("pruning", 0);
         let mut pruned = Pruned::default();
-        for _ in 0..TERMS_MAX {
+        for _ in 0..PRUNE_ATTEMPTS_MAX {
             if !self.prune_in_one_term(pruning, lock, &mut pruned).await? {
                 continue;
             }
@@ -284,7 +284,7 @@ impl Store {
             (BACKUP_DIRECTORY, matching_paths(&files.files, |name| plan.is_unneeded(name))),
             (DAMAGED, matching_paths(&files.damaged, |name| plan.is_unneeded(name))),
             (ORDER, matching_paths(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
-            (ORPHANS, plan.ended_orphan_lists.clone()),
+            (ORPHANS, plan.expired_orphan_lists.clone()),
             (PROTECTED, plan.ended_protections.clone()),
             (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
         ];
@@ -353,7 +353,7 @@ impl Store {
     fn keep_orphans(&self, orphans: Orphans, files: &Files, plan: &mut PrunePlan) {
         let unneeded_bytes = plan.unneeded_bytes(files);
         plan.needed.extend(orphans.files);
-        plan.ended_orphan_lists = orphans.ended_lists;
+        plan.expired_orphan_lists = orphans.expired_lists;
 
         let spared_bytes = unneeded_bytes - plan.unneeded_bytes(files);
         if spared_bytes > 0 {

@@ -35,7 +35,7 @@ use super::{
 };
 
 /// Maximum total size of the changes that an undo keeps in memory, in bytes.
-const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of keys per shard that an undo reads or writes concurrently. Each value can be up to 1 MiB.
 const CONCURRENT_KEYS_MAX: usize = 16;
 /// Maximum number of example keys listed in an undo report.
@@ -89,7 +89,7 @@ impl Store {
             selection: Selection::prefix(prefix),
             diff: Arc::new(without_locks()),
         };
-        let budget_bytes = AtomicUsize::new(KEPT_BYTES_MAX);
+        let budget_bytes = AtomicUsize::new(BUFFERED_BYTES_MAX);
 
         let mut diff = without_locks();
         let mut pairs = find_changes(&comparison, window.pairs()?, &budget_bytes, |met| diff.absorb(met)).await?;

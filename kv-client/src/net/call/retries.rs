@@ -36,7 +36,7 @@ use crate::{
 
 /// How long to wait beyond its deadline for the task that opens a session. If the task still hasn't finished, its Tokio
 /// runtime is assumed to have stalled.
-const OPENING_LATE: Duration = Duration::from_millis(100);
+const SESSION_OPEN_GRACE: Duration = Duration::from_millis(100);
 
 /// An in-flight key operation. Dropping it frees its value and releases its session stamp.
 pub(super) struct Call {
@@ -210,7 +210,7 @@ impl Cluster {
             let until = if opening.deadline > execution.deadline {
                 execution.deadline
             } else {
-                opening.deadline + OPENING_LATE
+                opening.deadline + SESSION_OPEN_GRACE
             };
             let opened = match timeout_at(until, opening.window).await {
                 Ok(Some(opened)) => opened,

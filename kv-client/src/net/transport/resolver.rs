@@ -81,7 +81,7 @@ struct CacheEntry {
     /// The cached lookup result, and when the last lookup finished.
     last: Option<(Answer, Instant)>,
     /// Whether a lookup is in progress. At most one lookup runs per name.
-    is_looked_up: bool,
+    is_lookup_running: bool,
 }
 
 impl CacheEntry {
@@ -96,7 +96,7 @@ impl CacheEntry {
             }
             (Err(error), _) => Err(format!("the name {host} can't be resolved: {error}")),
         };
-        *self = Self { last: Some((answer, Instant::now())), is_looked_up: false };
+        *self = Self { last: Some((answer, Instant::now())), is_lookup_running: false };
     }
 }
 
@@ -149,7 +149,7 @@ impl Resolver {
             None => FIRST_LOOKUP_TIMEOUT,
         };
         // On timeout, fall back to the cached result.
-        let _is_late = timeout(wait, name.wait_for(|name| !name.is_looked_up)).await.is_err();
+        let _is_late = timeout(wait, name.wait_for(|name| !name.is_lookup_running)).await.is_err();
         let last = name.borrow().last.clone();
         last.map_or_else(
             || {
@@ -167,7 +167,7 @@ impl Resolver {
         let name = self.cache_entry(host);
         let is_due = name.send_if_modified(|name| {
             let is_fresh = matches!(name.last, Some((Ok(_), at)) if at.elapsed() < CACHE_TTL);
-            !is_fresh && !std::mem::replace(&mut name.is_looked_up, true)
+            !is_fresh && !std::mem::replace(&mut name.is_lookup_running, true)
         });
         let answered = {
             let name = name.clone();
@@ -245,7 +245,7 @@ mod tests {
     ) -> Answer {
         let mut name = resolver.look_up("a");
         answers.send(result.map_err(io::Error::other)).unwrap();
-        let answer = name.wait_for(|name| !name.is_looked_up).await.unwrap().last.clone().unwrap().0;
+        let answer = name.wait_for(|name| !name.is_lookup_running).await.unwrap().last.clone().unwrap().0;
         age(resolver);
         answer
     }
@@ -273,7 +273,7 @@ mod tests {
     async fn a_child_of_a_fork_inherits_no_lookup_and_no_lock() {
         let first = OnceBox::new();
         let parent = resolver_of(&first, 1);
-        parent.cache_entry("127.0.0.1").send_modify(|name| name.is_looked_up = true);
+        parent.cache_entry("127.0.0.1").send_modify(|name| name.is_lookup_running = true);
         std::mem::forget(parent.names.lock().unwrap());
 
         let child = resolver_of(&first, 2);

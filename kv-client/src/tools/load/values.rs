@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// Number of bits in a value's start offset within the random buffer. With 2^18 possible offsets, the values that a
 /// store compresses together rarely overlap.
-const PLACE_BITS: u32 = 18;
+const OFFSET_BITS: u32 = 18;
 /// 2^64 divided by the golden ratio. Multiplying by it spreads consecutive numbers evenly (Fibonacci hashing).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -19,14 +19,14 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn new(seed: u64, value_bytes: usize) -> Self {
-        let mut buffer = vec![0; value_bytes + (1 << PLACE_BITS)];
+        let mut buffer = vec![0; value_bytes + (1 << OFFSET_BITS)];
         fastrand::Rng::with_seed(seed).fill(&mut buffer);
         Self { buffer: buffer.into(), value_bytes }
     }
 
     /// Returns the value for the key with the given number.
     pub(super) fn of_key(&self, number: u64) -> Bytes {
-        let start = (number.wrapping_mul(SPREAD) >> (u64::BITS - PLACE_BITS)) as usize;
+        let start = (number.wrapping_mul(SPREAD) >> (u64::BITS - OFFSET_BITS)) as usize;
         self.buffer.slice(start..start + self.value_bytes)
     }
 }

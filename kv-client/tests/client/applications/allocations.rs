@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use kv_client::{Bytes, Call, Client};
 use tokio::runtime::Builder;
 
-use super::{PATIENCE, builder_with_long_deadline, park};
+use super::{TIMEOUT, builder_with_long_deadline, park};
 use crate::fake::Cluster;
 
 const CALLS: usize = 256;
@@ -23,7 +23,7 @@ fn assert_cheap<T: 'static>(call: fn(&Client) -> Call<kv_client::Result<T>>) {
 
     // A paused clock doesn't advance while a blocking task runs, so no call is retried, however late the node responds.
     let (_running, ended) = mpsc::channel::<()>();
-    runtime.spawn_blocking(move || ended.recv_timeout(PATIENCE));
+    runtime.spawn_blocking(move || ended.recv_timeout(TIMEOUT));
     let client = runtime.block_on(builder_with_long_deadline(&cluster.url()).connect()).unwrap();
 
     // All calls start before the link's task runs, so they are batched into one message.

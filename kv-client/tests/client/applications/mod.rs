@@ -15,10 +15,10 @@ use kv_client::{Call, Client, ClientBuilder};
 use kv_core::router::WINDOW_MAX;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn builder_with_long_deadline(url: &str) -> ClientBuilder {
-    Client::builder().url(url).unwrap().deadline(PATIENCE)
+    Client::builder().url(url).unwrap().deadline(TIMEOUT)
 }
 
 /// Starts a call by polling it once, asserts that it is still pending, and returns its future.

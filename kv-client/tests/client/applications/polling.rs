@@ -24,7 +24,7 @@ async fn an_unpolled_write_runs_once_and_blocks_no_other() {
     for plan in [None, Some(WriteFault::ApplyThenBreak), Some(WriteFault::Refuse(refusal)), Some(WriteFault::Silence)] {
         let cluster = Cluster::start(1);
         let client = warmed_up_client(&cluster).await;
-        cluster.store.lock().plans.extend(plan);
+        cluster.store.lock().write_faults.extend(plan);
 
         let parked = park(client.put("{a}parked", "v").if_absent());
         write_past_session_window(&client, "{a}").await;
@@ -37,10 +37,10 @@ async fn an_unpolled_write_runs_once_and_blocks_no_other() {
 async fn an_unpolled_write_ends_at_its_deadline() {
     let cluster = Cluster::start(1);
     let client = warmed_up_client(&cluster).await;
-    cluster.store.lock().plans.push_back(WriteFault::Silence);
+    cluster.store.lock().write_faults.push_back(WriteFault::Silence);
 
     let parked = park(client.put("{a}parked", "v").deadline(Duration::from_millis(400)));
-    until(async || cluster.store.lock().plans.is_empty()).await;
+    until(async || cluster.store.lock().write_faults.is_empty()).await;
     write_past_session_window(&client, "{a}").await;
     let error = parked.await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));

@@ -13,7 +13,7 @@ use kv_client::Outcome;
 use kv_server::testing::TestCluster;
 use tokio::time::sleep;
 
-use super::{PATIENCE, builder_with_long_deadline, write_past_session_window};
+use super::{TIMEOUT, builder_with_long_deadline, write_past_session_window};
 
 #[tokio::test]
 async fn dropped_and_parked_writes_run_at_most_once_and_block_no_other() {
@@ -41,7 +41,7 @@ async fn run_seed(seed: u64, rounds: u64) {
         // Rotate the victim, so that the leader is hit too.
         let victim = 1 + (seed + round) % 3;
         for step in 0..100 {
-            let deadline = if random.bool() { PATIENCE } else { Duration::from_millis(random.u64(1..1_500)) };
+            let deadline = if random.bool() { TIMEOUT } else { Duration::from_millis(random.u64(1..1_500)) };
             let mut call = maybe_done(client.increment(key(calls.len()), 1).deadline(deadline).into_future());
             (&mut call).now_or_never();
             calls.push(Some((call, deadline)));
@@ -71,7 +71,7 @@ async fn run_seed(seed: u64, rounds: u64) {
         let Some((mut call, deadline)) = call else { continue };
         match std::pin::Pin::new(&mut call).take_output().unwrap() {
             Ok(sum) => assert_eq!((sum, entry.is_some()), (1, true), "call {number}"),
-            Err(error) if deadline == PATIENCE => panic!("call {number} had time enough: {error}"),
+            Err(error) if deadline == TIMEOUT => panic!("call {number} had time enough: {error}"),
             Err(error) if error.outcome() == Outcome::NotApplied => assert_eq!(entry, None, "call {number}: {error}"),
             Err(_) => {}
         }

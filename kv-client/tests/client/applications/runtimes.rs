@@ -10,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{PATIENCE, builder_with_long_deadline, park};
+use super::{TIMEOUT, builder_with_long_deadline, park};
 use crate::fake::{Cluster, WriteFault};
 
 fn runtime() -> Runtime {
@@ -47,12 +47,12 @@ fn a_write_keeps_its_stamp_when_the_runtime_of_its_link_ends() {
     let client = first.block_on(builder_with_long_deadline(&cluster.url()).connect()).unwrap();
     first.block_on(client.put("a", "1").into_future()).unwrap();
 
-    cluster.store.lock().plans.push_back(WriteFault::Silence);
+    cluster.store.lock().write_faults.push_back(WriteFault::Silence);
     let put = {
         let _within = second.enter();
         park(client.put("a", "2"))
     };
-    first.block_on(until(async || cluster.store.lock().plans.is_empty()));
+    first.block_on(until(async || cluster.store.lock().write_faults.is_empty()));
     drop(first);
 
     assert_eq!(second.block_on(put).unwrap().revision, Some(Revision(2)));
@@ -89,7 +89,7 @@ fn a_search_or_a_session_that_an_idle_runtime_has_begun_blocks_no_other() {
     let cluster = Cluster::start(1);
     let abandon_a_put = |client: &kv_client::Client| {
         let idle = runtime();
-        let put = client.put("a", "1").deadline(2 * PATIENCE);
+        let put = client.put("a", "1").deadline(2 * TIMEOUT);
         idle.block_on(async { timeout(Duration::from_millis(300), put).await.unwrap_err() });
         idle
     };
@@ -111,7 +111,7 @@ fn a_snapshot_does_not_need_the_runtime_that_has_connected() {
     let idle = runtime();
     let client = idle.block_on(builder_with_long_deadline(&cluster.url()).connect()).unwrap();
     runtime().block_on(async {
-        let snapshot = timeout(PATIENCE, client.snapshot(..)).await.unwrap().unwrap();
+        let snapshot = timeout(TIMEOUT, client.snapshot(..)).await.unwrap().unwrap();
         assert_eq!(snapshot.get("a").await.unwrap(), None);
     });
 }

@@ -34,7 +34,7 @@ use nix::{
     unistd::Pid,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A test cluster to run `kv` commands against. By default, it has one node and three shards.
 struct Cluster {
@@ -134,7 +134,7 @@ impl CommandOutput {
 impl Running {
     #[track_caller]
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).unwrap()
+        self.lines.recv_timeout(TIMEOUT).unwrap()
     }
 
     fn signal(&self, signal: Signal) {
@@ -145,7 +145,7 @@ impl Running {
     #[track_caller]
     fn wait_for_exit(mut self) -> (i32, String) {
         loop {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(TIMEOUT) {
                 Ok(_) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
                 Err(mpsc::RecvTimeoutError::Timeout) => panic!("a process is left"),
@@ -174,7 +174,7 @@ fn json(line: &str) -> serde_json::Value {
 fn until(mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < PATIENCE, "it never came to be");
+        assert!(began.elapsed() < TIMEOUT, "it never came to be");
         thread::sleep(Duration::from_millis(20));
     }
 }

@@ -75,7 +75,7 @@ pub struct Store {
     pub leaders: BTreeMap<u64, u64>,
     /// Ids of the nodes that have stopped processing messages from their batch streams.
     pub frozen: BTreeSet<u64>,
-    pub plans: VecDeque<WriteFault>,
+    pub write_faults: VecDeque<WriteFault>,
     /// If set, gets of this key never receive a response.
     pub silent_key: Option<Bytes>,
     /// Every client operation received, in arrival order.
@@ -110,7 +110,7 @@ impl Store {
             caught_up: None,
             leaders: BTreeMap::new(),
             frozen: BTreeSet::new(),
-            plans: VecDeque::new(),
+            write_faults: VecDeque::new(),
             silent_key: None,
             seen: Vec::new(),
             messages: Vec::new(),
@@ -185,7 +185,7 @@ impl Store {
             return Reaction::Answer(Answer::Error(detail));
         }
         let is_write = matches!(op.operation, Some(Operation::Put(_) | Operation::Delete(_)));
-        match if is_write { self.plans.pop_front() } else { None } {
+        match if is_write { self.write_faults.pop_front() } else { None } {
             None => Reaction::Answer(self.apply(op)),
             Some(WriteFault::Refuse(detail)) => Reaction::Answer(Answer::Error(detail)),
             Some(WriteFault::ApplyThenBreak) => {

@@ -5,13 +5,13 @@ use std::{sync::mpsc, thread, time::Duration};
 use kv_client::{ErrorKind, Event, Keys, Transaction, blocking::Client, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn threads_share_a_client_of_a_real_cluster() -> kv_client::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let cluster = runtime.block_on(TestCluster::start_with(1, None, |config| config.shards = 3)).unwrap();
-    let client = Client::connect_with(kv_client::Client::builder().url(&cluster.url())?.deadline(PATIENCE))?;
+    let client = Client::connect_with(kv_client::Client::builder().url(&cluster.url())?.deadline(TIMEOUT))?;
     client.put("n/sum", "0")?;
     let add = || {
         client.increment("n/count", 1).unwrap();
@@ -50,9 +50,9 @@ fn tasks_run_between_calls_and_end_with_the_client() {
         std::future::pending::<()>().await;
     };
     client.run(|_| async { drop(tokio::spawn(task)) });
-    assert_eq!(told.recv_timeout(PATIENCE), Ok(()));
+    assert_eq!(told.recv_timeout(TIMEOUT), Ok(()));
     drop(client);
-    assert_eq!(told.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!(told.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use kv_proto::{
 };
 use kv_server::testing::until;
 
-use super::{HOUR, PATIENCE, assert_fails};
+use super::{HOUR, TIMEOUT, assert_fails};
 use crate::fake::Cluster;
 
 fn answer(answer: SnapshotAnswer) -> Answer {
@@ -121,7 +121,7 @@ async fn an_opening_that_runs_out_of_time_tells_why_the_cut_failed() {
             ..Default::default()
         })
     });
-    assert_fails(cluster.client().await.snapshot(..).deadline(PATIENCE).await, ErrorKind::DiskFull, "handing over");
+    assert_fails(cluster.client().await.snapshot(..).deadline(TIMEOUT).await, ErrorKind::DiskFull, "handing over");
 }
 
 #[tokio::test]
@@ -138,7 +138,7 @@ async fn a_read_stops_waiting_for_a_node_that_the_coordinator_has_given_up() {
     let mut cluster = losing(Loss::Silence);
     let snapshot = cluster.client().await.snapshot(..).await.unwrap();
     cluster.kill(2);
-    assert_fails(snapshot.get("a").deadline(PATIENCE).await, ErrorKind::HistoryLost, "is down");
+    assert_fails(snapshot.get("a").deadline(TIMEOUT).await, ErrorKind::HistoryLost, "is down");
 }
 
 #[tokio::test]

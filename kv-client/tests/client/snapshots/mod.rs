@@ -10,7 +10,7 @@ use kv_client::{
 };
 use kv_server::testing::TestCluster;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[track_caller]
@@ -63,7 +63,7 @@ async fn a_snapshot_in_memory_keeps_its_moment() -> kv_client::Result<()> {
 #[tokio::test]
 async fn a_snapshot_of_a_cluster_keeps_its_moment_despite_the_clients_defaults() -> kv_client::Result<()> {
     let cluster = TestCluster::start_with(3, None, |config| config.shards = 3).await.unwrap();
-    let builder = Client::builder().url(&cluster.url())?.deadline(PATIENCE);
+    let builder = Client::builder().url(&cluster.url())?.deadline(TIMEOUT);
     let client = builder.consistency(Consistency::Bounded(HOUR)).near_cache("s/", 1 << 20).connect().await?;
     keeps_its_moment(&client, "s/").await?;
     keeps_its_moment(&client, "{tag}/").await

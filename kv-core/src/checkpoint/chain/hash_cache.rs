@@ -88,12 +88,12 @@ impl HashCache {
 mod tests {
     use super::*;
 
-    const LONG: HashedRecord = HashedRecord { hash: u128::MAX / 7, value_bytes: 1_000 };
+    const LARGE: HashedRecord = HashedRecord { hash: u128::MAX / 7, value_bytes: 1_000 };
 
     #[test]
     fn an_entry_with_a_flipped_bit_or_of_another_key_is_a_miss() {
-        let entry = LONG.encode(b"a");
-        assert_eq!(HashedRecord::decode(b"a", &entry), Some(LONG));
+        let entry = LARGE.encode(b"a");
+        assert_eq!(HashedRecord::decode(b"a", &entry), Some(LARGE));
         assert_eq!(HashedRecord::decode(b"b", &entry), None);
 
         for bit in 0..8 * entry.len() {
@@ -106,15 +106,15 @@ mod tests {
     #[test]
     fn short_values_take_no_memory_and_deleted_keys_outgrow_their_state() {
         let mut cache = HashCache::new(1, LARGE_VALUE_FACTOR);
-        cache.replace(b"short", Some(HashedRecord { value_bytes: 128, ..LONG }));
+        cache.replace(b"short", Some(HashedRecord { value_bytes: 128, ..LARGE }));
         assert!(cache.fits(0));
 
-        cache.replace(b"kept", Some(LONG));
+        cache.replace(b"kept", Some(LARGE));
         assert!(cache.fits(1_000));
 
         for key in 0..10 {
-            cache.replace(&[key], Some(LONG));
-            assert_eq!(cache.replace(&[key], None), Some(LONG));
+            cache.replace(&[key], Some(LARGE));
+            assert_eq!(cache.replace(&[key], None), Some(LARGE));
         }
         assert!(!cache.fits(1_000));
     }

@@ -73,7 +73,7 @@ pub(crate) fn read_trailer(
 /// Reads a checkpoint file's records sequentially, and verifies the file at the end.
 pub(crate) struct FileReader {
     path: String,
-    end: FileTrailer,
+    trailer: FileTrailer,
     /// The file offset of the next disk read.
     offset: u64,
     hasher: XxHash3_128,
@@ -97,15 +97,16 @@ impl FileReader {
         name: &str,
         plan: Option<IndexPlan>,
     ) -> Result<Self, CorruptFile> {
-        let end = read_trailer(files, directory, name)?;
-        let (based_on, state) = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
-        let index = plan
-            .map(|plan| Box::new(IndexBuilder::new(plan, based_on, state, end.description.bytes, end.footer.records)));
+        let trailer = read_trailer(files, directory, name)?;
+        let (based_on, state) = (trailer.footer.based_on.map(|(index, _)| index), trailer.footer.index());
+        let index = plan.map(|plan| {
+            Box::new(IndexBuilder::new(plan, based_on, state, trailer.description.bytes, trailer.footer.records))
+        });
 
         let mut reader = Self {
             path: format!("{directory}/{name}"),
-            saved_bytes_left: end.footer.saved_bytes,
-            end,
+            saved_bytes_left: trailer.footer.saved_bytes,
+            trailer,
             offset: 0,
             hasher: XxHash3_128::new(),
             buffer: Bytes::new(),
@@ -117,20 +118,20 @@ impl FileReader {
         };
 
         let head = reader.take(files, HEAD_BYTES)?;
-        let footer = &reader.end.footer;
+        let footer = &reader.trailer.footer;
         check_head(&head, footer.kind(), footer.footer.header.level).map_err(|what| reader.corruption_error(what))?;
         reader.advance(files)?;
         Ok(reader)
     }
 
     pub(crate) fn trailer(&self) -> &FileTrailer {
-        &self.end
+        &self.trailer
     }
 
     /// Takes the file's key index. Returns `None` if no index was built or the file isn't verified yet.
     pub(crate) fn take_index(&mut self, size: Option<StateSize>) -> Option<StoredIndex> {
         let index = self.index.take_if(|_| self.is_verified)?.finish();
-        Some(StoredIndex { file_hash: self.end.description.hash, index, size })
+        Some(StoredIndex { file_hash: self.trailer.description.hash, index, size })
     }
 
     /// Reads and discards records until the work budget `slice` is used up. Returns `true` once the end is reached and
@@ -160,7 +161,7 @@ impl FileReader {
         // The reader stays one record ahead of its caller, so the last record is returned only after the whole file is
         // verified.
         if self.block.remaining() == 0 {
-            if self.position() == self.end.footer_offset {
+            if self.position() == self.trailer.footer_offset {
                 self.verify(files)?;
                 return Ok(self.head.take());
             }
@@ -175,7 +176,7 @@ impl FileReader {
         if self.head.as_ref().is_some_and(|(last, _)| *last >= record.0) {
             return Err(self.corruption_error(CodecError("keys that rise")));
         }
-        if record.1.is_none() && self.end.footer.kind() == FileKind::Base {
+        if record.1.is_none() && self.trailer.footer.kind() == FileKind::Base {
             return Err(self.corruption_error(CodecError("a base without tombstones")));
         }
         Ok(self.head.replace(record))
@@ -183,7 +184,7 @@ impl FileReader {
 
     fn next_block(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
         let at = self.position();
-        if at > self.end.footer_offset {
+        if at > self.trailer.footer_offset {
             return Err(self.corruption_error(CodecError("blocks that end at the footer")));
         }
 
@@ -207,13 +208,13 @@ impl FileReader {
 
     /// Reads the rest of the file, starting at the footer, and checks the file hash and the counts in the footer.
     fn verify(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
-        let rest = self.end.description.bytes - HASH_BYTES as u64 - self.position();
+        let rest = self.trailer.description.bytes - HASH_BYTES as u64 - self.position();
         let rest = usize::try_from(rest).map_err(|_| self.corruption_error(CodecError("a footer")))?;
         self.take(files, rest)?;
-        if self.hasher.finish_128() != self.end.description.hash {
+        if self.hasher.finish_128() != self.trailer.description.hash {
             return Err(self.corruption_error(CodecError("the hash of the file")));
         }
-        if self.records != self.end.footer.records {
+        if self.records != self.trailer.footer.records {
             return Err(self.corruption_error(CodecError("the number of records")));
         }
         if self.saved_bytes_left > 0 {
@@ -243,7 +244,7 @@ impl FileReader {
     /// store.
     fn refill_and_take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let missing = count - self.buffer.len();
-        let left = usize::try_from(self.end.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let left = usize::try_from(self.trailer.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         if left < missing {
             return Err(self.corruption_error(CodecError("more bytes")));
         }

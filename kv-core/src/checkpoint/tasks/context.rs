@@ -14,7 +14,7 @@ use crate::{
             set_directory, set_numbers,
         },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
-        step::{SLICE_RECORDS_MAX, StepBudget, StepReport, TaskError},
+        step::{STEP_RECORDS_MAX, StepBudget, StepReport, TaskError},
         transfer::{offers::Offers, staging::Stagings},
     },
     model::types::{Digest, LogIndex, ReplicaId},
@@ -45,8 +45,8 @@ pub(crate) struct CopiedState {
 /// The state shared by the checkpoint worker's tasks: the file disk, the key index, and the worker's view of their
 /// contents.
 pub(crate) struct WorkerContext {
-    /// Maximum number of records processed in one step: [`SLICE_RECORDS_MAX`], or fewer in simulations.
-    pub(crate) slice_records_max: usize,
+    /// Maximum number of records processed in one step: [`STEP_RECORDS_MAX`], or fewer in simulations.
+    pub(crate) step_records_max: usize,
     /// Maximum uncompressed size of a compressed block in new files. 0 disables compression.
     pub(crate) compressed_block_bytes: usize,
     /// Number of scrub jobs (one per second) remaining until the node counts as at rest, meaning no longer under
@@ -126,7 +126,7 @@ impl WorkerContext {
 
     /// Returns a fresh work budget for one step.
     pub(crate) fn step_budget(&self) -> StepBudget {
-        StepBudget::of(self.slice_records_max)
+        StepBudget::of(self.step_records_max)
     }
 }
 
@@ -134,7 +134,7 @@ impl WorkerContext {
     /// Creates a context with no replicas loaded.
     pub(crate) fn new(files: Box<dyn FileDisk>, store: Box<dyn FileTrees>) -> Self {
         Self {
-            slice_records_max: SLICE_RECORDS_MAX,
+            step_records_max: STEP_RECORDS_MAX,
             compressed_block_bytes: COMPRESSED_BLOCK_BYTES,
             scrubs_before_rest: 0,
             memory_bytes: 0,

@@ -6,7 +6,7 @@ use super::context::WorkerContext;
 use crate::{
     checkpoint::{
         job::CheckpointEvent,
-        step::{Progress, SLICE_BYTES_MAX, StepReport},
+        step::{Progress, STEP_BYTES_MAX, StepReport},
     },
     model::types::{ReplicaId, ShardId},
     state::record::StateHeader,
@@ -60,7 +60,7 @@ impl LeftoverTask {
             to: &[u8::MAX],
             reverse: false,
             count_max,
-            bytes_max: SLICE_BYTES_MAX,
+            bytes_max: STEP_BYTES_MAX,
             shares_buffers: false,
         };
         let records = cx.store.scan(replica, &span).inspect_err(|error| {

@@ -29,7 +29,7 @@ use crate::{
         },
         format::{file_reader::FileReader, merged_reader::MergedReader, stored_index::StoredIndex},
         job::CheckpointEvent,
-        step::{CorruptFile, Progress, SLICE_BYTES_MAX, StepReport, TaskError},
+        step::{CorruptFile, Progress, STEP_BYTES_MAX, StepReport, TaskError},
         tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
@@ -384,7 +384,7 @@ impl LoadTask {
             to: &[SPACE_CHILD_SESSIONS],
             reverse: false,
             count_max,
-            bytes_max: SLICE_BYTES_MAX,
+            bytes_max: STEP_BYTES_MAX,
             shares_buffers: false,
         };
         for (key, value) in cx.store.scan(self.request.replica, &span)? {

@@ -19,7 +19,7 @@ use crate::{
         chain::replica_files::ReplicaFiles,
         format::HASH_BYTES,
         job::FileDescription,
-        step::{CorruptFile, SLICE_BYTES_MAX, StepReport, TaskError},
+        step::{CorruptFile, STEP_BYTES_MAX, StepReport, TaskError},
     },
     model::types::ReplicaId,
     storage::{
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Maximum number of files read in one scrub step. Each of them has to be reopened.
-const SLICE_FILES_MAX: usize = 16;
+const STEP_FILES_MAX: usize = 16;
 
 /// Maximum duration of a scrub pass: six days, which leaves one day of slack for dropped scrub jobs.
 const PASS_SECONDS: u64 = 6 * 24 * 3_600;
@@ -38,7 +38,7 @@ const PASS_SECONDS: u64 = 6 * 24 * 3_600;
 /// with `replicas` replicas, each replica gets a scrub job once every `replicas` seconds.
 pub(crate) fn slices_due(known: &ReplicaFiles, replicas: usize) -> u64 {
     let bytes: u64 = known.files.iter().map(|file| file.description.bytes).sum();
-    bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * SLICE_BYTES_MAX as u64) + 1
+    bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * STEP_BYTES_MAX as u64) + 1
 }
 
 /// The progress of a scrub pass over one replica's files.
@@ -87,8 +87,8 @@ impl Scrub {
         step: &mut StepReport,
     ) -> Result<(), CorruptFile> {
         let directory = known.directory(replica);
-        let mut left = SLICE_BYTES_MAX;
-        for _ in 0..SLICE_FILES_MAX {
+        let mut left = STEP_BYTES_MAX;
+        for _ in 0..STEP_FILES_MAX {
             let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
 
             // A compaction may have replaced the file since the pass began. The new file was read back when it was

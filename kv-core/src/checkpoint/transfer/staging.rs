@@ -29,7 +29,7 @@ use crate::{
         chain::{replica_files::ReplicaFiles, staging_directory, staging_name},
         format::{FileKind, HASH_BYTES, file_writer::parse_file_name},
         job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
-        step::{CorruptFile, Progress, SLICE_BYTES_MAX, StepReport, TaskError},
+        step::{CorruptFile, Progress, STEP_BYTES_MAX, StepReport, TaskError},
     },
     model::types::{LogIndex, ReplicaId},
     storage::{
@@ -78,7 +78,7 @@ pub(crate) struct Stagings {
     pub(super) directories: BTreeMap<(ReplicaId, StagingId), Staging>,
     /// The replicas that are still catching up after a snapshot install. Their next snapshot is a follow-up round,
     /// which reuses local files without rereading them.
-    in_rounds: BTreeSet<ReplicaId>,
+    catching_up: BTreeSet<ReplicaId>,
 }
 
 impl Stagings {
@@ -97,14 +97,14 @@ impl Stagings {
     /// directory.
     pub(crate) fn installed(&mut self, replica: ReplicaId, staging: StagingId) -> bool {
         let is_verified = self.directories.remove(&(replica, staging)).is_some_and(|staging| staging.is_verified);
-        self.in_rounds.extend(is_verified.then_some(replica));
+        self.catching_up.extend(is_verified.then_some(replica));
         is_verified
     }
 
     /// Ends a replica's follow-up snapshot rounds, because it caught up or its files are suspect. Its next snapshot
     /// rereads every local file that it reuses.
     pub(crate) fn end_rounds(&mut self, replica: ReplicaId) {
-        self.in_rounds.remove(&replica);
+        self.catching_up.remove(&replica);
     }
 
     /// Stops tracking all staging directories of a replica whose entire directory is being removed.
@@ -226,7 +226,7 @@ impl StageTask {
 
         // Skip reading linked files only in a follow-up round, and only for an unbroken run starting at the base,
         // because verification treats that run as the replica's own state.
-        let is_further_round = stagings.in_rounds.contains(&self.replica)
+        let is_further_round = stagings.catching_up.contains(&self.replica)
             && self.kept == self.next
             && known.is_some_and(|known| known.is_loaded);
 
@@ -336,8 +336,7 @@ impl StageTask {
         let (Some(copy), Some(file)) = (&mut self.copy, self.manifest.files.get(self.next)) else { return Ok(()) };
 
         // Treat a read error as end of file. The check below then fails, and the file is fetched from the peer.
-        let bytes =
-            files.read(copy.from.as_ref().unwrap_or(&copy.to), copy.offset, SLICE_BYTES_MAX).unwrap_or_default();
+        let bytes = files.read(copy.from.as_ref().unwrap_or(&copy.to), copy.offset, STEP_BYTES_MAX).unwrap_or_default();
 
         let hashed = file.bytes - HASH_BYTES as u64;
         let before_hash = hashed.saturating_sub(copy.offset).min(bytes.len() as u64);

@@ -28,7 +28,7 @@ use super::{
     chain::{compaction_policy::CompactionThresholds, confirmed::record_confirmed, directory, set_directory},
     format::compression::COMPRESSED_BLOCK_BYTES,
     job::{CheckpointEvent, CheckpointJob},
-    step::{SLICE_RECORDS_MAX, StepReport},
+    step::{STEP_RECORDS_MAX, StepReport},
     tasks::{context::WorkerContext, scrub::slices_due},
     transfer::offers::{CHUNK_BYTES_MAX, CorruptOfferedFile},
 };
@@ -94,11 +94,11 @@ impl Worker {
         self
     }
 
-    /// Sets the maximum number of records processed per step. The default is [`SLICE_RECORDS_MAX`]. Used only by
+    /// Sets the maximum number of records processed per step. The default is [`STEP_RECORDS_MAX`]. Used only by
     /// simulations, which have few records.
     #[must_use]
     pub fn with_step_records_max(mut self, records_max: usize) -> Self {
-        self.cx.slice_records_max = records_max.clamp(1, SLICE_RECORDS_MAX);
+        self.cx.step_records_max = records_max.clamp(1, STEP_RECORDS_MAX);
         self
     }
 

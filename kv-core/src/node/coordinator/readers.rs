@@ -22,7 +22,7 @@ use crate::{
 
 /// Maximum time for which a shard leader can reserve a key for writers and keep read-only transactions from locking it,
 /// in microseconds.
-const CLOSED_MICROS_MAX: u64 = 1_000_000;
+const RESERVED_MICROS_MAX: u64 = 1_000_000;
 
 /// Wait queues for the keys that read-only transactions are using or waiting for. All times are from the node's steady
 /// clock.
@@ -36,14 +36,14 @@ pub(super) struct ReaderQueues {
 #[derive(Default)]
 struct KeyQueue {
     is_taken: bool,
-    closed_until: Option<Time>,
+    reserved_until: Option<Time>,
     /// The numbers of the transactions that are waiting for the key, oldest first.
     waiting: VecDeque<u64>,
 }
 
 impl KeyQueue {
     fn is_free(&self) -> bool {
-        !self.is_taken && self.closed_until.is_none()
+        !self.is_taken && self.reserved_until.is_none()
     }
 }
 
@@ -91,7 +91,7 @@ impl ReaderQueues {
     /// the key for writers.
     pub(super) fn reserve_for_writers(&mut self, key: &Key, micros: u64, steady: Time) {
         if let Some(turns) = self.keys.get_mut(key) {
-            turns.closed_until = Some(steady.plus_micros(micros.min(CLOSED_MICROS_MAX)));
+            turns.reserved_until = Some(steady.plus_micros(micros.min(RESERVED_MICROS_MAX)));
         }
     }
 
@@ -100,7 +100,7 @@ impl ReaderQueues {
     pub(super) fn tick(&mut self, steady: Time, waits: impl Fn(u64) -> bool) {
         for (key, turns) in &mut self.keys {
             turns.waiting.retain(|transaction| waits(*transaction));
-            if turns.closed_until.take_if(|until| *until <= steady).is_some() {
+            if turns.reserved_until.take_if(|until| *until <= steady).is_some() {
                 self.freed.push(key.clone());
             }
         }

@@ -61,7 +61,7 @@ pub(crate) struct MapSync {
     /// Whether there is evidence that a newer shard map exists. If so, the next tick fetches it.
     is_outdated: bool,
     /// Whether the next request must fetch the full shard map, because a delta could not be applied.
-    needs_whole: bool,
+    needs_full_map: bool,
     /// Number of shard map requests since the node started, used to rotate through the peers.
     fetches: u64,
 }
@@ -80,7 +80,7 @@ impl MapSync {
             unconfirmed: None,
             unknown_nodes: Vec::new(),
             is_outdated: false,
-            needs_whole: false,
+            needs_full_map: false,
             fetches: 0,
         };
         (sync, map)
@@ -130,7 +130,7 @@ impl MapSync {
         let has_meta = replicas.get(META_SHARD).is_some_and(|own| own.state().is_some() && own.has_leader_contact());
         if !has_meta && let Some(to) = self.next_source(view) {
             debug_assert_ne!(to, view.node, "a node asks only others for a map");
-            let have = if self.needs_whole { MapVersion(0) } else { view.map.map().version };
+            let have = if self.needs_full_map { MapVersion(0) } else { view.map.map().version };
             outputs.push(Output::Send { to, message: PeerMessage::MapAsk { have } });
         }
     }
@@ -200,7 +200,7 @@ impl MapSync {
         }
         let Some(received) = map.with_changes(changes) else {
             // The delta does not apply to the local map, so request the full map next time.
-            self.needs_whole = true;
+            self.needs_full_map = true;
             return false;
         };
         point!(MapReceivedAsDelta);
@@ -217,7 +217,7 @@ impl MapSync {
         map: &mut CheckedMap,
         outputs: &mut Vec<Output>,
     ) -> bool {
-        self.needs_whole = false;
+        self.needs_full_map = false;
         // Until membership can change, a map can only differ from the bootstrap map in addresses, and only a node with
         // a meta shard replica may send one. After that any layout is possible, so the sender must be trusted or the
         // map confirmed by a second peer.

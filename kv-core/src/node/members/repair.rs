@@ -38,7 +38,7 @@ pub(crate) struct FailureDetector {
     /// Number of reachability checks in the current minute.
     checks: u32,
     /// For each node, the number of checks in the current minute in which it was unreachable.
-    silent_checks: BTreeMap<NodeId, u32>,
+    unreachable_checks: BTreeMap<NodeId, u32>,
     /// The reason why automatic repair was suspended as of the last check, if it was.
     hold: Option<RepairHold>,
 }
@@ -86,7 +86,7 @@ impl FailureDetector {
         debug_assert!(!silent.contains(&view.node), "the leader does not hold itself to be silent");
         self.checks += 1;
         for node in &silent {
-            *self.silent_checks.entry(*node).or_default() += 1;
+            *self.unreachable_checks.entry(*node).or_default() += 1;
         }
         if u64::from(self.checks) * CHECK_TICKS >= view.settings.silence_ticks {
             self.record_minute(replicas);
@@ -131,7 +131,7 @@ impl FailureDetector {
     /// proposed if no node had any downtime in the last hour.
     fn record_minute(&mut self, replicas: &mut Replicas) {
         let checks = std::mem::take(&mut self.checks);
-        let silent_checks = std::mem::take(&mut self.silent_checks);
+        let silent_checks = std::mem::take(&mut self.unreachable_checks);
         debug_assert!(silent_checks.values().all(|silent| *silent <= checks), "a node is counted once in a check");
         let silent: Vec<NodeId> =
             silent_checks.into_iter().filter(|(_, silent)| 2 * silent > checks).map(|(node, _)| node).collect();

@@ -19,7 +19,7 @@ pub(super) struct LargeMoveSlot(Option<Holder>);
 
 #[derive(Debug)]
 struct Holder {
-    of: (ShardId, NodeId),
+    key: (ShardId, NodeId),
     idle_ticks: u64,
     streams: u32,
 }
@@ -28,15 +28,15 @@ impl LargeMoveSlot {
     /// Checks whether a snapshot of the large `shard` may be sent to the node `to`. Only one large replica moves at a
     /// time, so this move acquires the slot if no other move holds it.
     pub(super) fn admits(&mut self, shard: ShardId, to: NodeId) -> bool {
-        let holder = self.0.get_or_insert(Holder { of: (shard, to), idle_ticks: 0, streams: 0 });
-        holder.streams += u32::from(holder.of == (shard, to));
-        holder.of == (shard, to)
+        let holder = self.0.get_or_insert(Holder { key: (shard, to), idle_ticks: 0, streams: 0 });
+        holder.streams += u32::from(holder.key == (shard, to));
+        holder.key == (shard, to)
     }
 
     /// Resets a replica move's idle timer, because the receiver requested part of a file or reported that it is still
     /// verifying the snapshot.
     pub(super) fn record_request(&mut self, shard: ShardId, to: NodeId) {
-        if let Some(holder) = self.0.as_mut().filter(|holder| holder.of == (shard, to)) {
+        if let Some(holder) = self.0.as_mut().filter(|holder| holder.key == (shard, to)) {
             holder.idle_ticks = 0;
         }
     }
@@ -44,7 +44,7 @@ impl LargeMoveSlot {
     pub(super) fn tick(&mut self, is_done: impl Fn(ShardId, NodeId) -> bool) {
         self.0.take_if(|holder| {
             holder.idle_ticks += 1;
-            holder.idle_ticks > IDLE_TICKS_MAX || holder.streams > STREAMS_MAX || is_done(holder.of.0, holder.of.1)
+            holder.idle_ticks > IDLE_TICKS_MAX || holder.streams > STREAMS_MAX || is_done(holder.key.0, holder.key.1)
         });
     }
 }

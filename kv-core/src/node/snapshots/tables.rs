@@ -41,7 +41,7 @@ struct OpenCut {
     snapshots: BTreeMap<u64, OpenSnapshot>,
     opened: Time,
     /// When `Renew` was last sent to the nodes that hold the cut's pins.
-    last_keep_sent: Time,
+    last_renew_sent: Time,
     /// When each node last confirmed that it still holds its pins.
     confirmed: BTreeMap<NodeId, Time>,
 }
@@ -82,7 +82,7 @@ impl SnapshotRegistry {
         }
 
         let confirmed = parts.iter().map(|part| (part.node, now)).collect();
-        self.cuts.insert(cut, OpenCut { parts, snapshots, opened: now, last_keep_sent: now, confirmed });
+        self.cuts.insert(cut, OpenCut { parts, snapshots, opened: now, last_renew_sent: now, confirmed });
         // All requests may have timed out in the meantime.
         self.end_pins_if_unused(cut, Loss::Closed, scope);
     }
@@ -223,8 +223,8 @@ impl SnapshotRegistry {
                 self.end_cut(name, Loss::Age, scope);
             } else if cut.confirmed.values().any(|at| now.micros_since(*at) >= CONTACT_TIMEOUT_MICROS) {
                 self.end_cut(name, Loss::Silence, scope);
-            } else if now.micros_since(cut.last_keep_sent) >= RENEW_INTERVAL_MICROS {
-                cut.last_keep_sent = now;
+            } else if now.micros_since(cut.last_renew_sent) >= RENEW_INTERVAL_MICROS {
+                cut.last_renew_sent = now;
                 let users = distinct(cut.snapshots.values().map(|snapshot| snapshot.user));
                 cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::Renew(users.clone())));
             }

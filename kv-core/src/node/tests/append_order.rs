@@ -3,7 +3,7 @@
 use super::*;
 use crate::turn::message::{Lane, MAIN_LANE_BYTES_MAX};
 
-const LONG: usize = MAIN_LANE_BYTES_MAX + 1;
+const LARGE: usize = MAIN_LANE_BYTES_MAX + 1;
 
 fn start_put(cluster: &mut Cluster, name: &str, value_bytes: usize) -> RequestId {
     let (shard, leader) = cluster.shard_and_leader(&key(name));
@@ -37,7 +37,7 @@ fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
     let first = last(&cluster, leader) + 1;
 
     cluster.delay(move |to, message| to == follower && message.lane() == Lane::Bulk);
-    start_put(&mut cluster, "a", LONG);
+    start_put(&mut cluster, "a", LARGE);
     for _ in 0..40 {
         start_put(&mut cluster, "a", 1);
     }
@@ -68,7 +68,7 @@ fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_long_append() {
         (0..100).map(|name| name.to_string()).find(|name| is_neighbour(cluster.shard_and_leader(&key(name)))).unwrap();
 
     block_bulk_lane(&mut cluster);
-    let long = start_put(&mut cluster, "a", LONG);
+    let long = start_put(&mut cluster, "a", LARGE);
     cluster.run_ticks(3 * Settings::default().election_ticks);
     assert!(!cluster.hooks.replies.contains_key(&long));
     assert_eq!(cluster.leader(shard), leader);
@@ -81,7 +81,7 @@ fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_long_append() {
 #[test]
 fn appends_return_to_the_main_connection_after_a_run_of_short_ones() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    start_put(&mut cluster, "a", LONG);
+    start_put(&mut cluster, "a", LARGE);
 
     let mut took_bulk_lane = Vec::new();
     for _ in 0..20 {
@@ -97,7 +97,7 @@ fn appends_return_to_the_main_connection_after_a_run_of_short_ones() {
 #[test]
 fn appends_return_to_the_main_connection_after_a_quiet_second() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
-    start_put(&mut cluster, "a", LONG);
+    start_put(&mut cluster, "a", LARGE);
     cluster.run_ticks(21);
 
     block_bulk_lane(&mut cluster);
@@ -109,7 +109,7 @@ fn appends_return_to_the_main_connection_after_a_quiet_second() {
 fn a_long_append_that_is_lost_in_silence_is_sent_again() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     block_bulk_lane(&mut cluster);
-    let long = start_put(&mut cluster, "a", LONG);
+    let long = start_put(&mut cluster, "a", LARGE);
     cluster.hooks.delayed.clear();
     cluster.end_delay();
 

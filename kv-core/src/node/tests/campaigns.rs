@@ -17,7 +17,7 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     let rival = followers[rival];
     let behind = followers[2];
 
-    cluster.hooks.cut = Some([leader, behind]);
+    cluster.hooks.broken_link = Some([leader, behind]);
     cluster.ask(leader, shard, put(write("a", "1"), Durability::Sync));
     cluster.settle();
     cluster.nodes.get_mut(&slow).unwrap().environment.pressure.set_slow(true);
@@ -25,7 +25,7 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     // The other candidate's log is shorter, so the slow replica campaigns too. The fourth follower still considers the
     // leader alive and ignores the requests.
     let loss = Input::Contact { peer: leader, level: None };
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
     cluster.delay(move |to, _| to == rival);
     cluster.push_input(slow, loss.clone());
     cluster.push_input(behind, loss.clone());

@@ -17,7 +17,7 @@ fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_committed_wit
     assert!(cluster.nodes[&away].lagging_shard().is_some(), "it has heard of no leader");
     assert_eq!(cluster.nodes[&leader].lagging_shard(), None);
 
-    cluster.hooks.silent = None;
+    cluster.hooks.isolated = None;
     let committed = status(&cluster, leader).commit;
     let mut ticks_behind = 0;
     while cluster.nodes[&away].lagging_shard().is_some() {
@@ -40,11 +40,11 @@ fn a_node_that_was_cut_off_for_a_while_lags_until_it_has_applied_what_it_missed(
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let away = NodeId(leader.0 % 3 + 1);
     assert_eq!(cluster.nodes[&away].lagging_shard(), None);
-    cluster.hooks.silent = Some(away);
+    cluster.hooks.isolated = Some(away);
     for round in 0..60 {
         cluster.answer(leader, shard, put(write("a", &round.to_string()), Durability::Sync)).unwrap();
     }
-    cluster.hooks.silent = None;
+    cluster.hooks.isolated = None;
     let committed = cluster.nodes[&leader].shard_status(shard).unwrap().commit;
     cluster.run_ticks(2 * settings.election_ticks);
     assert_eq!(cluster.nodes[&away].lagging_shard(), Some(shard));

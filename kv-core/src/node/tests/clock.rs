@@ -19,7 +19,7 @@ fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
     cluster.answer(leader, shard, put(write("a", "2"), Durability::Sync)).unwrap();
     assert_eq!(value_of(&cluster.answer(follower, shard, bounded())).as_deref(), Some("2"));
     // Issue a read that can't be served, with its deadline still a few seconds away.
-    cluster.hooks.silent = Some(follower);
+    cluster.hooks.isolated = Some(follower);
     cluster.run_ticks(30);
     let waiting = cluster.ask(follower, shard, bounded());
     cluster.settle();
@@ -33,7 +33,7 @@ fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     // Isolate the leader, so that nothing can commit.
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
     let early = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));
     cluster.settle();
     assert!(matches!(cluster.hooks.replies.get(&early), Some(Ok(Answer::Accepted { .. }))));

@@ -89,18 +89,18 @@ pub(super) struct TestHooks {
     /// Whether snapshot pins may still share the memtables that are handed over to be freed.
     pub(super) has_pins: bool,
     /// An isolated node. All messages to and from it are dropped.
-    pub(super) silent: Option<NodeId>,
+    pub(super) isolated: Option<NodeId>,
     /// A pair of nodes with a broken link. Messages between them are dropped in both directions.
-    pub(super) cut: Option<[NodeId; 2]>,
+    pub(super) broken_link: Option<[NodeId; 2]>,
     /// Selects the messages to hold back. They are stored in `delayed` along with their receivers.
     delays: Option<Filter>,
     pub(super) delayed: Vec<(NodeId, Input)>,
     /// A node whose incoming `TimeoutNow` messages are dropped. The time of each dropped message is recorded in
-    /// `told_to_campaign`.
+    /// `dropped_timeout_nows`.
     pub(super) ignores_timeout_now: Option<NodeId>,
-    pub(super) told_to_campaign: Vec<Time>,
+    pub(super) dropped_timeout_nows: Vec<Time>,
     /// Number of fake checkpoint mark reports that the test has injected.
-    pub(super) next_told: u64,
+    pub(super) injected_reports: u64,
     /// The reason for each peer message that a node rejected.
     pub(super) refused: Vec<MessageRefusal>,
     /// Whether nodes only run an event loop turn when they have an input.
@@ -119,11 +119,13 @@ impl Hooks for TestHooks {
     type Store = MemoryStore;
 
     fn send(&mut self, now: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes) {
-        if [from, to].map(Some).contains(&self.silent) || [[from, to], [to, from]].map(Some).contains(&self.cut) {
+        if [from, to].map(Some).contains(&self.isolated)
+            || [[from, to], [to, from]].map(Some).contains(&self.broken_link)
+        {
             return;
         }
         if Some(to) == self.ignores_timeout_now && is_timeout_now(&message) {
-            self.told_to_campaign.push(now);
+            self.dropped_timeout_nows.push(now);
         } else if self.delays.as_ref().is_some_and(|delays| delays(to, &message)) {
             self.delayed.push((to, Input::Peer { from, message }));
         } else {
@@ -189,21 +191,21 @@ impl Cluster {
         Self::start_without(None, count, shards, settings)
     }
 
-    /// Starts a cluster in which the node `silent`, if given, is isolated from the start.
+    /// Starts a cluster in which the node `isolated`, if given, is isolated from the start.
     pub(super) fn start_without(silent: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
         Self::bootstrap(silent, count, shards, 3, settings)
     }
 
     /// Bootstraps a cluster with `count` nodes, `shards` shards and `replication` replicas per shard.
     pub(super) fn bootstrap(
-        silent: Option<NodeId>,
+        isolated: Option<NodeId>,
         count: u64,
         shards: u32,
         replication: u32,
         settings: &Settings,
     ) -> Self {
         let mut cluster =
-            Self::open(&record(count, shards, replication), settings, TestHooks { silent, ..TestHooks::default() });
+            Self::open(&record(count, shards, replication), settings, TestHooks { isolated, ..TestHooks::default() });
         cluster.run_ticks(40);
         cluster
     }

@@ -35,8 +35,8 @@ fn report_checkpoints(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: Sh
 }
 
 fn deliver_report(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, report: MarkReport) {
-    cluster.hooks.next_told += 1;
-    let report = MarkReport { number: (1 << 60) + cluster.hooks.next_told, ..report };
+    cluster.hooks.injected_reports += 1;
+    let report = MarkReport { number: (1 << 60) + cluster.hooks.injected_reports, ..report };
     let input = Input::Peer { from, message: PeerMessage::Marks { shard, report } };
     cluster.push_input(to, input);
 }
@@ -59,7 +59,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     cluster.settle();
 
     // Drop the leader's messages from here on, so that its proposals stay uncommitted.
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
     cluster.answer(leader, shard, put(write("b", "1"), Durability::Async)).unwrap();
     let proposed = cluster.ask(leader, shard, put(write("a", "2"), Durability::Sync));
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
@@ -118,7 +118,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     let [one, two] = others(leader);
     let applied = cluster.nodes[&leader].shard_status(shard).unwrap().applied;
     let index = LogIndex(applied.0 + 1);
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
 
     report_checkpoints(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
     cluster.settle();
@@ -139,7 +139,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     cluster.settle();
     assert!(cluster.nodes[&leader].shard_status(shard).unwrap().disputed);
 
-    cluster.hooks.silent = None;
+    cluster.hooks.isolated = None;
     cluster.inputs.values_mut().for_each(Vec::clear);
     cluster.answer(leader, shard, put(write("a", "3"), Durability::Sync)).unwrap_err();
     cluster.run_ticks(120);

@@ -18,7 +18,7 @@ fn a_preferred_leader_that_does_not_take_the_leadership_is_left_alone_for_a_whil
     let begun = cluster.now;
     cluster.run_ticks(250);
     let ticks = |time: &Time| time.micros_since(begun) / 50_000;
-    let told: Vec<u64> = cluster.hooks.told_to_campaign.iter().map(ticks).collect();
+    let told: Vec<u64> = cluster.hooks.dropped_timeout_nows.iter().map(ticks).collect();
     let first = settings.hand_over_ticks;
     let pause = settings.hand_over_pause_ticks;
     assert_eq!(told.len(), 3, "{told:?}");

@@ -270,7 +270,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
         assert!(fixture.cluster.nodes[&coordinator].is_idle());
         fixture.committed(id);
         // No tick runs here, so transaction recovery can't be what unlocked the key.
-        fixture.cluster.hooks.silent = Some(coordinator);
+        fixture.cluster.hooks.isolated = Some(coordinator);
         assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("new"));
     }
 }

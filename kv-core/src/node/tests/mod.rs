@@ -262,7 +262,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
         assert_eq!(seen(&cluster), (true, false, 0));
     }
 
-    cluster.hooks.silent = Some(silent);
+    cluster.hooks.isolated = Some(silent);
     cluster.run_ticks(settings.election_ticks + 1);
     assert_eq!(seen(&cluster), (false, false, 0));
 
@@ -277,7 +277,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
     assert!((40..60).contains(&lag), "{lag}");
     cluster.assert_healthy();
 
-    cluster.hooks.silent = None;
+    cluster.hooks.isolated = None;
     cluster.run_ticks(settings.heartbeat_ticks + 2);
     assert_eq!(seen(&cluster), (true, true, lag));
     assert!(!cluster.hooks.other_jobs.is_empty(), "the files of the snapshot are asked for");
@@ -307,7 +307,7 @@ fn requests_queued_during_a_leader_transfer_are_bounded_in_bytes() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let silent = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
-    cluster.hooks.silent = Some(silent);
+    cluster.hooks.isolated = Some(silent);
     cluster.ask(leader, shard, Operation::TransferLeader { to: silent });
     cluster.settle();
     let large = "v".repeat(crate::model::types::VALUE_BYTES_MAX);

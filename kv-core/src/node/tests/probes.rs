@@ -203,7 +203,7 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
     let refusal = outputs.iter().find(|output| matches!(output, Output::Reply { request, .. } if *request == read));
     assert!(refusal.is_none(), "{refusal:?}");
     place.cluster.perform(leader, outputs);
-    place.cluster.hooks.silent = Some(from);
+    place.cluster.hooks.isolated = Some(from);
     let mut said = Vec::new();
     while let Some(node) = place.cluster.inputs.iter().find(|(_, inputs)| !inputs.is_empty()).map(|(node, _)| *node) {
         let outputs = place.turn(node);

@@ -24,9 +24,9 @@ struct Run {
     random: Random,
     /// Whether all replicas are woken before each event loop turn.
     wakes: bool,
-    said: Vec<String>,
+    output_log: Vec<String>,
     /// Number of quiescent replicas at the end of each event loop turn, summed over all turns.
-    rested: usize,
+    quiescent_count: usize,
     roles: usize,
 }
 
@@ -35,7 +35,7 @@ impl Run {
         let settings =
             Settings { hand_over_ticks: 30, hand_over_pause_ticks: 60, checkpoint_ticks: 90, ..Settings::default() };
         let cluster = Cluster::start(3, 5, &settings);
-        Self { cluster, random: Random(seed), wakes, said: Vec::new(), rested: 0, roles: 0 }
+        Self { cluster, random: Random(seed), wakes, output_log: Vec::new(), quiescent_count: 0, roles: 0 }
     }
 
     fn turn(&mut self, id: NodeId) {
@@ -50,18 +50,18 @@ impl Run {
         let mut outputs = Vec::new();
         self.cluster.now = self.cluster.now.plus_micros(10);
         node.turn(self.cluster.now, &mut inputs, &mut outputs);
-        self.rested += node.replicas.quiescent().len();
+        self.quiescent_count += node.replicas.quiescent().len();
         let is_role = |output: &&Output| matches!(output, Output::Notice(Notice::Role { .. }));
         self.roles += outputs.iter().filter(is_role).count();
-        self.said.push(format!("{id} {outputs:?}"));
+        self.output_log.push(format!("{id} {outputs:?}"));
         self.cluster.perform(id, outputs);
     }
 
     fn step(&mut self) {
         let node = NodeId(1 + self.random.below(3));
         match self.random.below(400) {
-            0..=1 => self.cluster.hooks.silent = Some(node),
-            2..=9 => self.cluster.hooks.silent = None,
+            0..=1 => self.cluster.hooks.isolated = Some(node),
+            2..=9 => self.cluster.hooks.isolated = None,
             10 => self.cluster.push_input(node, Input::Undelivered { to: NodeId(node.0 % 3 + 1), shard: None }),
             11..=15 => {
                 let name = format!("k{}", self.random.below(40));
@@ -112,7 +112,7 @@ fn no_output_differs_for_quiescent_replicas() {
             unsent += crate::points::take().of(crate::points::Point::WokenUnsent);
             awake.step();
             let _of_the_other = crate::points::take();
-            assert_eq!(resting.said.pop(), awake.said.pop(), "seed {seed}, step {step}");
+            assert_eq!(resting.output_log.pop(), awake.output_log.pop(), "seed {seed}, step {step}");
         }
 
         for (id, node) in &resting.cluster.nodes {
@@ -124,8 +124,8 @@ fn no_output_differs_for_quiescent_replicas() {
             assert_eq!(one, other, "seed {seed}");
         }
 
-        rested += resting.rested;
-        woken += awake.rested;
+        rested += resting.quiescent_count;
+        woken += awake.quiescent_count;
         roles += resting.roles;
     }
 

@@ -245,14 +245,14 @@ fn pins_give_way_for_memory_files_and_disk_space() {
 #[test]
 fn a_cut_gets_past_a_broken_link_and_its_snapshot_ends_with_a_silent_node() {
     let mut fixture = Fixture::new();
-    fixture.cluster.hooks.cut = Some([fixture.coordinator, fixture.leader]);
+    fixture.cluster.hooks.broken_link = Some([fixture.coordinator, fixture.leader]);
     fixture.cluster.push_input(fixture.coordinator, Input::Contact { peer: fixture.leader, level: None });
     fixture.cluster.push_input(fixture.leader, Input::Contact { peer: fixture.coordinator, level: None });
     fixture.cluster.run_ticks(2 * TICKS_IN_A_SECOND);
     let table = fixture.open(ADA).unwrap();
     assert!(table.parts.iter().any(|part| part.node == fixture.leader));
 
-    fixture.cluster.hooks.silent = Some(fixture.leader);
+    fixture.cluster.hooks.isolated = Some(fixture.leader);
     fixture.cluster.run_ticks(31 * TICKS_IN_A_SECOND);
     assert_eq!(fixture.renew(&table), Some(Loss::Silence));
     assert_eq!(fixture.pinned_cuts(), 0);

@@ -53,7 +53,7 @@ fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_nod
     let (one, other) = (NodeId(1), NodeId(2));
     let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
     let (primary, coordinator) = cluster.shard_and_leader(&keys[0]);
-    cluster.hooks.cut = Some([one, other]);
+    cluster.hooks.broken_link = Some([one, other]);
     for (node, peer) in [(one, other), (other, one)] {
         cluster.push_input(node, Input::Contact { peer, level: None });
     }

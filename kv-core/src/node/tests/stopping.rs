@@ -60,7 +60,7 @@ fn a_follower_that_stops_does_not_campaign_when_its_leader_is_gone() {
     let leader = cluster.leader(shard);
     let stopping = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     stop(&mut cluster, &[stopping]);
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
     cluster.run_ticks(60);
     let other = *cluster.nodes.keys().find(|node| ![leader, stopping].contains(*node)).unwrap();
     let status = cluster.nodes[&other].shard_status(shard).unwrap();
@@ -108,7 +108,7 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
     cluster.run_ticks(250);
     assert_eq!(cluster.leader(shard), back);
     // If that node fails, the others still elect a leader.
-    cluster.hooks.silent = Some(back);
+    cluster.hooks.isolated = Some(back);
     cluster.run_ticks(150);
     let leads = |node: &NodeId| cluster.nodes[node].shard_status(shard).unwrap().role == Role::Leader;
     assert!(nodes.iter().filter(|node| **node != back).any(leads));

@@ -42,7 +42,7 @@ fn two_followers_that_time_out_together_produce_one_candidate() {
 
     // Neither follower receives the other's request before sending its own.
     let _before = points::take();
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
     cluster.delay(|_, _| true);
     for follower in &followers {
         time_out(&mut cluster, *follower);
@@ -68,7 +68,7 @@ fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
     let slow = followers[position];
 
     cluster.nodes.get_mut(&slow).unwrap().environment.pressure.set_slow(true);
-    cluster.hooks.silent = Some(leader);
+    cluster.hooks.isolated = Some(leader);
     cluster.delay(|_, _| true);
     (cluster, [leader, slow, followers[1 - position]])
 }

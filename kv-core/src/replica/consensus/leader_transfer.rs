@@ -95,7 +95,7 @@ struct Successor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Suitability {
     /// Whether the node is neither draining nor leaving the cluster.
-    stays: bool,
+    is_staying: bool,
     /// Whether the node is stable, meaning that it isn't in a crash loop.
     is_stable: bool,
     is_in_leader_zone: bool,
@@ -313,7 +313,7 @@ impl Consensus {
         let Some(node) = self.node_of(replica) else { return Suitability::default() };
         let map = cx.map.map();
         Suitability {
-            stays: map.members.standing(node).takes_replicas(),
+            is_staying: map.members.standing(node).takes_replicas(),
             is_stable: !cx.health.is_on_probation(node, cx.settings),
             is_in_leader_zone: cx.health.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node))),
         }

@@ -107,7 +107,7 @@ pub(super) struct CheckpointState {
     is_due: bool,
     /// Whether the node requested that the Raft log be truncated all the way to the confirmed checkpoint, for example
     /// to free the oldest WAL segment. If so, no earlier entries are retained for lagging followers.
-    is_pinned: bool,
+    is_truncation_requested: bool,
     /// When a checkpoint last finished or the Raft log was last truncated, on the steady clock.
     progress_at: Option<Time>,
     /// Number of consecutive ticks for which the memtable or the log has been at its size limit.
@@ -401,7 +401,7 @@ impl Machine {
     /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may be
     /// enough, and the node calls this again if it isn't.
     pub(crate) fn truncate_log_to_checkpoint(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
-        let was_pinned = std::mem::replace(&mut self.checkpointing.is_pinned, true);
+        let was_pinned = std::mem::replace(&mut self.checkpointing.is_truncation_requested, true);
         self.truncate_log(consensus, cx);
 
         let checkpointing = &mut self.checkpointing;
@@ -411,7 +411,7 @@ impl Machine {
         // A node that rejects writes may never write another WAL block, and so may never call this again.
         checkpointing.is_wanted |= !is_shrinking || cx.pressure.is_degraded();
         // A regular checkpoint must still retain some log for a follower that is slightly behind.
-        checkpointing.is_pinned &= was_pinned || checkpointing.is_wanted;
+        checkpointing.is_truncation_requested &= was_pinned || checkpointing.is_wanted;
     }
 
     /// Truncates the Raft log as far as possible, because the node retains too much log in memory or on disk. This also
@@ -429,7 +429,7 @@ impl Machine {
 
         // Retain some entries before the checkpoint, so that a slightly lagging follower doesn't need a snapshot. After
         // `truncate_log_to_checkpoint`, those are truncated too.
-        let target = if self.checkpointing.is_pinned {
+        let target = if self.checkpointing.is_truncation_requested {
             checkpoint
         } else {
             consensus.log().index_with_bytes_above(cx.settings.kept_bytes_max, checkpoint)
@@ -446,8 +446,8 @@ impl Machine {
         if let Some(boundary) = consensus.log_mut().compact(target, || configuration) {
             assert!(boundary.index <= checkpoint, "only log that a confirmed checkpoint covers is given up");
             assert!(boundary.index <= state.applied().0, "no entry is given up before it is applied");
-            point!(LogPinned if self.checkpointing.is_pinned);
-            self.checkpointing.is_pinned = false;
+            point!(LogPinned if self.checkpointing.is_truncation_requested);
+            self.checkpointing.is_truncation_requested = false;
             self.checkpointing.progress_at = Some(cx.steady);
             state.discard_configurations_before(boundary.index);
             // Nothing waits for this record. Until it is synced, a restart merely recovers more log than it needs.

@@ -46,7 +46,7 @@ pub(super) struct Prefetcher {
     /// Keys that are waiting for a disk fetch, each with its number of cache misses so far.
     missed: BTreeMap<RecordKey, u8>,
     /// Keys whose records were read, but didn't fit in the state's prefetch budget.
-    not_kept: BTreeSet<RecordKey>,
+    over_budget: BTreeSet<RecordKey>,
     /// The keys of all disk fetches in flight.
     fetching: BTreeSet<RecordKey>,
     /// The index of the last entry whose keys were fetched in advance.
@@ -78,7 +78,7 @@ impl Prefetcher {
         // of those messages determine how many more are dropped. Repeat until no new keys turn up.
         loop {
             let may_name_more = state.missing_records(commands, |key| self.keys.push((key, 0)))
-                && self.keys.iter().any(|(key, _)| !self.not_kept.contains(key));
+                && self.keys.iter().any(|(key, _)| !self.over_budget.contains(key));
             let has_all = self.advance(state, consensus, cx)?;
             if !(has_all && may_name_more) {
                 return Ok(has_all);
@@ -89,8 +89,8 @@ impl Prefetcher {
     /// Clears the per-entry state after the entry was applied.
     #[inline]
     pub(super) fn end(&mut self) {
-        if !self.not_kept.is_empty() {
-            self.not_kept.clear();
+        if !self.over_budget.is_empty() {
+            self.over_budget.clear();
         }
     }
 
@@ -119,7 +119,7 @@ impl Prefetcher {
         while self.fetching.len() < FETCHES_MAX
             && let Some((key, misses)) = self.keys.pop()
         {
-            if self.not_kept.contains(&key) {
+            if self.over_budget.contains(&key) {
                 // This record didn't fit in the budget earlier. It is read again when the entry is applied.
                 continue;
             }
@@ -138,7 +138,7 @@ impl Prefetcher {
                 Ok(not_kept_bytes) => {
                     // Records that aren't kept don't count against the replica's share, so limit the work of reading
                     // them with the turn's budget.
-                    self.not_kept.insert(key);
+                    self.over_budget.insert(key);
                     cx.budget.take_apply_bytes(not_kept_bytes);
                     if !cx.budget.may_apply() {
                         break;

@@ -19,7 +19,7 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_GENERATIONS: u8 = 2;
 /// Maximum number of per-arc positions in a watch token: one for each shard, and the same number again for arcs that a
 /// recovery has merged.
-const PLACES_MAX: usize = 2 * Level::NEWEST.shards_max();
+const POSITIONS_MAX: usize = 2 * Level::NEWEST.shards_max();
 
 /// A position in a watch's stream of events. A watch that resumes from the token receives exactly the events that came
 /// after it.
@@ -32,7 +32,7 @@ pub struct WatchToken {
     /// Whether the initial listing is still in progress, meaning that `News::Synced` has not been delivered yet.
     pub(super) is_listing: bool,
     /// The watch's position in each hash ring arc. Never empty, and the arcs are adjacent and in ascending order.
-    pub(super) places: Vec<ArcPosition>,
+    pub(super) positions: Vec<ArcPosition>,
 }
 
 /// A watch's position in one arc of the hash ring.
@@ -52,20 +52,20 @@ impl WatchToken {
     pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
         let is_listing = unlisted.is_some();
         let place = ArcPosition { arc: range.arc(), shard: ShardId(0), after: Some(after), generation: None, unlisted };
-        Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, places: vec![place] }
+        Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, positions: vec![place] }
     }
 
     /// Returns the revision and the first unlisted key for the token's first hash ring arc. Used by the in-memory
     /// store.
     #[must_use]
     pub fn first_place(&self) -> (Option<Revision>, Option<&Bytes>) {
-        (self.places[0].after, self.places[0].unlisted.as_ref())
+        (self.positions[0].after, self.positions[0].unlisted.as_ref())
     }
 
     /// Returns the number of hash ring arcs in the token. A watch keeps one request in flight for each.
     #[must_use]
     pub fn arcs(&self) -> usize {
-        self.places.len()
+        self.positions.len()
     }
 
     /// Checks that a watch on `range` in `cluster` can resume from this token.
@@ -73,7 +73,7 @@ impl WatchToken {
     /// # Errors
     /// Returns `Invalid` if the token belongs to a different range or cluster.
     pub fn check(&self, cluster: ClusterId, range: &KeyRange) -> Result<(), Error> {
-        let covered = self.places.last().map(|last| Arc { first: self.places[0].arc.first, last: last.arc.last });
+        let covered = self.positions.last().map(|last| Arc { first: self.positions[0].arc.first, last: last.arc.last });
         if self.range != range_hash(range) || covered != Some(range.arc()) {
             return Err(Error::invalid(
                 "the token belongs to a watch on other keys; watch the same keys, or start without it",
@@ -89,8 +89,8 @@ impl WatchToken {
     /// event in order.
     pub fn pass(&mut self, event: &Event) {
         let position = ring::position(event.key.as_bytes());
-        let at = self.places.partition_point(|place| place.arc.last < position);
-        match self.places.get_mut(at) {
+        let at = self.positions.partition_point(|place| place.arc.last < position);
+        match self.positions.get_mut(at) {
             Some(place) if event.kind == EventKind::Exists => place.unlisted = Some(successor(event.key.as_bytes())),
             Some(place) => place.after = Some(event.place),
             None => {}
@@ -100,26 +100,26 @@ impl WatchToken {
     /// Returns the token without its shard generations, for older clients that can't decode them.
     #[must_use]
     pub fn without_generations(mut self) -> Self {
-        self.places.iter_mut().for_each(|place| place.generation = None);
+        self.positions.iter_mut().for_each(|place| place.generation = None);
         self
     }
 
     fn format(&self) -> u8 {
-        if self.places.iter().any(|place| place.generation.is_some()) { FORMAT_WITH_GENERATIONS } else { FORMAT }
+        if self.positions.iter().any(|place| place.generation.is_some()) { FORMAT_WITH_GENERATIONS } else { FORMAT }
     }
 
     /// Encodes the token as bytes, with a checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(32 + 24 * self.places.len());
+        let mut out = Vec::with_capacity(32 + 24 * self.positions.len());
         put_u8(&mut out, self.format());
         put_u32(&mut out, self.cluster);
         put_u32(&mut out, self.range);
         put_u8(&mut out, u8::from(self.is_listing));
-        put_varint(&mut out, self.places[0].arc.first.0);
-        put_varint(&mut out, self.places.len() as u64);
+        put_varint(&mut out, self.positions[0].arc.first.0);
+        put_varint(&mut out, self.positions.len() as u64);
 
-        for ArcPosition { arc, shard, after, generation, unlisted } in &self.places {
+        for ArcPosition { arc, shard, after, generation, unlisted } in &self.positions {
             put_u64(&mut out, arc.last.0);
             put_varint(&mut out, shard.0);
             put_u8(
@@ -154,11 +154,11 @@ impl WatchToken {
         let is_listing = reader.bool()?;
         let mut first = Some(reader.varint()?);
         let count = reader.count(10)?;
-        if !(1..=PLACES_MAX).contains(&count) {
+        if !(1..=POSITIONS_MAX).contains(&count) {
             return Err(NO_TOKEN);
         }
 
-        let mut places = Vec::with_capacity(count);
+        let mut positions = Vec::with_capacity(count);
         for _ in 0..count {
             // The arcs are adjacent, so the token only stores the end of each one.
             let arc = Arc { first: Position(first.ok_or(NO_TOKEN)?), last: Position(reader.u64()?) };
@@ -172,14 +172,14 @@ impl WatchToken {
                 return Err(NO_TOKEN);
             }
             first = arc.last.0.checked_add(1);
-            places.push(ArcPosition { arc, shard, after, generation, unlisted });
+            positions.push(ArcPosition { arc, shard, after, generation, unlisted });
         }
 
         reader.finish()?;
 
         // The format version is determined by the content, so this comparison also rejects versions that this release
         // doesn't know.
-        Some(Self { cluster, range, is_listing, places }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
+        Some(Self { cluster, range, is_listing, positions }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
         let range = KeyRange::prefix(b"a/");
         let released = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));
         let mut token = released.clone();
-        token.places[0].generation = Some(Generation(9));
+        token.positions[0].generation = Some(Generation(9));
         assert_eq!(token.clone().without_generations().encode()[0], FORMAT);
         assert_eq!(WatchToken::decode(&released.encode()), Ok(released));
         let bytes = token.encode();

@@ -77,7 +77,7 @@ pub struct ClusterState {
 struct ClusterRow {
     row: ShardRow,
     /// The index in the shard's Raft log at which the group had the replicas listed in `row`.
-    followed_index: LogIndex,
+    reported_index: LogIndex,
     plan: Option<Plan>,
 }
 
@@ -149,12 +149,12 @@ impl ClusterState {
 
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
-                let followed_index = LogIndex(reader.varint()?);
+                let reported_index = LogIndex(reader.varint()?);
                 let plan = if reader.bool()? { Some(Plan::decode(&mut reader)?) } else { None };
                 if row.shard != ShardId(id) {
                     return Err(CodecError("a row under its own number"));
                 }
-                self.rows.insert(row.shard, ClusterRow { row, followed_index, plan });
+                self.rows.insert(row.shard, ClusterRow { row, reported_index, plan });
             }
 
             KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
@@ -211,7 +211,7 @@ impl ClusterState {
         }
 
         for row in &map.shards {
-            let row = ClusterRow { row: row.clone(), followed_index: LogIndex(0), plan: None };
+            let row = ClusterRow { row: row.clone(), reported_index: LogIndex(0), plan: None };
             let highest = row.row.replicas.iter().map(|place| place.replica).max();
             self.last_replica = self.last_replica.max(highest.unwrap_or_default());
             changes.push(row.record());
@@ -395,7 +395,7 @@ impl ClusterRow {
     fn record(&self) -> (RecordKey, Option<Vec<u8>>) {
         let mut record = Vec::new();
         self.row.encode(&mut record);
-        put_varint(&mut record, self.followed_index.0);
+        put_varint(&mut record, self.reported_index.0);
         put_u8(&mut record, u8::from(self.plan.is_some()));
         if let Some(plan) = &self.plan {
             plan.encode(&mut record);

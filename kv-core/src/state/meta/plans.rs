@@ -147,7 +147,7 @@ impl ClusterState {
 
         // Without a plan, there is no change for the row to follow. A delayed report must not roll the row back.
         let Some(number) = row.plan.as_ref().map(|plan| plan.number) else { return Ok(()) };
-        if index < row.followed_index || voters.is_empty() {
+        if index < row.reported_index || voters.is_empty() {
             return Ok(());
         }
 
@@ -160,7 +160,7 @@ impl ClusterState {
         // Until the group has recorded this plan, its leader may still be carrying out an earlier one. Any known
         // replica may therefore still join the group, and none counts as removed.
         let is_noted = noted == number;
-        row.followed_index = index;
+        row.reported_index = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
 
         // The order matters, because the first replica is the preferred leader. Use the plan's order, followed by the

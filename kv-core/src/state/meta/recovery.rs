@@ -27,7 +27,7 @@ impl ClusterState {
             changes.push((key(KIND_ROW, shard.0), None));
         }
         for row in &map.shards {
-            let row = ClusterRow { row: row.clone(), followed_index: LogIndex(0), plan: None };
+            let row = ClusterRow { row: row.clone(), reported_index: LogIndex(0), plan: None };
             changes.push(row.record());
             self.rows.insert(row.row.shard, row);
         }

@@ -117,7 +117,7 @@ impl ClusterState {
 
         let arc = Some(Arc { first: split.cut, ..arc });
         let new = ShardRow { shard: child, arc, epoch: split.epoch, replicas: split.replicas.clone() };
-        let new = ClusterRow { row: new, followed_index: LogIndex(0), plan: None };
+        let new = ClusterRow { row: new, reported_index: LogIndex(0), plan: None };
         changes.push(new.record());
         self.rows.insert(child, new);
         Ok(())

@@ -49,7 +49,7 @@ pub(crate) struct Gateway {
     shared: Arc<Shared>,
     calls: Arc<Forwarder>,
     /// A separate forwarder for topic long polls, which would otherwise fill up the streams for ordinary calls.
-    waits: Arc<Forwarder>,
+    long_polls: Arc<Forwarder>,
     scans: Arc<ScanDriver>,
     watches: Arc<WatchDriver>,
     layouts: Arc<LayoutCache>,
@@ -64,7 +64,7 @@ impl Gateway {
         Self {
             shared: Arc::clone(shared),
             calls,
-            waits: Arc::new(forwarder(shared)),
+            long_polls: Arc::new(forwarder(shared)),
             scans,
             watches,
             layouts: Arc::default(),
@@ -157,7 +157,7 @@ impl Gateway {
     fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {
         match Method::of_wire(Some(call)) {
             Method::Page => &self.scans.pages,
-            Method::AwaitMessages => &self.waits,
+            Method::AwaitMessages => &self.long_polls,
             _ => &self.calls,
         }
     }

@@ -263,8 +263,8 @@ impl GatewayRelay {
         let answer = match call {
             // Bypass the metrics. Most long polls end by being dropped, which would count as a failure.
             Operation::AwaitMessages(_) => {
-                let wait =
-                    Route::new(&gateway.shared, &gateway.waits, time, gateway.is_local_only).call(&self.caller, call);
+                let wait = Route::new(&gateway.shared, &gateway.long_polls, time, gateway.is_local_only)
+                    .call(&self.caller, call);
                 closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
             }
             // Stop a waiting claim at shutdown. A claim that already has its offsets still reads their messages.

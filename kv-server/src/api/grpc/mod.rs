@@ -51,7 +51,7 @@ use crate::{
 const HEALTH_BYTES_MAX: usize = 4 * 1024;
 
 const STORE_LIMITS: Limits =
-    Limits { takes_gzip: true, request_bytes_max: Some(MESSAGE_BYTES_MAX), response_bytes_max: None };
+    Limits { accepts_gzip: true, request_bytes_max: Some(MESSAGE_BYTES_MAX), response_bytes_max: None };
 
 /// Serves gRPC on the client port until the node shuts down.
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
@@ -150,7 +150,7 @@ fn cluster_routes(router: Router, shared: &Arc<Shared>) -> Router {
 
 fn access_routes(router: Router, shared: &Arc<Shared>) -> Router {
     let service = Arc::new(AccessService { shared: Arc::clone(shared) });
-    ServiceRoutes::new(router, service, Limits { takes_gzip: true, ..Limits::default() })
+    ServiceRoutes::new(router, service, Limits { accepts_gzip: true, ..Limits::default() })
         .unary(Method::ChangeUser, AccessService::change_user)
         .unary(Method::ListUsers, AccessService::list_users)
         .unary(Method::ListActs, AccessService::list_acts)
@@ -159,7 +159,7 @@ fn access_routes(router: Router, shared: &Arc<Shared>) -> Router {
 
 fn backup_routes(router: Router, shared: &Arc<Shared>) -> Router {
     let service = Arc::new(BackupService { shared: Arc::clone(shared) });
-    ServiceRoutes::new(router, service, Limits { takes_gzip: true, ..Limits::default() })
+    ServiceRoutes::new(router, service, Limits { accepts_gzip: true, ..Limits::default() })
         .unary(Method::RunSteps, BackupService::run_steps)
         .unary(Method::NoteBackup, BackupService::note_backup)
         .unary(Method::NoteRestore, BackupService::note_restore)
@@ -170,7 +170,7 @@ fn backup_routes(router: Router, shared: &Arc<Shared>) -> Router {
 fn peer_routes(router: Router, shared: &Arc<Shared>) -> Router {
     let service = Arc::new(PeerService { shared: Arc::clone(shared) });
     let bytes_max = Some(PEER_MESSAGE_BYTES_MAX);
-    let limits = Limits { takes_gzip: false, request_bytes_max: bytes_max, response_bytes_max: bytes_max };
+    let limits = Limits { accepts_gzip: false, request_bytes_max: bytes_max, response_bytes_max: bytes_max };
     ServiceRoutes::new(router, service, limits)
         .streaming(Method::Exchange, PeerService::exchange)
         .unary(Method::Join, PeerService::join)

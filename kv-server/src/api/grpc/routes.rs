@@ -91,7 +91,7 @@ fn refuse_plain_http(call: &http::Request<Body>) -> Option<http::Response<Body>>
 pub(super) struct Limits {
     /// Whether gzip-compressed requests are accepted. Responses are never compressed, because that would cost more CPU
     /// than the bandwidth is worth.
-    pub(super) takes_gzip: bool,
+    pub(super) accepts_gzip: bool,
     /// Maximum size of a request message in bytes. `None` means tonic's default of 4 MiB.
     pub(super) request_bytes_max: Option<usize>,
     /// Maximum size of a response message in bytes. `None` means no limit.
@@ -101,7 +101,7 @@ pub(super) struct Limits {
 impl Limits {
     fn apply_to<C: Codec>(self, codec: C) -> Grpc<C> {
         let grpc = Grpc::new(codec).apply_max_message_size_config(self.request_bytes_max, self.response_bytes_max);
-        if self.takes_gzip { grpc.accept_compressed(CompressionEncoding::Gzip) } else { grpc }
+        if self.accepts_gzip { grpc.accept_compressed(CompressionEncoding::Gzip) } else { grpc }
     }
 }
 

@@ -60,8 +60,8 @@ pub(crate) fn init() -> io::Result<FlushOnExit> {
     block_output_signals()?;
     let stdout = io::stdout().as_fd().try_clone_to_owned()?;
     let stderr = io::stderr().as_fd().try_clone_to_owned()?;
-    for (outlet, name, stream) in [(&STDOUT, "stdout", stdout), (&STDERR, "stderr", stderr)] {
-        let writer = Writer { outlet, name, stream: File::from(stream), is_torn: false, unreported_lost: 0 };
+    for (queue, name, stream) in [(&STDOUT, "stdout", stdout), (&STDERR, "stderr", stderr)] {
+        let writer = Writer { queue, name, stream: File::from(stream), is_torn: false, unreported_lost: 0 };
         thread::Builder::new().name(name.to_owned()).spawn(move || writer.run())?;
     }
     panic::set_hook(Box::new(|panic| {
@@ -237,7 +237,7 @@ impl OutputQueue {
 
 /// Writes the lines of an output queue to its stream. Runs on a dedicated thread, which may block.
 struct Writer<W> {
-    outlet: &'static OutputQueue,
+    queue: &'static OutputQueue,
     name: &'static str,
     stream: W,
     /// Whether the last line was only partly written.
@@ -249,7 +249,7 @@ struct Writer<W> {
 impl<W: Write> Writer<W> {
     fn run(mut self) {
         loop {
-            let line = self.outlet.next();
+            let line = self.queue.next();
             self.write(line);
         }
     }
@@ -344,20 +344,20 @@ mod tests {
     }
 
     fn writer() -> Writer<Stream> {
-        let outlet = Box::leak(Box::new(OutputQueue::new()));
-        Writer { outlet, name: "test", stream: Stream::default(), is_torn: false, unreported_lost: 0 }
+        let queue = Box::leak(Box::new(OutputQueue::new()));
+        Writer { queue, name: "test", stream: Stream::default(), is_torn: false, unreported_lost: 0 }
     }
 
     impl Writer<Stream> {
         fn print_line(&mut self, line: &str) {
-            self.outlet.push(line.as_bytes(), 0);
+            self.queue.push(line.as_bytes(), 0);
         }
 
         /// Writes all queued lines to the mock stream.
         fn catch_up(&mut self) {
             let has_more = |waiting: &QueueState| !waiting.lines.is_empty() || waiting.lost > 0;
-            while has_more(&self.outlet.lock()) {
-                let line = self.outlet.next();
+            while has_more(&self.queue.lock()) {
+                let line = self.queue.next();
                 self.write(line);
             }
         }
@@ -379,7 +379,7 @@ mod tests {
             let mut writer = writer();
             let line = format!("{}\n", "x".repeat(QUEUE_BYTES_MAX / 4 - 1));
             (0..7).for_each(|_| writer.print_line(&line));
-            writer.outlet.push(b"the last sentence\n", PRINTED_BYTES_MAX);
+            writer.queue.push(b"the last sentence\n", PRINTED_BYTES_MAX);
             writer.catch_up();
             let taken = writer.taken();
             let lines: Vec<_> = taken.lines().collect();
@@ -395,7 +395,7 @@ mod tests {
             assert!(taken.starts_with("yy"));
             assert!(taken.contains("\"lines\":1"));
             assert!(!taken.contains('z'));
-            assert_eq!(writer.outlet.lock().bytes, 0);
+            assert_eq!(writer.queue.lock().bytes, 0);
         });
     }
 

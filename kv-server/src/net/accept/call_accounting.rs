@@ -212,12 +212,12 @@ async fn stream_permits(
         return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
     }
 
-    let mut first = connection.first_streams.try_acquire();
+    let mut first = connection.guaranteed_streams.try_acquire();
     let mut of_port = None;
     if first.is_none() && method != Method::Watch {
         of_port = Arc::clone(&memory.extra_streams).try_acquire_owned().ok();
         if of_port.is_none() {
-            first = Some(connection.first_streams.acquire().await.ok_or_else(no_memory_for_request)?);
+            first = Some(connection.guaranteed_streams.acquire().await.ok_or_else(no_memory_for_request)?);
         }
     }
     Ok(StreamPermits { of_connection: [stream, first], _of_port: of_port })

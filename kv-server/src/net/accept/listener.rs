@@ -65,7 +65,7 @@ pub(crate) struct PortListener {
     full: LogRateLimit,
     memory: Arc<PortMemory>,
     counts: PortCounters,
-    opener: Arc<SocketAcceptor>,
+    acceptor: Arc<SocketAcceptor>,
     port: Port,
 }
 
@@ -86,7 +86,7 @@ impl PortListener {
             Port::Clients | Port::Http => Arc::clone(client_memory),
             Port::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
         };
-        let opener = SocketAcceptor::new(port, tls, metrics.sockets(port.name()));
+        let acceptor = SocketAcceptor::new(port, tls, metrics.sockets(port.name()));
         let counts = metrics.port(port.name());
 
         let listener = listen(listener, (limits.connections_max / 2).clamp(BACKLOG_MIN, BACKLOG_MAX) as u32)?;
@@ -98,7 +98,7 @@ impl PortListener {
         let errors = LogRateLimit::default();
         let full = LogRateLimit::default();
         let next_eviction = Instant::now();
-        Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, opener, port })
+        Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, acceptor, port })
     }
 
     /// Returns the maximum number of concurrent connections on this port.
@@ -150,7 +150,7 @@ impl PortListener {
         self.evictor.add(&state);
         let rate_limiter =
             (self.port != Port::Http).then(|| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone()));
-        Some(Connection::new(self.opener.socket(stream, &state), state, rate_limiter))
+        Some(Connection::new(self.acceptor.socket(stream, &state), state, rate_limiter))
     }
 
     async fn permit(&mut self, from: SocketAddr) -> Option<OwnedSemaphorePermit> {

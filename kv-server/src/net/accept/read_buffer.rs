@@ -18,7 +18,7 @@ pub(super) struct ReadBuffer {
     connection: Arc<ConnectionState>,
     /// The total number of bytes that the connection's requests had consumed at the time of the last read. `read_bytes`
     /// counts the bytes read since this total last increased.
-    whole_bytes: u64,
+    complete_bytes: u64,
     read_bytes: usize,
     /// Number of bytes charged to the connection. This never decreases, because hyper's buffer does not shrink.
     counted_bytes: usize,
@@ -26,12 +26,12 @@ pub(super) struct ReadBuffer {
 
 impl ReadBuffer {
     pub(super) fn new(connection: Arc<ConnectionState>) -> Self {
-        Self { connection, whole_bytes: 0, read_bytes: 0, counted_bytes: 0 }
+        Self { connection, complete_bytes: 0, read_bytes: 0, counted_bytes: 0 }
     }
 
     pub(super) fn record_read(&mut self, bytes: usize) {
         let whole_bytes = self.connection.complete_bytes();
-        if std::mem::replace(&mut self.whole_bytes, whole_bytes) != whole_bytes {
+        if std::mem::replace(&mut self.complete_bytes, whole_bytes) != whole_bytes {
             self.read_bytes = 0;
         }
         self.read_bytes += bytes;

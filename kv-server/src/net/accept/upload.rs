@@ -16,17 +16,17 @@ const PROGRESS_BYTES_MIN: usize = 1_024;
 /// Tracks how many bytes a connection has read since its last complete message or progress notification.
 #[derive(Default)]
 pub(super) struct UploadProgress {
-    whole_bytes: u64,
+    complete_bytes: u64,
     read_bytes: usize,
     since: Option<Instant>,
 }
 
 impl UploadProgress {
-    /// Records a read of `bytes` bytes, and returns whether a progress notification is due. `whole_bytes` is the total
+    /// Records a read of `bytes` bytes, and returns whether a progress notification is due. `complete_bytes` is the total
     /// size of the complete messages received on the connection.
-    pub(super) fn record_read(&mut self, bytes: usize, whole_bytes: u64) -> bool {
-        if whole_bytes != self.whole_bytes {
-            *self = Self { whole_bytes, ..Self::default() };
+    pub(super) fn record_read(&mut self, bytes: usize, complete_bytes: u64) -> bool {
+        if complete_bytes != self.complete_bytes {
+            *self = Self { complete_bytes, ..Self::default() };
         }
 
         self.read_bytes += bytes;

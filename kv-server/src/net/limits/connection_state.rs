@@ -60,7 +60,7 @@ pub(crate) struct ConnectionState {
     /// Memory used by the connection's partially received messages, in bytes. Also included in `request_bytes`.
     partial_bytes: AtomicUsize,
     /// Total size of all messages that were received completely on this connection, in bytes.
-    whole_bytes: AtomicU64,
+    complete_bytes: AtomicU64,
     opened: Instant,
     /// Total number of calls made on this connection.
     calls: AtomicU64,
@@ -76,7 +76,7 @@ pub(crate) struct ConnectionState {
     pub(crate) streams: Arc<PermitQueue>,
     /// Permits for the connection's guaranteed allowance of streaming calls, which don't count towards the port's
     /// limit.
-    pub(crate) first_streams: Arc<PermitQueue>,
+    pub(crate) guaranteed_streams: Arc<PermitQueue>,
     /// Limits the connection's concurrent scans that open their own snapshot.
     pub(crate) snapshot_scans: Arc<PermitQueue>,
     /// When the connection's last call finished, in nanoseconds since the connection was opened.
@@ -107,7 +107,7 @@ impl ConnectionState {
             waiting_scans: tokio::sync::Mutex::default(),
             request_bytes: AtomicUsize::new(0),
             partial_bytes: AtomicUsize::new(0),
-            whole_bytes: AtomicU64::new(0),
+            complete_bytes: AtomicU64::new(0),
             opened: Instant::now(),
             calls: AtomicU64::new(0),
             calls_open: AtomicUsize::new(0),
@@ -115,7 +115,7 @@ impl ConnectionState {
             running_writes: Arc::new(Semaphore::new(CALLS_MIN)),
             running_reads: Arc::new(Semaphore::new(CALLS_MIN)),
             streams: PermitQueue::new(streaming_calls_max(port.bytes_max())),
-            first_streams: PermitQueue::new(CALLS_MIN),
+            guaranteed_streams: PermitQueue::new(CALLS_MIN),
             snapshot_scans: PermitQueue::new(SNAPSHOT_SCANS_MAX),
             idle_nanos: AtomicU64::new(0),
             queues: Mutex::default(),
@@ -200,12 +200,12 @@ impl ConnectionState {
 
     /// Returns the total size of all messages that were received completely on this connection.
     pub(crate) fn complete_bytes(&self) -> u64 {
-        self.whole_bytes.load(Ordering::Relaxed)
+        self.complete_bytes.load(Ordering::Relaxed)
     }
 
     /// Adds `bytes` to the connection's total of completely received message bytes.
     pub(crate) fn count_complete(&self, bytes: usize) {
-        self.whole_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.complete_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Updates the memory charged for a partially received message from `before` to `now` bytes.
@@ -383,7 +383,7 @@ pub(crate) struct OpenCall {
 
 /// The concurrency permits held by a client's streaming call.
 pub(crate) struct StreamPermits {
-    /// The permits acquired from [`ConnectionState::streams`] and [`ConnectionState::first_streams`], in that order.
+    /// The permits acquired from [`ConnectionState::streams`] and [`ConnectionState::guaranteed_streams`], in that order.
     pub(crate) of_connection: [Option<QueuePermit>; 2],
     pub(crate) _of_port: Option<OwnedSemaphorePermit>,
 }

@@ -13,7 +13,7 @@ use crate::{convert::read_bytes, net::limits::user_limits::UserRateLimiter, tele
 /// The rate limit charges and audit log lines to finalize when an operation completes. Only attached to operations that
 /// are audited or whose user has limits.
 pub(crate) struct PendingCharge {
-    meter: Option<Arc<UserRateLimiter>>,
+    rate_limiter: Option<Arc<UserRateLimiter>>,
     /// The audit log lines that await the operation's outcome. A transaction has one line per key.
     lines: Vec<PendingLine>,
     opens_snapshot: bool,
@@ -22,17 +22,17 @@ pub(crate) struct PendingCharge {
 impl PendingCharge {
     /// Creates a pending charge, or returns `None` if the operation is neither rate-limited nor audited.
     pub(crate) fn new(
-        meter: Option<Arc<UserRateLimiter>>,
+        rate_limiter: Option<Arc<UserRateLimiter>>,
         lines: Vec<PendingLine>,
         opens_snapshot: bool,
     ) -> Option<Box<Self>> {
-        (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines, opens_snapshot }))
+        (rate_limiter.is_some() || !lines.is_empty()).then(|| Box::new(Self { rate_limiter, lines, opens_snapshot }))
     }
 
     /// Charges the user for the bytes read and for the shards pinned by a new snapshot, and writes the operation's
     /// outcome to the audit log.
     pub(crate) fn settle(self, result: &Result<Answered, Error>) {
-        if let Some(meter) = &self.meter {
+        if let Some(meter) = &self.rate_limiter {
             meter.charge_bytes(match result {
                 Ok(answer) => read_bytes(answer),
                 Err(error) => error.current_entry().map_or(0, |entry| entry.value.as_bytes().len()),

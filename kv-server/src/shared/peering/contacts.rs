@@ -92,14 +92,14 @@ pub(crate) struct PeerContacts {
     had_inbound_peer: AtomicBool,
     /// The fastest handshake round trip measured for each peer.
     handshake_times: Mutex<BTreeMap<NodeId, Duration>>,
-    rechecks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
+    reconnect_signals: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
 }
 
 impl PeerContacts {
     /// Returns the signal that makes the main connection to `peer` reconnect, so that its padded handshake tests the
     /// network path again.
     pub(crate) fn reconnect_signal(&self, peer: NodeId) -> Arc<Notify> {
-        Arc::clone(lock(&self.rechecks).entry(peer).or_default())
+        Arc::clone(lock(&self.reconnect_signals).entry(peer).or_default())
     }
 
     /// Records that the main connection to `peer` is up.
@@ -170,7 +170,7 @@ impl PeerContacts {
     /// Discards the state of all nodes that are not in `peers`.
     pub(crate) fn retain(&self, peers: &BTreeSet<NodeId>) {
         lock(&self.outages).retain(|node, _| peers.contains(node));
-        lock(&self.rechecks).retain(|node, _| peers.contains(node));
+        lock(&self.reconnect_signals).retain(|node, _| peers.contains(node));
         lock(&self.reached).retain(|node| peers.contains(node));
         lock(&self.refused_by).retain(|node, _| peers.contains(node));
         lock(&self.handshake_times).retain(|node, _| peers.contains(node));

@@ -32,14 +32,14 @@ pub(crate) struct KnownUsers {
     /// The version of the user table that is stored on disk.
     stored: watch::Sender<u64>,
     /// The rate limiter of each user that has limits configured.
-    meters: Mutex<BTreeMap<UserId, Arc<UserRateLimiter>>>,
+    rate_limiters: Mutex<BTreeMap<UserId, Arc<UserRateLimiter>>>,
     files: SmallFiles,
 }
 
 impl KnownUsers {
     pub(super) fn new(files: SmallFiles) -> Self {
-        let (enforced, to_store, stored, meters) = Default::default();
-        Self { enforced, to_store, stored, meters, files }
+        let (enforced, to_store, stored, rate_limiters) = Default::default();
+        Self { enforced, to_store, stored, rate_limiters, files }
     }
 
     pub(crate) fn table(&self) -> Option<Arc<Users>> {
@@ -55,7 +55,7 @@ impl KnownUsers {
     }
 
     pub(crate) fn rate_limiter(&self, user: UserId) -> Option<Arc<UserRateLimiter>> {
-        lock(&self.meters).get(&user).cloned()
+        lock(&self.rate_limiters).get(&user).cloned()
     }
 
     /// Schedules a user table to be written to disk in the background.
@@ -72,7 +72,7 @@ impl KnownUsers {
 
     /// Starts enforcing the given user table. Users whose limits are unchanged keep their rate limiter state.
     pub(super) fn enforce(&self, users: Arc<Users>) {
-        let mut meters = lock(&self.meters);
+        let mut meters = lock(&self.rate_limiters);
         let mut before = std::mem::take(&mut *meters);
         for user in users.iter().filter(|user| user.limits != Limits::default()) {
             let kept = before.remove(&user.id).filter(|meter| meter.limits == user.limits);

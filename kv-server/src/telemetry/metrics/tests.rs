@@ -59,10 +59,10 @@ fn report(shards: Vec<ShardStatus>) -> Report {
         node: NodeId(1),
         shards,
         disk_full: false,
-        lacks_compaction_headroom: false,
+        is_short_of_headroom: false,
         usable_free_bytes: 0,
         log_stalled: false,
-        has_undecided: false,
+        has_uncommitted_async: false,
         leased_reads: 0,
         delayed_writes: 0,
     };

@@ -3,7 +3,7 @@
 use kv_client::{Client, ErrorKind, Keys, Outcome, Partition, Totals, admin::Rights, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
-use crate::client_data::{PATIENCE, cluster, connect, keys, put_all, text};
+use crate::client_data::{TIMEOUT, cluster, connect, keys, put_all, text};
 
 /// Writes keys under `k/`, enough that a count needs more than one page on each of three shards. Returns the keys in
 /// sorted order.
@@ -13,7 +13,7 @@ async fn fill(client: &Client) -> Vec<String> {
     put_all(client, &names("max/deep/", 20), i64::MAX.to_string()).await;
     put_all(client, &names("a", 5), "007").await;
     put_all(client, &["k".into(), "k0".into()], "1").await;
-    client.put("k/timed", "-3").ttl(100 * PATIENCE).await.unwrap();
+    client.put("k/timed", "-3").ttl(100 * TIMEOUT).await.unwrap();
     client.delete("k/long/000").await.unwrap();
     keys(&client.scan_prefix("k/").keys_only().await.unwrap())
 }
@@ -56,7 +56,7 @@ async fn partitions_and_counts_meet_each_key_once_through_a_split() {
     let early_worker = connect(&cluster).await;
     let early_counter = connect(&cluster).await;
     let shard = client.admin().layout().await.unwrap().shards.last().unwrap().shard;
-    client.admin().split(shard).wait(PATIENCE).await.unwrap();
+    client.admin().split(shard).wait(TIMEOUT).await.unwrap();
     counts_equal_a_scan(&early_counter).await;
 
     let memory = MemoryKv::new().client();
@@ -84,7 +84,7 @@ async fn whole_ranges_need_their_rights() {
     let admin = connect(&cluster).await;
     put_all(&admin, &["read/a".into(), "write/a".into(), "secret".into()], "1").await;
     let user = admin.admin().add_user("app", Rights::default().read("read/").write("write/")).await.unwrap();
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).token(user.token.reveal());
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).token(user.token.reveal());
     let client = client.connect().await.unwrap();
     for error in [
         client.count(..).await.unwrap_err(),

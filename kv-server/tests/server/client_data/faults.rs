@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use kv_client::{Client, ErrorKind, Event, Keys, Transaction, admin::Rights};
 use kv_server::testing::TestCluster;
 
-use crate::client_data::{PATIENCE, cluster, event, keys, put, put_all, text, with_timeout};
+use crate::client_data::{TIMEOUT, cluster, event, keys, put, put_all, text, with_timeout};
 
 /// Checks that a watch and a lock survive a node failure. The test does not know which node serves the watch, so it
 /// kills and restarts each node, one after another.
@@ -85,7 +85,7 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
 
     let shards = async || client.admin().layout().await.unwrap().shards;
     let before = shards().await;
-    client.admin().split(before.last().unwrap().shard).wait(PATIENCE).await.unwrap();
+    client.admin().split(before.last().unwrap().shard).wait(TIMEOUT).await.unwrap();
     assert_eq!(shards().await.len(), before.len() + 1);
 
     for (scan, found) in scans.iter_mut().zip(&mut found) {
@@ -147,7 +147,7 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
         config.settings.watch_history_bytes = 100_000;
     });
     let cluster = start.await.unwrap();
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
 
     let all: Vec<_> = (0..20).map(|number| format!("key/{number:02}")).collect();
     let token = client.watch_prefix("key/").await.unwrap().token();
@@ -181,7 +181,7 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
 #[tokio::test]
 async fn over_tls_a_watch_ends_when_its_user_loses_the_right() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
-    let connect = || Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    let connect = || Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT);
     let admin = connect().connect().await.unwrap().admin();
     let user = admin.add_user("app", Rights::default().write("app/")).await.unwrap();
     let client = connect().token(user.token.reveal()).connect().await.unwrap();

@@ -2,7 +2,7 @@
 
 use kv_client::Client;
 
-use crate::client_data::{PATIENCE, connect, one_node, put};
+use crate::client_data::{TIMEOUT, connect, one_node, put};
 
 #[tokio::test]
 async fn clients_that_only_watch_or_are_idle_outlive_all_their_nodes() {
@@ -15,7 +15,7 @@ async fn clients_that_only_watch_or_are_idle_outlive_all_their_nodes() {
     let address = cluster.addresses(new).unwrap().client.to_string();
     let began = std::time::Instant::now();
     while ![&watcher, &idle].iter().all(|client: &&Client| format!("{client:?}").contains(&address)) {
-        assert!(began.elapsed() < PATIENCE, "they never heard of the new node");
+        assert!(began.elapsed() < TIMEOUT, "they never heard of the new node");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     cluster.remove(1).await.unwrap();

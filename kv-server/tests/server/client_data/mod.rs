@@ -24,7 +24,7 @@ use kv_server::testing::TestCluster;
 use crate::support::start_cluster;
 
 /// Timeout for every request and wait. Only a failing test comes close to it.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts a cluster with three nodes and three shards, and connects a client to it.
 async fn cluster() -> (TestCluster, Client) {
@@ -49,11 +49,11 @@ async fn one_node() -> (TestCluster, Client) {
 }
 
 async fn connect(cluster: &TestCluster) -> Client {
-    Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
+    Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap()
 }
 
 async fn with_timeout<T>(future: impl IntoFuture<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.expect("it happens in time")
+    tokio::time::timeout(TIMEOUT, future).await.expect("it happens in time")
 }
 
 /// Waits for the next watch event, skipping progress notifications.
@@ -110,7 +110,7 @@ async fn a_cluster_passes_the_scenarios_and_refuses_in_the_same_words() {
 #[tokio::test]
 async fn a_default_of_async_leaves_writes_with_a_result_sync() {
     let (cluster, _) = one_node().await;
-    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT);
     let client = builder.durability(Durability::Async).connect().await.unwrap();
 
     let created = client.put("k", "1").if_absent().await.unwrap();

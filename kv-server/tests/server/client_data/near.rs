@@ -9,13 +9,13 @@ use kv_client::{Client, ClientBuilder, Consistency, ErrorKind, Read, Transaction
 use kv_server::testing::TestCluster;
 use tokio::time::sleep;
 
-use crate::client_data::{PATIENCE, cluster, text, with_timeout};
+use crate::client_data::{TIMEOUT, cluster, text, with_timeout};
 
 const BOUND: Duration = Duration::from_millis(800);
 const PAUSE: Duration = Duration::from_millis(10);
 
 fn cached(cluster: &TestCluster) -> ClientBuilder {
-    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT);
     builder.consistency(Consistency::Bounded(BOUND)).near_cache("near/", 1 << 20)
 }
 
@@ -119,7 +119,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
         }
         if held.is_some() {
             let shard = writer.admin().layout().await.unwrap().shards.last().unwrap().shard;
-            writer.admin().split(shard).wait(PATIENCE).await.unwrap();
+            writer.admin().split(shard).wait(TIMEOUT).await.unwrap();
         }
         crate::client_data::put_all(&writer, &keys, value).await;
         held = Some(value);

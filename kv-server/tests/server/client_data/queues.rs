@@ -20,7 +20,7 @@ async fn postpone(topic: &Topic, batches: usize, pause: Duration) {
     let mut claimed = Vec::new();
     for _ in 0..batches {
         topic.publish_batch(["down"; 128]).await.unwrap();
-        claimed.extend(topic.consume("g").visibility(HOUR).batch(128).claim(PATIENCE).await.unwrap());
+        claimed.extend(topic.consume("g").visibility(HOUR).batch(128).claim(TIMEOUT).await.unwrap());
         if pause == HOUR {
             topic.group("g").settle(claimed.drain(..).map(|one| one.id()), Verdict::RetryAfter(pause)).await.unwrap();
         }

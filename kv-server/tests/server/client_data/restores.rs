@@ -7,7 +7,7 @@ use kv_server::testing::TestCluster;
 use tempfile::TempDir;
 
 use crate::{
-    client_data::{PATIENCE, cluster, connect, one_node, put_all, with_timeout},
+    client_data::{TIMEOUT, cluster, connect, one_node, put_all, with_timeout},
     support::copy,
 };
 
@@ -43,7 +43,7 @@ async fn a_client_with_a_newer_map_writes_again() {
     client.put("before", "v").ttl(HOUR).await.unwrap();
     let backup = back_up(&mut cluster).await;
     let shards = async || client.admin().layout().await.unwrap().shards;
-    client.admin().split(shards().await.last().unwrap().shard).wait(PATIENCE).await.unwrap();
+    client.admin().split(shards().await.last().unwrap().shard).wait(TIMEOUT).await.unwrap();
     put_all(&client, &keys, "lost").await;
     restore(&mut cluster, &backup).await;
     // Start with gets, because the first request may be sent on a connection that is already dead.
@@ -98,7 +98,7 @@ async fn a_near_cache_forgets_a_value_whose_revision_was_given_again() {
     restore(&mut cluster, &beginning).await;
     assert_eq!(connect(&cluster).await.put("near/a", "lost").await.unwrap().revision, revision);
 
-    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).near_cache("near/", 1 << 20);
+    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).near_cache("near/", 1 << 20);
     let client = builder.consistency(Consistency::Bounded(Duration::from_secs(1))).connect().await.unwrap();
     let hit = async |value: &str| loop {
         let hits = client.near_cache_statistics().hits;

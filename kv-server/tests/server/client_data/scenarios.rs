@@ -11,7 +11,7 @@ use std::{
 
 use kv_client::{Client, ErrorKind, Event, Keys, Outcome, Revision, Transaction, Txn, VALUE_BYTES_MAX, WatchToken};
 
-use crate::client_data::{PATIENCE, event, keys, put, put_all, text, with_timeout};
+use crate::client_data::{TIMEOUT, event, keys, put, put_all, text, with_timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -150,7 +150,7 @@ async fn transfers_keep_their_sum(client: &Client) {
                     txn.put(to, (balance(&txn, to).await? + 1).to_string());
                     Ok(())
                 });
-                transfer.deadline(PATIENCE).await.unwrap();
+                transfer.deadline(TIMEOUT).await.unwrap();
             }
         })
     };
@@ -159,7 +159,7 @@ async fn transfers_keep_their_sum(client: &Client) {
         let [a, b, c] = ACCOUNTS;
         let read =
             move |txn| async move { Ok([balance(&txn, a).await?, balance(&txn, b).await?, balance(&txn, c).await?]) };
-        client.transaction(read).deadline(PATIENCE)
+        client.transaction(read).deadline(TIMEOUT)
     };
 
     let tellers: Vec<_> = (0..4).map(teller).collect();

@@ -29,7 +29,7 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
         mutations: names().into_iter().map(put).collect(),
         ..Default::default()
     });
-    request.set_timeout(PATIENCE);
+    request.set_timeout(TIMEOUT);
     let bare = tokio::spawn(async move { unary.transact(request).await });
 
     for _ in 0..5 {
@@ -55,12 +55,12 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
 async fn gets_scans_and_watches_show_the_revisions_of_the_commit() {
     let (_cluster, client) = cluster().await;
     let mut watching = client.watch_prefix("spread/").await.unwrap();
-    let transaction = names().iter().fold(Transaction::new(), |all, key| all.put_with_ttl(key, "v", 40 * PATIENCE));
+    let transaction = names().iter().fold(Transaction::new(), |all, key| all.put_with_ttl(key, "v", 40 * TIMEOUT));
     let written: Vec<_> = names().into_iter().zip(client.transact(transaction).await.unwrap().revisions).collect();
     let seen = |entry: KeyEntry| (text(&entry.key), entry.revision);
     assert_eq!(client.get(&written[11].0).await.unwrap().unwrap().revision, written[11].1);
     let scanned = client.scan_prefix("spread/").await.unwrap();
-    assert!(scanned.iter().all(|entry| entry.ttl > Some(PATIENCE)), "{scanned:?}");
+    assert!(scanned.iter().all(|entry| entry.ttl > Some(TIMEOUT)), "{scanned:?}");
     assert_eq!(scanned.into_iter().map(seen).collect::<Vec<_>>(), written);
 
     // Resuming from each event's token must yield the next event, even among keys that were committed by the same Raft
@@ -78,7 +78,7 @@ async fn gets_scans_and_watches_show_the_revisions_of_the_commit() {
 async fn large_values_cross_shards_and_a_lock_fences_keys_of_any_shard() {
     let (_cluster, client) = cluster().await;
     let value = Bytes::from(vec![7; 2 * VALUE_BYTES_MAX / 13]);
-    let guard = client.lock("fence").ttl(40 * PATIENCE).await.unwrap();
+    let guard = client.lock("fence").ttl(40 * TIMEOUT).await.unwrap();
     let fenced = names().iter().fold(Transaction::new().fence(&guard), |all, key| all.put(key, value.clone()));
     client.transact(fenced.clone()).await.unwrap();
     let reads = client.transact(names().iter().fold(Transaction::new(), Transaction::get)).await.unwrap().reads;

@@ -143,7 +143,7 @@ async fn a_transaction_publishes_or_acknowledges_with_its_writes(client: &Client
     assert_eq!(committed.published.unwrap().offset, 0);
     assert_refused(client.transact(writing("no").publish(&topic, "c")).await, ErrorKind::Full, "no group");
 
-    let slow = topic.consume("g").visibility(MOMENT).claim(PATIENCE).await.unwrap().remove(0);
+    let slow = topic.consume("g").visibility(MOMENT).claim(TIMEOUT).await.unwrap().remove(0);
     let mut consumer = consumer(&topic, "g").await;
     let both = [delivery(&mut consumer).await, delivery(&mut consumer).await];
     let late = client.transaction(async |txn| {
@@ -268,7 +268,7 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     assert_eq!((delivery(&mut consumer(&topic, "g").await).await.offset, depth(&topic).await), (1, 1));
     topic.publish_batch(["first", "second"]).await.unwrap();
     for value in ["first", "second"] {
-        let claimed = topic.consume("g").visibility(HOUR).batch(2).max_bytes(1).claim(PATIENCE).await.unwrap();
+        let claimed = topic.consume("g").visibility(HOUR).batch(2).max_bytes(1).claim(TIMEOUT).await.unwrap();
         assert!(matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1), "{claimed:?}");
     }
     client.put("topics/odd/{odd/0}head", "mine").await.unwrap();

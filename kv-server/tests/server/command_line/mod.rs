@@ -210,10 +210,10 @@ impl Running {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn connect(address: &str) -> kv_client::Client {
-    kv_client::Client::builder().endpoints([address.to_owned()]).deadline(PATIENCE).connect().await.unwrap()
+    kv_client::Client::builder().endpoints([address.to_owned()]).deadline(TIMEOUT).connect().await.unwrap()
 }
 
 #[tokio::test]
@@ -252,7 +252,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
     };
     let code = tokio::select! {
         _ = futures_util::future::join_all((0..16).map(write)) => panic!("the load has no end"),
-        code = tokio::time::timeout(PATIENCE, stop) => code.unwrap(),
+        code = tokio::time::timeout(TIMEOUT, stop) => code.unwrap(),
     };
     assert_eq!(code, Some(0));
 
@@ -285,7 +285,7 @@ async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal
         client.put("hello", number.to_string()).await.unwrap();
     }
     running.terminate();
-    assert_eq!(tokio::time::timeout(PATIENCE, running.wait_for_exit()).await.unwrap(), Some(0));
+    assert_eq!(tokio::time::timeout(TIMEOUT, running.wait_for_exit()).await.unwrap(), Some(0));
 }
 
 #[tokio::test]
@@ -304,7 +304,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     let (read, mut lines) = tokio::sync::mpsc::unbounded_channel();
     std::thread::spawn(move || BufReader::new(reader).lines().try_for_each(|line| read.send(line.unwrap())));
     let mut until = async |text: &str| {
-        while let Some(line) = tokio::time::timeout(PATIENCE, lines.recv()).await.expect(text) {
+        while let Some(line) = tokio::time::timeout(TIMEOUT, lines.recv()).await.expect(text) {
             assert!(line.starts_with('{'), "it is not whole: {line}");
             assert!(line.ends_with('}'), "it is not whole: {line}");
             if line.contains(text) {
@@ -318,7 +318,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     client.put("hello", "world").await.unwrap();
     running.terminate();
     assert!(until("transferring leaderships and shutting down").await, "the last of it gets out");
-    assert_eq!(tokio::time::timeout(PATIENCE, running.wait_for_exit()).await.unwrap(), Some(0));
+    assert_eq!(tokio::time::timeout(TIMEOUT, running.wait_for_exit()).await.unwrap(), Some(0));
 }
 
 /// Returns the value of the `kv_log_lines_lost_total` metric from the node at the given HTTP address.
@@ -339,7 +339,7 @@ async fn a_node_without_a_founded_cluster_stops_at_once() {
     let data = directory.path().join("data");
     let (mut running, _, errors) = Running::serve(&[&fixed[..], &["--data", data.to_str().unwrap()]].concat());
     running.terminate();
-    assert_eq!(tokio::time::timeout(PATIENCE, running.wait_for_exit()).await.unwrap(), Some(0));
+    assert_eq!(tokio::time::timeout(TIMEOUT, running.wait_for_exit()).await.unwrap(), Some(0));
     let said: Vec<_> = errors.collect();
     assert!(said.iter().any(|line| line.contains("its cluster is not bootstrapped yet")), "{said:?}");
     assert!(!said.iter().any(|line| line.contains("in time")), "it has waited: {said:?}");
@@ -372,11 +372,11 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
         let status = client.status().await.unwrap();
         assert_eq!(status.nodes.iter().map(|node| node.node.0).collect::<Vec<_>>(), [1, 2]);
         joined.terminate();
-        assert_eq!(tokio::time::timeout(PATIENCE, joined.wait_for_exit()).await.unwrap(), Some(0));
+        assert_eq!(tokio::time::timeout(TIMEOUT, joined.wait_for_exit()).await.unwrap(), Some(0));
     }
     // Restart at the same address with an empty data directory, as if the machine had lost its disk.
     let (mut wiped, _, mut errors) = Running::serve(&[&joins[..], &[&lost]].concat());
-    assert_eq!(tokio::time::timeout(PATIENCE, wiped.wait_for_exit()).await.unwrap(), Some(3));
+    assert_eq!(tokio::time::timeout(TIMEOUT, wiped.wait_for_exit()).await.unwrap(), Some(3));
     assert!(errors.any(|line| line.contains("is its disk mounted?")), "it says why");
 }
 
@@ -415,7 +415,7 @@ async fn a_second_signal_ends_it_at_once() {
     leading.terminate();
     assert!(errors.any(|line| line.contains("transferring leaderships and shutting down")), "it says what it does");
     leading.terminate();
-    let code = tokio::time::timeout(PATIENCE, leading.wait_for_exit()).await.unwrap();
+    let code = tokio::time::timeout(TIMEOUT, leading.wait_for_exit()).await.unwrap();
     assert_eq!(code, Some(1), "not in order");
 }
 

@@ -11,7 +11,7 @@ use kv_server::{
 };
 
 use crate::{
-    data::support::PATIENCE,
+    data::support::TIMEOUT,
     support::{checkpoint_files, data_files, metric, random_value, start_cluster, until_layout},
 };
 
@@ -50,7 +50,7 @@ impl Node {
         })
         .await;
 
-        let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+        let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
         until_layout(&client.admin(), |layout| layout.level == level.0).await;
         Self { cluster, client, keys: Vec::new() }
     }

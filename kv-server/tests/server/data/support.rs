@@ -17,7 +17,7 @@ use tonic::{Request, Streaming, transport::Channel};
 use crate::support::start_cluster;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts a cluster and waits until it reaches the newest feature level, so that it supports every operation. Returns
 /// the cluster and a connected client.
@@ -27,7 +27,7 @@ pub(crate) async fn cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut
         change(config);
     })
     .await;
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     until(async || client.admin().layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     (cluster, client)
 }
@@ -38,7 +38,7 @@ pub(crate) async fn node(cluster: &TestCluster, node: u64) -> KvClient<Channel> 
 
 pub(crate) fn with_deadline<M>(message: M) -> Request<M> {
     let mut request = Request::new(message);
-    request.set_timeout(PATIENCE);
+    request.set_timeout(TIMEOUT);
     request
 }
 
@@ -90,7 +90,7 @@ impl Watches {
                 }
             }
         };
-        timeout(PATIENCE, read).await.unwrap()
+        timeout(TIMEOUT, read).await.unwrap()
     }
 
     /// Receives at least `count` events. Returns them with the watch token that resumes after the last event.

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tonic::{Code, Request, codec::CompressionEncoding, transport::Endpoint};
 
 use crate::{
-    data::support::{PATIENCE, Watches, cluster, fill, node, sorted_keys, watch, with_deadline},
+    data::support::{TIMEOUT, Watches, cluster, fill, node, sorted_keys, watch, with_deadline},
     support::metric,
 };
 
@@ -104,7 +104,7 @@ async fn a_watch_misses_nothing_over_a_split_and_the_end_of_a_leader() {
     let token = watches.start(watch(1, "k/")).await;
     let mut all = fill(&client, "k/a", 20, 1).await;
     let (split, during) =
-        tokio::join!(client.admin().split(ShardId(1)).wait(PATIENCE).into_future(), fill(&client, "k/b", 200, 1));
+        tokio::join!(client.admin().split(ShardId(1)).wait(TIMEOUT).into_future(), fill(&client, "k/b", 200, 1));
     assert!(split.unwrap().is_done());
     all.extend(during.into_iter().chain(fill(&client, "k/c", 20, 1).await));
     cluster.kill(first).unwrap();
@@ -137,7 +137,7 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
 
     cluster.server(stopped).unwrap().shutdown();
     let end = loop {
-        if let Err(status) = timeout(PATIENCE, own.responses.message()).await.unwrap().map(Option::unwrap) {
+        if let Err(status) = timeout(TIMEOUT, own.responses.message()).await.unwrap().map(Option::unwrap) {
             break status;
         }
     };
@@ -165,7 +165,7 @@ async fn a_watch_whose_history_is_gone_is_told_so_and_gets_what_exists() {
             }
         }
     };
-    let mut watches = timeout(PATIENCE, lost).await.unwrap();
+    let mut watches = timeout(TIMEOUT, lost).await.unwrap();
     assert_eq!(sorted_keys(&watches.events(all.len()).await.0), all);
     assert_eq!(watches.next().await.news(), WatchNews::Synced);
     assert_eq!(metric(&cluster, 1, "kv_watch_histories_lost_total").await, 1.0);
@@ -246,7 +246,7 @@ async fn a_stream_takes_compressed_requests_and_ends_well_when_no_watch_is_left(
     let mut node = node(&cluster, 1).await.send_compressed(CompressionEncoding::Gzip);
     let requests = [watch(1, &"k".repeat(500)), v1::WatchRequest { id: 1, cancel: true, ..Default::default() }];
     let responses = node.watch(stream::iter(requests.into_iter().chain([watch(2, &"k".repeat(100_000))]))).await;
-    let all: Vec<_> = timeout(PATIENCE, responses.unwrap().into_inner().try_collect()).await.unwrap().unwrap();
+    let all: Vec<_> = timeout(TIMEOUT, responses.unwrap().into_inner().try_collect()).await.unwrap().unwrap();
     assert_eq!(all.last().map(|response| (response.id, response.news())), Some((2, WatchNews::Failed)));
 
     let mut foreign = Request::new(stream::iter([watch(1, "k/")]));

@@ -14,7 +14,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const MIB: usize = 1024 * 1024;
 
 /// Configures a test node to serve data over HTTP, with few shards and an election timeout long enough to avoid
@@ -154,13 +154,13 @@ impl Connection {
 
     async fn line(&mut self) -> String {
         let mut line = String::new();
-        timeout(PATIENCE, self.stream.read_line(&mut line)).await.unwrap().unwrap();
+        timeout(TIMEOUT, self.stream.read_line(&mut line)).await.unwrap().unwrap();
         line.strip_suffix("\r\n").expect("the connection has ended").to_owned()
     }
 
     async fn bytes(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
-        timeout(PATIENCE, self.stream.read_exact(&mut bytes)).await.unwrap().unwrap();
+        timeout(TIMEOUT, self.stream.read_exact(&mut bytes)).await.unwrap().unwrap();
         bytes
     }
 
@@ -191,7 +191,7 @@ impl Connection {
                 }
             }
         };
-        timeout(PATIENCE, next).await.unwrap()
+        timeout(TIMEOUT, next).await.unwrap()
     }
 
     pub(crate) async fn any_event(&mut self) -> Event {
@@ -214,7 +214,7 @@ impl Connection {
     /// Reads until the node closes the connection, and returns the remaining bytes.
     pub(crate) async fn rest(&mut self) -> Vec<u8> {
         let mut rest = Vec::new();
-        let _may_be_reset = timeout(PATIENCE, self.stream.read_to_end(&mut rest)).await.unwrap();
+        let _may_be_reset = timeout(TIMEOUT, self.stream.read_to_end(&mut rest)).await.unwrap();
         rest
     }
 }

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use crate::http::{
     page::{open, read_until_shown},
-    support::{Caller, Connection, MIB, PATIENCE, start, with_data},
+    support::{Caller, Connection, MIB, TIMEOUT, start, with_data},
     users::add_user,
 };
 
 /// Connects a client, and waits until the cluster's feature level supports all topic commands.
 async fn client_of(cluster: &TestCluster) -> Client {
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     until(async || client.admin().layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     client
 }

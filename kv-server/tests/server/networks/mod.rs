@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a three-node cluster with one shard, whose peer traffic all passes through `proxy`.
 async fn cluster_behind(proxy: &Arc<Proxy>) -> (TestCluster, Client) {
@@ -64,7 +64,7 @@ async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_th
     until(async || leader(&client).await == NodeId(1)).await;
 
     proxy.loses_large_packets.store(true, SeqCst);
-    client.put("key", random_value("key", 100_000)).deadline(PATIENCE).await.unwrap();
+    client.put("key", random_value("key", 100_000)).deadline(TIMEOUT).await.unwrap();
     wait_for_finding(&client, "links", "MTU").await;
 
     proxy.loses_large_packets.store(false, SeqCst);
@@ -79,7 +79,7 @@ async fn reset_connections_cost_no_leader_and_are_found() {
     let term = async || metric(&cluster, 1, r#"kv_shard_term{shard="1"}"#).await;
     let reset = async || {
         proxy.reset.notify_waiters();
-        client.put("key", "value").deadline(PATIENCE).await.unwrap();
+        client.put("key", "value").deadline(TIMEOUT).await.unwrap();
     };
 
     // On a busy machine a reconnect may take long enough to cause an election, so retry.
@@ -106,7 +106,7 @@ async fn leaders_that_are_cut_off_again_and_again_are_found() {
     let client = cluster.client().await.unwrap();
     until(async || {
         cluster.partition(&[leader(&client).await.0], &[1, 2, 3]).unwrap();
-        client.put("key", "value").deadline(PATIENCE).await.unwrap();
+        client.put("key", "value").deadline(TIMEOUT).await.unwrap();
         cluster.heal();
         until_layout(&client.admin(), |layout| layout.broken_links.is_empty()).await;
         try_find_finding(&client, "elections", "was disconnected").await
@@ -122,7 +122,7 @@ async fn a_long_value_crosses_a_slow_link_once_in_each_direction() {
     cluster.kill(1).unwrap();
     cluster.configure(1, |config| config.client_address = Some(address.clone())).unwrap();
     cluster.restart(1).unwrap();
-    let client = Client::builder().endpoints([address.clone()]).deadline(PATIENCE).connect().await.unwrap();
+    let client = Client::builder().endpoints([address.clone()]).deadline(TIMEOUT).connect().await.unwrap();
     until_layout(&client.admin(), |layout| layout.nodes[0].client_address == address).await;
 
     // Each transfer now takes longer than the first attempt's timeout, and each frame takes longer than a node may stay

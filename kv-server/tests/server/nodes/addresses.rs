@@ -46,7 +46,7 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
     let servers: Vec<_> = servers.collect();
 
     let endpoint = servers[2].addresses().client.to_string();
-    let after = Client::builder().endpoints([endpoint]).deadline(PATIENCE).connect().await.unwrap();
+    let after = Client::builder().endpoints([endpoint]).deadline(TIMEOUT).connect().await.unwrap();
     for (node, address) in (1..).zip(&addresses) {
         let is_there = |known: Node| known.peer_address == *address && known.report.is_ok_and(|report| report.ready);
         // Wait until the map has the node's new address.
@@ -115,9 +115,7 @@ async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
         let (own, listeners) = listeners();
         let config = Config::new(node, [(NodeId(1), founder.clone()), (node, own)].into(), &data);
         let refused = Server::start_with(config, listeners).unwrap();
-        let Ending::Failed(failure) = timeout(PATIENCE, refused.ended()).await.unwrap() else {
-            panic!("it is refused")
-        };
+        let Ending::Failed(failure) = timeout(TIMEOUT, refused.ended()).await.unwrap() else { panic!("it is refused") };
         assert!(failure.message.contains("with --join"), "{failure}");
     }
     let (own, listeners) = listeners();

@@ -13,7 +13,7 @@ use tracing_subscriber::{Layer, filter::LevelFilter, layer::Context, prelude::*,
 use super::*;
 
 /// Fragments of log warnings that a busy machine can cause, and that the test therefore ignores.
-const OF_SLOWNESS: [&str; 3] = ["was slow", "the log's disk is unresponsive", "in time"];
+const SLOWNESS_WARNINGS: [&str; 3] = ["was slow", "the log's disk is unresponsive", "in time"];
 
 /// Log lines captured from all nodes started inside a test's tracing span, as (span name, log level, text).
 static LINES: Mutex<Vec<(&str, Level, String)>> = Mutex::new(Vec::new());
@@ -59,12 +59,12 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
 
         assert_eq!(cluster.join().await.unwrap(), 4);
         until_logged("ordinary", "a node has its share of the replicas node=4").await;
-        assert!(client.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
+        assert!(client.admin().split(ShardId(1)).wait(TIMEOUT).await.unwrap().is_done());
         restart(&mut cluster, 1).await;
         restart(&mut cluster, 4).await;
         let removal = client.admin().remove([kv_client::NodeId(2)]).allow_fewer_replicas();
-        assert!(removal.wait(PATIENCE).await.unwrap().is_done());
-        timeout(PATIENCE, cluster.server(2).unwrap().ended()).await.unwrap();
+        assert!(removal.wait(TIMEOUT).await.unwrap().is_done());
+        timeout(TIMEOUT, cluster.server(2).unwrap().ended()).await.unwrap();
 
         for words in [
             "a node has joined the cluster node=4",
@@ -82,7 +82,7 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
 
     work.instrument(tracing::info_span!("ordinary")).await;
     let mut warnings = lines("ordinary", Level::WARN);
-    warnings.retain(|line| !OF_SLOWNESS.iter().any(|words| line.contains(words)));
+    warnings.retain(|line| !SLOWNESS_WARNINGS.iter().any(|words| line.contains(words)));
     assert!(warnings.is_empty(), "{warnings:#?}");
 }
 
@@ -93,7 +93,7 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
     let work = async {
         let mut cluster = start(4, |config| config.settings.silence_ticks = 20).await;
         // The cluster's level rises only while all its nodes run.
-        assert!(client(&cluster).await.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
+        assert!(client(&cluster).await.admin().split(ShardId(1)).wait(TIMEOUT).await.unwrap().is_done());
         cluster.kill(4).unwrap();
         let is_declared = |line: &String| line.contains("a node was declared dead") && line.contains("node=4");
         // Wait until node 4 is declared dead.
@@ -109,7 +109,7 @@ async fn a_node_that_holds_the_level_is_never_taken_for_an_old_build() {
     let work = async {
         let mut cluster = start(3, |_| {}).await;
         // A successful split shows that the cluster's level was raised.
-        assert!(client(&cluster).await.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
+        assert!(client(&cluster).await.admin().split(ShardId(1)).wait(TIMEOUT).await.unwrap().is_done());
         cluster.configure(1, |config| config.hold_level = true).unwrap();
         for _ in 0..10 {
             restart(&mut cluster, 1).await;

@@ -15,7 +15,7 @@ use kv_server::{Config, testing::TestCluster};
 use tokio::time::timeout;
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
     let start = TestCluster::start_with(nodes, None, |config| {
@@ -24,11 +24,11 @@ async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
         config.settings.hand_over_ticks = 20;
         change(config);
     });
-    timeout(PATIENCE, start).await.unwrap().unwrap()
+    timeout(TIMEOUT, start).await.unwrap().unwrap()
 }
 
 async fn client(cluster: &TestCluster) -> Client {
-    Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
+    Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap()
 }
 
 /// Returns the entry for `node` in the cluster's layout, or `None` if the node is unknown or the request fails.
@@ -47,5 +47,5 @@ async fn stop(cluster: &mut TestCluster, node: u64) {
 async fn restart(cluster: &mut TestCluster, node: u64) {
     stop(cluster, node).await;
     cluster.restart(node).unwrap();
-    timeout(PATIENCE, cluster.ready()).await.unwrap().unwrap();
+    timeout(TIMEOUT, cluster.ready()).await.unwrap().unwrap();
 }

@@ -27,7 +27,7 @@ impl Hosts {
         (0..count).for_each(|host| hosts.start(host).unwrap());
         hosts.ready().await;
         let endpoints = hosts.servers.iter().flatten().map(|server| server.addresses().client.to_string());
-        let client = Client::builder().endpoints(endpoints).deadline(PATIENCE).connect().await.unwrap();
+        let client = Client::builder().endpoints(endpoints).deadline(TIMEOUT).connect().await.unwrap();
         (hosts, client)
     }
 

@@ -10,7 +10,7 @@ use kv_server::{
 };
 use tokio::time::timeout;
 
-use super::{PATIENCE, client, restart, start};
+use super::{TIMEOUT, client, restart, start};
 use crate::support::{metric, random_value, scrape};
 
 const MIB: usize = 1024 * 1024;
@@ -125,7 +125,7 @@ async fn an_emptied_founder_stops_while_a_member_calls_and_goes_on_with_its_old_
         cluster.kill(1).unwrap();
         cluster.restart(1).unwrap();
         let server = cluster.server(1).unwrap();
-        timeout(PATIENCE, server.ready()).await.unwrap();
+        timeout(TIMEOUT, server.ready()).await.unwrap();
         let Some(Ending::Failed(failure)) = server.ending() else { panic!("it has founded a second cluster") };
         assert_eq!(failure.trouble, Trouble::DataDirectory);
     }
@@ -150,6 +150,6 @@ async fn a_new_cluster_starts_on_the_address_of_another_clusters_dead_node() {
     cluster.restart(dead).unwrap();
 
     let server = cluster.server(dead).unwrap();
-    timeout(PATIENCE, server.ready()).await.unwrap();
+    timeout(TIMEOUT, server.ready()).await.unwrap();
     assert!(server.ending().is_none(), "{:?}", server.ending());
 }

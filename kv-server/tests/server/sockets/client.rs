@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use crate::tls::support::{PATIENCE, Stream};
+use crate::tls::support::{Stream, TIMEOUT};
 
 // The first byte of each frame type: the FIN bit and the opcode.
 pub(super) const TEXT: u8 = 0x81;
@@ -77,14 +77,14 @@ impl Socket {
             if let Some(end) = self.unparsed.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
                 return String::from_utf8(self.unparsed.drain(..end + 4).collect()).unwrap();
             }
-            let read = timeout(PATIENCE, self.io.read_buf(&mut self.unparsed)).await;
+            let read = timeout(TIMEOUT, self.io.read_buf(&mut self.unparsed)).await;
             let Ok(Ok(1..)) = read else { return "no response".to_owned() };
         }
     }
 
     pub(super) async fn write(&mut self, bytes: &[u8]) {
         // Ignore write errors: the next read shows whether the server closed the connection, and why.
-        let _ = timeout(PATIENCE, self.io.write_all(bytes)).await.expect("the server reads");
+        let _ = timeout(TIMEOUT, self.io.write_all(bytes)).await.expect("the server reads");
         let _ = self.io.flush().await;
     }
 
@@ -136,12 +136,12 @@ impl Socket {
     }
 
     pub(super) async fn answer(&mut self) -> Value {
-        self.read_until(PATIENCE, |socket| !socket.answers.is_empty()).await;
+        self.read_until(TIMEOUT, |socket| !socket.answers.is_empty()).await;
         self.answers.pop_front().unwrap_or_else(|| panic!("no answer; close code {:?}", self.close_code))
     }
 
     pub(super) async fn event(&mut self) -> Value {
-        self.read_until(PATIENCE, |socket| !socket.events.is_empty()).await;
+        self.read_until(TIMEOUT, |socket| !socket.events.is_empty()).await;
         self.events.pop_front().unwrap_or_else(|| panic!("no event; close code {:?}", self.close_code))
     }
 
@@ -182,7 +182,7 @@ impl Socket {
 
     /// Reads until the server closes the socket, and returns the close code.
     pub(super) async fn closed(&mut self) -> u16 {
-        self.listen(PATIENCE).await;
+        self.listen(TIMEOUT).await;
         self.close_code.expect("the server closes the socket")
     }
 

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     command_line::{Running, SERVER, assert_refused},
-    tls::support::{Caller, PATIENCE, client, generate_certificate},
+    tls::support::{Caller, TIMEOUT, client, generate_certificate},
 };
 
 struct Program {
@@ -80,7 +80,7 @@ impl Program {
             let mut socket = Socket::new(Box::new(connector.connect(self.sockets.ip().into(), stream).await?));
             socket.http(&format!("{UPGRADE}Origin: {ORIGIN}\r\n\r\n")).await;
             socket.send(&format!(r#"hello {{"ticket":"{ticket}"}}"#)).await;
-            socket.read_until(PATIENCE, |socket| !socket.answers.is_empty()).await;
+            socket.read_until(TIMEOUT, |socket| !socket.answers.is_empty()).await;
             match socket.answers.pop_front() {
                 Some(answer) if answer["result"]["limits"]["request_bytes"] == 8192 => Ok(socket),
                 other => Err(io::Error::other(format!("{other:?}"))),
@@ -124,7 +124,7 @@ async fn a_server_works_within_its_users_rights_follows_its_certificate_and_drai
             .send(&format!(r#"publish {{"topic":"room.7","value":"{number}","id":"{number}","timeout":"60s"}}"#))
             .await;
     }
-    reader.read_until(PATIENCE, |reader| reader.events.iter().any(|event| event["offset"] == "9")).await;
+    reader.read_until(TIMEOUT, |reader| reader.events.iter().any(|event| event["offset"] == "9")).await;
     reader.events.retain(|event| event["event"] != "trouble");
     reader.expect_messages(0..10).await;
     assert_eq!(summarize(&writer.answer().await), "ok");
@@ -134,7 +134,7 @@ async fn a_server_works_within_its_users_rights_follows_its_certificate_and_drai
     program.until_page("/metrics", "\nkv_sockets_feeds 1\n").await;
 
     program.process.terminate();
-    reader.read_until(PATIENCE, |reader| reader.count("leave") > 0).await;
+    reader.read_until(TIMEOUT, |reader| reader.count("leave") > 0).await;
     assert_eq!(reader.count("leave"), 1);
     drop(reader);
     assert_eq!(program.process.wait_for_exit().await, Some(0));

@@ -20,7 +20,7 @@ use tokio::{task::JoinHandle, time::timeout};
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::tls::support::{Caller, PATIENCE, generate_certificate, text_of};
+use crate::tls::support::{Caller, TIMEOUT, generate_certificate, text_of};
 
 /// A background workload that continuously writes keys and reads them back. Any failed call fails the test.
 struct Load {
@@ -31,7 +31,7 @@ struct Load {
 
 impl Load {
     async fn begin(url: &str) -> Self {
-        let client = Client::builder().url(url).unwrap().deadline(PATIENCE).connect().await.unwrap();
+        let client = Client::builder().url(url).unwrap().deadline(TIMEOUT).connect().await.unwrap();
         let rounds = Arc::new(AtomicU64::new(0));
         let stop = CancellationToken::new();
         let counted = Arc::clone(&rounds);
@@ -77,7 +77,7 @@ async fn single_calls(cluster: &TestCluster, caller: &Caller) {
         for key in 0..12 {
             let mut request =
                 tonic::Request::new(v1::GetRequest { key: format!("key-{key}").into(), ..Default::default() });
-            request.set_timeout(PATIENCE);
+            request.set_timeout(TIMEOUT);
             assert!(client.get(request).await.unwrap().into_inner().entry.is_some());
         }
     }
@@ -113,7 +113,7 @@ async fn a_cluster_goes_from_plain_to_required_node_by_node() {
         }
     }
 
-    let plain = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    let plain = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT);
     assert_eq!(plain.connect().await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
@@ -155,7 +155,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
     reload(&cluster).unwrap();
     kept.topology(v1::TopologyRequest::default()).await.unwrap();
     let old = Tls::new(used.join("ca.pem")).certificate_pem(&old_user[..], &old_user[..]);
-    let refused = Client::builder().url(&cluster.url()).unwrap().tls(old).deadline(PATIENCE).connect().await;
+    let refused = Client::builder().url(&cluster.url()).unwrap().tls(old).deadline(TIMEOUT).connect().await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Denied);
     // Restart the nodes, so that peers and the client have to reconnect with the new files.
     for node in 1..=3 {
@@ -214,7 +214,7 @@ async fn a_node_that_is_removed_loses_its_open_stream() {
     let by_name = |config: &mut Config| {
         config.peer_address = config.peer_address.take().map(|own| own.replace("127.0.0.1", "localhost"))
     };
-    let node = timeout(PATIENCE, cluster.join_with(by_name, |_| {})).await.unwrap().unwrap();
+    let node = timeout(TIMEOUT, cluster.join_with(by_name, |_| {})).await.unwrap().unwrap();
     let caller = Caller::named(cluster.certificates().unwrap(), &[NODE_NAME, "localhost"]);
     let port = cluster.addresses(1).unwrap().peer;
     until(async || caller.call(port, "/kv.v1.Kv/Batch").await.is_none()).await;
@@ -222,7 +222,7 @@ async fn a_node_that_is_removed_loses_its_open_stream() {
     let requests = tokio_stream::once(v1::BatchRequestMessage { message: Some(hello) }).chain(tokio_stream::pending());
     let answers = KvClient::new(caller.channel(port).await).batch(requests).await.unwrap().into_inner();
     cluster.remove(node).await.unwrap();
-    let end = timeout(PATIENCE, answers.filter_map(Result::err).next()).await.unwrap().unwrap();
+    let end = timeout(TIMEOUT, answers.filter_map(Result::err).next()).await.unwrap().unwrap();
     assert_eq!(end.code(), tonic::Code::Unknown, "{end}");
     assert!(end.message().contains("host of any member"), "{end}");
 }

@@ -13,7 +13,7 @@ use kv_server::{
 };
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, SigningKey};
 
-use crate::tls::support::{Caller, PATIENCE, admin, certified, client, generate_certificate, text_of};
+use crate::tls::support::{Caller, TIMEOUT, admin, certified, client, generate_certificate, text_of};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -36,7 +36,7 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
     let admin = admin(&cluster);
 
     until(async || {
-        admin.transfer_leadership(ShardId(1), NodeId(3)).wait(PATIENCE).await.is_ok_and(|progress| progress.is_done())
+        admin.transfer_leadership(ShardId(1), NodeId(3)).wait(TIMEOUT).await.is_ok_and(|progress| progress.is_done())
     })
     .await;
 

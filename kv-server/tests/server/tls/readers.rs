@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use crate::tls::support::{Caller, PATIENCE, admin, certified, client, generate_certificate};
+use crate::tls::support::{Caller, TIMEOUT, admin, certified, client, generate_certificate};
 
 fn prefix(prefix: &'static str) -> Option<v1::KeyRange> {
     Some(v1::KeyRange { prefix: prefix.into(), ..Default::default() })
@@ -41,7 +41,7 @@ async fn watch(
 /// Returns the next watch response, skipping progress responses that carry only a token.
 async fn next(news: &mut Streaming<v1::WatchResponse>) -> Result<v1::WatchResponse, Status> {
     loop {
-        let response = timeout(PATIENCE, news.message()).await.unwrap()?.unwrap();
+        let response = timeout(TIMEOUT, news.message()).await.unwrap()?.unwrap();
         if response.news() != WatchNews::Events || !response.events.is_empty() {
             return Ok(response);
         }
@@ -105,7 +105,7 @@ async fn a_scan_waits_for_its_users_limit_and_ends_with_its_right() {
     assert_eq!(pages.message().await.unwrap().unwrap().entries.len(), 1);
     assert_eq!(kv.scan(scan()).await.unwrap_err().code(), Code::ResourceExhausted);
     admin(&cluster).set_rights("app", Rights::default().read("b/")).await.unwrap();
-    assert_eq!(timeout(PATIENCE, pages.message()).await.unwrap().unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(timeout(TIMEOUT, pages.message()).await.unwrap().unwrap_err().code(), Code::PermissionDenied);
 }
 
 #[tokio::test]

@@ -21,12 +21,12 @@ use tokio_rustls::TlsConnector;
 use tonic::{Status, codegen::http::Request, transport::Channel};
 
 /// Timeout for calls and waits. Only a failing test should reach it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates a client with `token` and the administrator's certificate. The certificate identifies the user only if
 /// `token` is empty.
 pub(crate) fn client(cluster: &TestCluster, token: &str) -> Client {
-    Client::builder().url(&cluster.url()).unwrap().token(token).deadline(PATIENCE).connect_lazy().unwrap()
+    Client::builder().url(&cluster.url()).unwrap().token(token).deadline(TIMEOUT).connect_lazy().unwrap()
 }
 
 pub(crate) fn admin(cluster: &TestCluster) -> Admin {
@@ -100,7 +100,7 @@ impl Caller {
 
     pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
         let mut request = tonic::Request::new(message);
-        request.set_timeout(PATIENCE);
+        request.set_timeout(TIMEOUT);
         if let Some(header) = &self.1 {
             request.metadata_mut().insert("authorization", header.parse().unwrap());
         }

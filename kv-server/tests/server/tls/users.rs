@@ -13,7 +13,7 @@ use kv_server::{
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::tls::support::{Caller, PATIENCE, admin, client};
+use crate::tls::support::{Caller, TIMEOUT, admin, client};
 
 fn writes(prefix: &str) -> Rights {
     Rights::default().write(prefix)
@@ -85,7 +85,7 @@ async fn rights_that_are_taken_away_end_open_streams() {
             [batches.try_collect::<Vec<_>>().await.unwrap_err(), maps.try_collect::<Vec<_>>().await.unwrap_err()]
         };
         assert_eq!(
-            timeout(PATIENCE, ends).await.unwrap().map(|end| end.code()),
+            timeout(TIMEOUT, ends).await.unwrap().map(|end| end.code()),
             [Code::Unknown, Code::PermissionDenied]
         );
     }

@@ -17,7 +17,7 @@ use rustls::{
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::tls::support::{Caller, PATIENCE, certified, generate_certificate};
+use crate::tls::support::{Caller, TIMEOUT, certified, generate_certificate};
 
 /// Returns certificates for `names` that fail verification against the CA in `directory`, each with a fragment of the
 /// expected error message.
@@ -44,7 +44,7 @@ fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {
 }
 
 async fn assert_denied(address: impl ToString, tls: Option<Tls>, cause: &str) {
-    let builder = Client::builder().endpoints([address.to_string()]).connect_deadline(PATIENCE);
+    let builder = Client::builder().endpoints([address.to_string()]).connect_deadline(TIMEOUT);
     let error = tls.into_iter().fold(builder, |builder, tls| builder.tls(tls)).connect().await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Denied, Outcome::NotApplied), "{error}");
     assert!(error.to_string().contains(cause), "{cause}: {error}");

@@ -6,12 +6,12 @@ use crate::{
     fault::{self, Fault, P99_AFTER, P99_BEFORE},
     kind::Kind,
     results::{
-        BASE_MERGES, BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, FILE_READS, KEYS, LONGEST,
-        MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P999, PER_SECOND, READ, Results, SECONDS, SYNCS, Series, WRITTEN,
-        number,
+        BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, FILE_READS, KEYS, LONGEST,
+        MAJOR_COMPACTIONS, MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P999, PER_SECOND, READ, Results, SECONDS, SYNCS,
+        Series, WRITTEN, number,
     },
     workload::{
-        self, HIGH_RATE, LONE_GET, LONE_PUT, LONG_PUT, LOW_RATE, OVERWRITE, SHORT_GET, SHORT_PUT, Workload, YCSB_A,
+        self, HIGH_RATE, LARGE_PUT, LONE_GET, LONE_PUT, LOW_RATE, OVERWRITE, SMALL_GET, SMALL_PUT, Workload, YCSB_A,
         YCSB_C,
     },
 };
@@ -38,7 +38,7 @@ const WINDOWS: [Column; 5] = [
     ("window s", SECONDS),
     ("busy afterwards, s", BUSY_AFTER),
     ("operations", OPERATIONS),
-    ("base merges", BASE_MERGES),
+    ("base merges", MAJOR_COMPACTIONS),
 ];
 
 /// Renders the generated section with the given name as Markdown.
@@ -52,8 +52,8 @@ pub(super) fn render_section(name: &str, results: &Results) -> Result<String, St
 
         "throughput" => table(results, &[OVERWRITE, YCSB_A, YCSB_C], &COMPARED, &SPEED),
         "latency" => table(results, &[LOW_RATE, HIGH_RATE, LONE_PUT, LONE_GET], &COMPARED, &LATENCY),
-        "values" => table(results, &[LONG_PUT, SHORT_PUT, SHORT_GET], &COMPARED, &BRIEF),
-        "leaders" => table(results, &[SHORT_PUT, SHORT_GET], &TUNED, &BRIEF),
+        "values" => table(results, &[LARGE_PUT, SMALL_PUT, SMALL_GET], &COMPARED, &BRIEF),
+        "leaders" => table(results, &[SMALL_PUT, SMALL_GET], &TUNED, &BRIEF),
         "failover" => failover(results),
 
         "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),
@@ -147,7 +147,7 @@ fn losses(results: &Results) -> String {
 
 fn cell(results: &Results, workload: &Workload, kind: Kind, figure: &str) -> String {
     match (figure, results.runs(workload.name, kind, figure).unwrap_or_default()) {
-        (BASE_MERGES, [count]) => number(*count, 0),
+        (MAJOR_COMPACTIONS, [count]) => number(*count, 0),
         (_, runs) => median_with_range(runs),
     }
 }

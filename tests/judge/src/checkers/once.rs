@@ -14,7 +14,7 @@ use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, P
 
 /// A put's index in the history, and the revision at which its value was first observed, with the observing operation.
 struct Put {
-    place: usize,
+    op_index: usize,
     seen: Option<(Revision, usize)>,
 }
 
@@ -30,16 +30,16 @@ impl<'a> Puts<'a> {
     /// observed.
     pub fn of(operations: &'a [Operation]) -> Result<Self, String> {
         let mut puts: HashMap<&Name, Put> = HashMap::with_capacity(operations.len() / 2);
-        for (place, operation) in operations.iter().enumerate() {
+        for (op_index, operation) in operations.iter().enumerate() {
             let Call::Write { value: Some(value), .. } = &operation.call else { continue };
             let seen = match operation.answer() {
-                Some(Answer::Written { revision, .. }) => Some((*revision, place)),
+                Some(Answer::Written { revision, .. }) => Some((*revision, op_index)),
                 _ => None,
             };
-            if let Some(other) = puts.insert(value, Put { place, seen }) {
+            if let Some(other) = puts.insert(value, Put { op_index, seen }) {
                 return Err(format!(
                     "operations {} and {} write the same value {value}, so that a read does not say which it saw: the workload is at fault",
-                    operations[other.place].id, operation.id
+                    operations[other.op_index].id, operation.id
                 ));
             }
         }
@@ -65,7 +65,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
             return Status::violated("it saw a value that nobody wrote".into(), &[operation], operations.len());
         };
 
-        let writer = &operations[put.place];
+        let writer = &operations[put.op_index];
         if writer.call.key() != operation.call.key() {
             let why = "a value was seen at another key than it was written to".into();
             return Status::violated(why, &[writer, operation], operations.len());

@@ -15,7 +15,7 @@ use crate::{
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
     let violated = |broken: RevisionViolation| {
-        let shown: Vec<_> = broken.places.iter().map(|place| &operations[*place]).collect();
+        let shown: Vec<_> = broken.op_indexes.iter().map(|place| &operations[*place]).collect();
         Status::violated(broken.reason, &shown, operations.len())
     };
     let shards = revisions::judge(operations, index).map(violated);

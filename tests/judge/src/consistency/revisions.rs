@@ -21,7 +21,7 @@ pub struct RevisionViolation {
     /// A human-readable description of the contradiction.
     pub reason: String,
     /// The history indexes of a minimal set of operations that demonstrates the contradiction.
-    pub places: Vec<usize>,
+    pub op_indexes: Vec<usize>,
 }
 
 /// Checks the revisions in a history for which the shard of every key is known.
@@ -31,7 +31,7 @@ pub struct RevisionViolation {
 pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(), Violation> {
     let operations = history.operations();
     let Some(broken) = judge(operations, &Index::with_shards(history, shard_of)) else { return Ok(()) };
-    let shown: Vec<_> = broken.places.iter().map(|place| &operations[*place]).collect();
+    let shown: Vec<_> = broken.op_indexes.iter().map(|place| &operations[*place]).collect();
     let told = |operation: &&Operation| operation.completed.as_ref().map_or(operation.invoked, |(at, _)| *at);
     let at = shown.iter().map(told).max().unwrap_or_default();
     let shown: Vec<_> = shown.iter().map(ToString::to_string).collect();
@@ -63,7 +63,7 @@ pub fn check_monotonic_reads(operations: &[Operation], index: &Index) -> Result<
         None => Ok(judged),
         Some((by, place)) => {
             let reason = "the second was called after the first was answered, and saw the key as it was before".into();
-            Err(RevisionViolation { reason, places: vec![by, place] })
+            Err(RevisionViolation { reason, op_indexes: vec![by, place] })
         }
     }
 }
@@ -81,7 +81,7 @@ fn find_regression(operations: &[Operation], index: &Index) -> Option<RevisionVi
     let reason =
         "the second was called after the first was answered, in the same shard, and was given no higher revision"
             .into();
-    Some(RevisionViolation { reason, places: vec![by, place] })
+    Some(RevisionViolation { reason, op_indexes: vec![by, place] })
 }
 
 fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
@@ -93,7 +93,7 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
             (_, Answer::Read { entry: Some(entry), at, .. }) => {
                 if at.is_some_and(|at| entry.revision > at) {
                     let reason = "it tells an entry that is newer than the state in which it found it".into();
-                    return Some(RevisionViolation { reason, places: vec![place] });
+                    return Some(RevisionViolation { reason, op_indexes: vec![place] });
                 }
                 seen(entry.revision, Contents::Value(&entry.value));
             }
@@ -131,7 +131,7 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
 
     let ((_, revision, .., one), (.., other)) = differ?;
     let reason = format!("revision {revision} stands for two different entries of one shard");
-    Some(RevisionViolation { reason, places: vec![one, other] })
+    Some(RevisionViolation { reason, op_indexes: vec![one, other] })
 }
 
 /// An observation of an entry: the key's shard group, the revision, the key, the contents, and the index of the
@@ -153,7 +153,7 @@ struct ReportedRevision {
     event: u64,
     group: usize,
     revision: Revision,
-    place: usize,
+    op_index: usize,
 }
 
 fn reported_in_order(
@@ -161,9 +161,9 @@ fn reported_in_order(
     group: impl Fn(usize) -> Option<usize>,
     of: fn(&Operation) -> Option<Revision>,
 ) -> Vec<ReportedRevision> {
-    let told = |(place, operation): (usize, &Operation)| {
+    let told = |(op_index, operation): (usize, &Operation)| {
         let (at, _) = operation.completed.as_ref()?;
-        Some(ReportedRevision { event: at.event, group: group(place)?, revision: of(operation)?, place })
+        Some(ReportedRevision { event: at.event, group: group(op_index)?, revision: of(operation)?, op_index })
     };
     let mut all: Vec<_> = operations.iter().enumerate().filter_map(told).collect();
     all.sort_unstable_by_key(|told| told.event);
@@ -186,7 +186,7 @@ fn find_first_below_floor(
         while let Some(told) = told.next_if(|told| told.event < operation.invoked.event) {
             let floor = &mut floors[told.group];
             if floor.is_none_or(|(revision, _)| revision < told.revision) {
-                *floor = Some((told.revision, told.place));
+                *floor = Some((told.revision, told.op_index));
             }
         }
         let Some((floor, by)) = group(place).and_then(|group| floors[group]) else { continue };

@@ -3,8 +3,8 @@
 /// A logarithmic scale that maps values to chart coordinates.
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
     from: f64,
     to: f64,
 }
@@ -15,16 +15,16 @@ impl Scale {
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>, from: f64, to: f64) -> Self {
         let values: Vec<_> = values.into_iter().filter(|value| value.is_finite() && *value > 0.0).collect();
-        let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-        let most = values.iter().copied().fold(0.0, f64::max);
-        let (least, most) = if values.is_empty() { (1.0, 10.0) } else { (least / 1.3, most * 1.3) };
-        Self { least, most, from, to }
+        let min = values.iter().copied().fold(f64::INFINITY, f64::min);
+        let max = values.iter().copied().fold(0.0, f64::max);
+        let (min, max) = if values.is_empty() { (1.0, 10.0) } else { (min / 1.3, max * 1.3) };
+        Self { min, max, from, to }
     }
 
     /// Returns the coordinate of a value. Values that are not positive map to the start of the scale.
     #[must_use]
     pub fn at(&self, value: f64) -> f64 {
-        let share = (value.max(self.least) / self.least).ln() / (self.most / self.least).ln();
+        let share = (value.max(self.min) / self.min).ln() / (self.max / self.min).ln();
         self.from + share.min(1.0) * (self.to - self.from)
     }
 
@@ -32,10 +32,10 @@ impl Scale {
     /// than three decades.
     #[must_use]
     pub fn ticks(&self) -> Vec<f64> {
-        let steps: &[f64] = if self.most / self.least > 1_000.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
-        let decades = self.least.log10().floor() as i32..=self.most.log10().ceil() as i32;
+        let steps: &[f64] = if self.max / self.min > 1_000.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
+        let decades = self.min.log10().floor() as i32..=self.max.log10().ceil() as i32;
         let all = decades.flat_map(|decade| steps.iter().map(move |step| step * 10_f64.powi(decade)));
-        all.filter(|tick| (self.least..=self.most).contains(tick)).collect()
+        all.filter(|tick| (self.min..=self.max).contains(tick)).collect()
     }
 }
 

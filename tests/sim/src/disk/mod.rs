@@ -76,7 +76,7 @@ struct Inner {
     fail_segment: bool,
     /// Number of directory entry changes and directory syncs that still succeed before one fails, if such a failure is
     /// scheduled.
-    fail_names_after: Option<u64>,
+    fail_directory_op_after: Option<u64>,
     bytes_max: Option<u64>,
     /// Total size of the files that were unlinked but are still open, in bytes.
     unlinked_bytes: u64,
@@ -108,7 +108,7 @@ impl SimDisk {
             fail_sync: false,
             fail_write: false,
             fail_segment: false,
-            fail_names_after: None,
+            fail_directory_op_after: None,
             bytes_max: None,
             unlinked_bytes: 0,
             steps_left: None,
@@ -193,7 +193,7 @@ impl SimDisk {
 
     /// Lets the next `count` directory entry changes or directory syncs succeed, and makes the following one fail.
     pub fn fail_directory_op_after(&self, count: u64) {
-        self.inner.borrow_mut().fail_names_after = Some(count);
+        self.inner.borrow_mut().fail_directory_op_after = Some(count);
     }
 
     /// Makes the next file read fail.
@@ -315,7 +315,7 @@ impl Inner {
         self.fail_write = false;
         self.fail_read = false;
         self.fail_segment = false;
-        self.fail_names_after = None;
+        self.fail_directory_op_after = None;
         self.steps_left = None;
     }
 
@@ -343,9 +343,9 @@ impl Inner {
 
     /// Counts a directory entry change or directory sync, and returns an error if it is the one scheduled to fail.
     fn count_directory_op(&mut self, path: &str) -> Result<(), DiskError> {
-        match &mut self.fail_names_after {
+        match &mut self.fail_directory_op_after {
             Some(0) => {
-                self.fail_names_after = None;
+                self.fail_directory_op_after = None;
                 Err(io(format!("{path}: the directory can't be written")))
             }
             Some(left) => {

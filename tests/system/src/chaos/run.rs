@@ -31,7 +31,7 @@ use crate::{
         nemesis::{self, Nemesis, Requirement},
         options::Options,
         verdict::{self, Report},
-        waits::PATIENT_DEADLINE,
+        waits::LONG_DEADLINE,
         world::{World, watch},
     },
     harness::Interrupts,
@@ -204,7 +204,7 @@ async fn run_in(
     cluster.wait_healthy().await?;
 
     let endpoints = cluster.endpoints();
-    let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
+    let deadline = if options.patient { LONG_DEADLINE } else { DEADLINE };
     let connect_timeout = if options.secure { SECURE_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
     let access = cluster.access.clone();
     let admin = access.admin().endpoints(&endpoints).connect_timeout(connect_timeout).deadline(deadline);

@@ -23,7 +23,7 @@ use crate::{
         campaign, end,
         nemesis::Nemesis,
         options::Options,
-        waits::{self, LongestWaits, PATIENT_DEADLINE},
+        waits::{self, LONG_DEADLINE, LongestWaits},
         world::World,
     },
     workloads::Workload,
@@ -82,7 +82,7 @@ impl Report {
 
         if options.patient
             && !world.is_interrupted.get()
-            && let Some(why) = waits::find_early_failures(self.run.history.operations(), PATIENT_DEADLINE)
+            && let Some(why) = waits::find_early_failures(self.run.history.operations(), LONG_DEADLINE)
         {
             self.outcome.add(Kind::Violation, why);
         }

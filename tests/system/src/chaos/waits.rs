@@ -11,7 +11,7 @@ use kv_judge::history::{Answer, Operation};
 use crate::workloads::Workload;
 
 /// Deadline for workload calls when `--patient` is given.
-pub(super) const PATIENT_DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const LONG_DEADLINE: Duration = Duration::from_secs(10);
 /// Fraction of its deadline that a failed call must have taken to count as having timed out.
 const DEADLINE_SHARE: f64 = 0.9;
 

@@ -32,7 +32,7 @@ pub(super) const BENCH: Groups = &[
     ("Length of the run", &["duration", "count", "warm_up", "repeat"]),
 ];
 
-pub(super) const CLOSING: &str = "\
+pub(super) const FOOTER: &str = "\
 Exit codes:
   0   success
   1   failure

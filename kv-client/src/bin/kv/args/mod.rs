@@ -44,7 +44,7 @@ use crate::{
 /// The parsed command line of `kv`.
 #[derive(Debug, Parser)]
 #[command(name = "kv", version, about = "Use and administer a kv cluster", max_term_width = COLUMNS_MAX)]
-#[command(command_groups = help::COMMANDS, after_help = help::CLOSING)]
+#[command(command_groups = help::COMMANDS, after_help = help::FOOTER)]
 #[command(examples = &["kv put hello world", "kv get hello", "kv --endpoints host1:7101,host2:7101 status"])]
 pub(crate) struct Args {
     #[command(flatten)]

@@ -18,7 +18,7 @@ use super::{
     s3::{Fault, S3, URL},
     until,
 };
-use crate::cli_data::{PATIENCE, Running, words};
+use crate::cli_data::{Running, TIMEOUT, words};
 
 /// Takes over a running command's stderr, and returns a closure that blocks until a line contains one of the given
 /// strings.
@@ -28,7 +28,7 @@ fn log_of(running: &mut Running) -> impl Fn(&[&str]) + use<> {
     thread::spawn(move || log.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     move |texts| {
         until(|| {
-            let line = lines.recv_timeout(PATIENCE).expect("the command keeps running");
+            let line = lines.recv_timeout(TIMEOUT).expect("the command keeps running");
             texts.iter().any(|text| line.contains(text))
         });
     }

@@ -61,8 +61,8 @@ struct State {
     /// The HTTP request line of every request received so far.
     requests: Vec<String>,
     bucket: Bucket,
-    trouble: Option<(String, usize, Fault)>,
-    is_troubled: bool,
+    fault: Option<(String, usize, Fault)>,
+    has_faulted: bool,
 }
 
 /// Returns the environment variables that point `kv` at an S3 server on a loopback port. With these set, `kv` contacts
@@ -102,13 +102,13 @@ impl S3 {
     /// `after` of them through.
     pub(super) fn inject_fault(&self, request: &str, after: usize, trouble: Fault) {
         let mut state = self.state.lock().unwrap();
-        state.trouble = Some((request.to_owned(), after, trouble));
-        state.is_troubled = false;
+        state.fault = Some((request.to_owned(), after, trouble));
+        state.has_faulted = false;
     }
 
     /// Returns whether any request has triggered the injected fault.
     pub(super) fn has_faulted(&self) -> bool {
-        self.state.lock().unwrap().is_troubled
+        self.state.lock().unwrap().has_faulted
     }
 
     /// Returns the number of received requests whose request line starts with `request`.
@@ -117,7 +117,7 @@ impl S3 {
     }
 
     pub(super) fn heal(&self) {
-        self.state.lock().unwrap().trouble = None;
+        self.state.lock().unwrap().fault = None;
         self.healed.notify_all();
     }
 
@@ -168,7 +168,7 @@ impl S3 {
             }
             Some(Fault::Busy(_)) => error("503 Service Unavailable", "SlowDown"),
             Some(Fault::Hang) => {
-                self.healed.wait_while(state, |state| state.trouble.is_some()).unwrap().apply(&head, body)
+                self.healed.wait_while(state, |state| state.fault.is_some()).unwrap().apply(&head, body)
             }
             Some(Fault::Ignore(_)) => {
                 drop(state);
@@ -192,7 +192,7 @@ fn error(status: &str, code: &str) -> (String, Vec<u8>) {
 
 impl State {
     fn next_fault(&mut self, head: &str) -> Option<Fault> {
-        let (_, after, trouble) = self.trouble.as_mut().filter(|(request, ..)| head.starts_with(request))?;
+        let (_, after, trouble) = self.fault.as_mut().filter(|(request, ..)| head.starts_with(request))?;
         if std::mem::replace(after, after.saturating_sub(1)) > 0 {
             return None;
         }
@@ -204,7 +204,7 @@ impl State {
         {
             *times = times.checked_sub(1)?;
         }
-        self.is_troubled = true;
+        self.has_faulted = true;
         Some(*trouble)
     }
 

@@ -62,7 +62,7 @@ fn a_split_waits_for_acceptance_for_free_space_and_for_all_its_nodes() {
     };
     assert_eq!(shards(|cluster| cluster.planner_input.free_space = [(NodeId(2), 51)].into()), 2);
     assert_eq!(shards(|cluster| cluster.planner_input.free_space = [(NodeId(2), 49)].into()), 1);
-    assert_eq!(shards(|cluster| cluster.silent = [NodeId(2)].into()), 1);
+    assert_eq!(shards(|cluster| cluster.unreachable = [NodeId(2)].into()), 1);
 }
 
 #[test]
@@ -87,11 +87,11 @@ fn a_node_without_free_space_gets_nothing_and_no_shard_shrinks_for_it() {
 fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
     for (nodes, silent, voters) in [(5, 2, 3), (5, 1, 5), (3, 1, 3), (5, 4, 5)] {
         let mut cluster = Cluster::new(nodes, 4, 3);
-        cluster.silent = (1..=silent).map(NodeId).collect();
-        cluster.planner_input.long_unreachable = cluster.silent.clone();
+        cluster.unreachable = (1..=silent).map(NodeId).collect();
+        cluster.planner_input.long_unreachable = cluster.unreachable.clone();
         cluster.settle();
         assert_eq!(cluster.map().shards[0].replicas.len(), voters, "{silent} of {nodes}");
-        cluster.silent.clear();
+        cluster.unreachable.clear();
         cluster.settle();
         assert_eq!(cluster.map().shards[0].replicas.len() as u64, nodes);
     }
@@ -100,7 +100,7 @@ fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
 #[test]
 fn the_successor_of_a_silent_node_takes_nothing_from_the_others() {
     let mut cluster = Cluster::new(3, 12, 3);
-    cluster.silent.insert(NodeId(2));
+    cluster.unreachable.insert(NodeId(2));
     cluster.join(1);
     cluster.settle();
     cluster.set_member_state(2, Standing::Leaving);

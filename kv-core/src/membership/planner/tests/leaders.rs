@@ -101,16 +101,16 @@ fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
     let highest = leader_of_all(&gathered).unwrap();
 
     // The node's shards keep it as their preferred leader, so a restart reorders nothing.
-    gathered.silent.insert(highest);
+    gathered.unreachable.insert(highest);
     assert!(gathered.commands().is_empty(), "{:?}", gathered.commands());
 
     // Shards that prefer other nodes wait for it, instead of gathering on the second-best node in the meantime.
     let mut waiting = with_leader_placement(&record(3, 12, 3));
     waiting.planner_input.gathers_leaders = true;
-    waiting.silent.insert(highest);
+    waiting.unreachable.insert(highest);
     assert!(waiting.commands().is_empty(), "{:?}", waiting.commands());
 
-    waiting.silent.clear();
+    waiting.unreachable.clear();
     waiting.settle();
     assert_eq!(leader_of_all(&waiting), Some(highest));
 }
@@ -168,7 +168,7 @@ fn a_silent_node_of_the_leader_zone_gets_no_leaders() {
     cluster.settle();
 
     cluster.planner_input.leader_zone = Some(zone_hash("a"));
-    cluster.silent.insert(NodeId(1));
+    cluster.unreachable.insert(NodeId(1));
     assert!(cluster.commands().is_empty(), "{:?}", cluster.commands());
 }
 

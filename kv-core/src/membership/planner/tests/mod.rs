@@ -20,7 +20,7 @@ use crate::{
 struct Cluster {
     meta: TestCluster,
     replication: usize,
-    silent: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     moved: usize,
     planner_input: PlannerInput,
 }
@@ -33,7 +33,7 @@ impl Cluster {
     fn bootstrapped(record: &BootstrapRecord) -> Self {
         let meta = TestCluster::new(&record.layout());
         let replication = record.replication as usize;
-        Self { meta, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
+        Self { meta, replication, unreachable: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
     }
 
     fn map(&self) -> ShardMap {
@@ -74,7 +74,7 @@ impl Cluster {
 
     fn commands(&self) -> Vec<ClusterCommand> {
         let map = &self.map();
-        let is_reachable = |node: NodeId| !self.silent.contains(&node);
+        let is_reachable = |node: NodeId| !self.unreachable.contains(&node);
         next_commands(&PlannerContext {
             map,
             replication: self.replication,
@@ -144,7 +144,7 @@ fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
     // The remaining replica must not be on an unreachable or draining node.
     cluster.replication = 1;
     cluster.planner_input.lowers_replicas = true;
-    cluster.silent = [NodeId(1)].into();
+    cluster.unreachable = [NodeId(1)].into();
     cluster.set_member_state(2, Standing::Draining);
     cluster.settle();
     assert_eq!((cluster.replicas(NodeId(1)), cluster.replicas(NodeId(2))), (0, 0));
@@ -154,7 +154,7 @@ fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
 fn shards_with_more_replicas_than_at_bootstrap_are_repaired_and_keep_them() {
     for member_state in [Standing::Dead, Standing::Draining, Standing::Leaving] {
         let mut cluster = Cluster { replication: 1, ..Cluster::new(6, 12, 3) };
-        cluster.silent.extend((member_state == Standing::Dead).then_some(NodeId(2)));
+        cluster.unreachable.extend((member_state == Standing::Dead).then_some(NodeId(2)));
         cluster.set_member_state(2, member_state);
         cluster.settle();
         assert_eq!(cluster.replicas(NodeId(2)), 0, "{member_state:?}");
@@ -253,7 +253,7 @@ fn what_a_person_moves_stays_there() {
 #[test]
 fn a_removed_node_leaves_and_its_replicas_are_made_anew() {
     let mut cluster = Cluster::new(3, 12, 3);
-    cluster.silent.insert(NodeId(2));
+    cluster.unreachable.insert(NodeId(2));
     let new = cluster.join(1);
     cluster.set_member_state(2, Standing::Leaving);
     cluster.settle();
@@ -324,7 +324,7 @@ fn a_new_node_keeps_zones_apart() {
 fn a_dead_node_is_replaced_in_its_zone() {
     let mut cluster = zoned(9, 90, 3, 3);
     let before = shards_with_shared_zone(&cluster);
-    cluster.silent.insert(NodeId(1));
+    cluster.unreachable.insert(NodeId(1));
     cluster.set_member_state(1, Standing::Dead);
     cluster.settle();
     assert_eq!(shards_with_shared_zone(&cluster), before, "before {before}");
@@ -333,7 +333,7 @@ fn a_dead_node_is_replaced_in_its_zone() {
 #[test]
 fn the_silent_go_first() {
     let mut cluster = Cluster::new(5, 3, 5);
-    cluster.silent.insert(NodeId(2));
+    cluster.unreachable.insert(NodeId(2));
     cluster.set_member_state(5, Standing::Leaving);
     cluster.settle();
     let map = cluster.map();
@@ -441,7 +441,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: vec![nodes[0], nodes[1], free] });
 
     // Both the old and the new replicas exist when one of the nodes that the plan keeps is lost.
-    cluster.silent.insert(nodes[1]);
+    cluster.unreachable.insert(nodes[1]);
     cluster.set_member_state(nodes[1].0, Standing::Leaving);
 
     let map = cluster.map();

@@ -90,19 +90,19 @@ fn an_older_bootstrap_layout_is_repaired_at_level_3_once_accepted_and_only_where
 fn the_meta_shard_neither_grows_nor_shrinks_into_a_zone_for_a_silent_node() {
     let mut cluster = Cluster::bootstrapped(&zoned("aaabc", 4, 3));
     let new = cluster.join_in("b", 1);
-    cluster.silent.insert(new);
+    cluster.unreachable.insert(new);
     cluster.settle();
     assert_eq!(cluster.map().shards[0].replicas.len(), 3);
-    cluster.silent.clear();
+    cluster.unreachable.clear();
     cluster.settle();
     check_spread(&cluster);
     assert_eq!(cluster.map().shards[0].replicas.len(), 5);
 
     let mut cluster = Cluster::bootstrapped(&BootstrapRecord { placement: Placement::ByLoad, ..zoned("aaabc", 4, 3) });
-    cluster.silent.insert(NodeId(5));
+    cluster.unreachable.insert(NodeId(5));
     cluster.settle();
     assert_eq!(cluster.map().shards[0].replicas.len(), 5);
-    cluster.silent.clear();
+    cluster.unreachable.clear();
     cluster.settle();
     check_spread(&cluster);
 }
@@ -156,7 +156,7 @@ proptest! {
 
             let map = cluster.map();
             let is_dead = |node: &NodeId| map.members.standing(*node) == Standing::Dead;
-            cluster.silent = map.nodes.iter().map(|node| node.node).filter(is_dead).collect();
+            cluster.unreachable = map.nodes.iter().map(|node| node.node).filter(is_dead).collect();
             cluster.settle();
             check_spread(&cluster);
         }

@@ -52,7 +52,7 @@ impl<'a> PinRequest<'a> {
 pub(super) struct MemoryShortage {
     at: Time,
     /// Whether the shortage persisted despite the checkpoints that were triggered shortly before.
-    has_lasted: bool,
+    is_persistent: bool,
 }
 
 impl Pins {
@@ -86,7 +86,7 @@ impl Pins {
 
             // Try checkpoints first, since they don't cost anyone a snapshot. Evicting pins also wouldn't help if they
             // are small.
-            let may_checkpoints_help = !has_memory && !self.start_checkpoints(demand, scope).has_lasted;
+            let may_checkpoints_help = !has_memory && !self.start_checkpoints(demand, scope).is_persistent;
             if may_checkpoints_help || (!has_memory && self.final_bytes(&[], scope) <= shares.small) {
                 return Err(CutRefusal::NoCapacity);
             }
@@ -135,7 +135,7 @@ impl Pins {
         if let Some(shortage) = last_within(CHECKPOINT_MICROS) {
             return shortage;
         }
-        let has_lasted = last_within(3 * CHECKPOINT_MICROS).is_some();
+        let is_persistent = last_within(3 * CHECKPOINT_MICROS).is_some();
 
         let bytes_max = PinBudget::of(scope).per_cut / demand.shards.len().max(1);
         let large = demand.states(scope.replicas).filter(|(_, state)| state.bytes_needed_for(demand.keys) > bytes_max);
@@ -143,7 +143,7 @@ impl Pins {
             point!(CheckpointForAPin);
             scope.replicas.work_on(shard, &mut scope.cx, |replica, _| replica.request_checkpoint());
         }
-        *self.shortage.insert(MemoryShortage { at: now, has_lasted })
+        *self.shortage.insert(MemoryShortage { at: now, is_persistent })
     }
 
     /// Evicts the newest cut of the user with the most cuts, if `users` have at least two fewer. Returns whether a cut

@@ -28,7 +28,7 @@ pub(super) struct EvictedChanges {
 struct Span {
     first: Head,
     last: Head,
-    place: Revision,
+    revision: Revision,
 }
 
 impl EvictedChanges {
@@ -37,13 +37,13 @@ impl EvictedChanges {
         Self { unknown_up_to, spans: Vec::new() }
     }
 
-    /// Records an evicted change to `key` at revision `place`. Calls must be in ascending revision order.
-    pub(super) fn record(&mut self, key: &[u8], place: Revision) {
+    /// Records an evicted change to `key` at revision `revision`. Calls must be in ascending revision order.
+    pub(super) fn record(&mut self, key: &[u8], revision: Revision) {
         let head = head(key);
         let at = self.spans.partition_point(|span| span.last < head);
         match self.spans.get_mut(at).filter(|span| span.first <= head) {
-            Some(span) => span.place = place,
-            None => self.spans.insert(at, Span { first: head, last: head, place }),
+            Some(span) => span.revision = revision,
+            None => self.spans.insert(at, Span { first: head, last: head, revision }),
         }
         if self.spans.len() >= SPANS_MAX {
             self.merge_closest();
@@ -62,7 +62,7 @@ impl EvictedChanges {
         };
         let from = head(&range.from);
         after < self.unknown_up_to
-            || self.spans.iter().any(|span| span.place > after && span.last >= from && !is_behind(&span.first))
+            || self.spans.iter().any(|span| span.revision > after && span.last >= from && !is_behind(&span.first))
     }
 
     /// Merges the closest half of the neighbouring spans. Two spans are closer the longer the common prefix of their
@@ -79,7 +79,7 @@ impl EvictedChanges {
             let next = self.spans.remove(at + 1);
             let span = &mut self.spans[at];
             span.last = next.last;
-            span.place = span.place.max(next.place);
+            span.revision = span.revision.max(next.revision);
         }
     }
 }

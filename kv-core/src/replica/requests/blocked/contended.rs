@@ -19,7 +19,7 @@ const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
 /// off for up to 250 ms, and its next attempt may conflict in a different shard.
 const CONFLICT_WINDOW_MICROS: u64 = 500_000;
 /// How long a contended key stays reserved for writers, in microseconds. A transaction that writes to two shards spends
-/// nearly half of this time backing off until it has both keys. Must not exceed the coordinator's `CLOSED_MICROS_MAX`,
+/// nearly half of this time backing off until it has both keys. Must not exceed the coordinator's `RESERVED_MICROS_MAX`,
 /// or readers would retry too early.
 const RESERVED_MICROS: u64 = 1_000_000;
 /// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.

@@ -149,7 +149,7 @@ impl Proposals {
         cx.pressure.record_proposed(bytes);
 
         let term = consensus.term();
-        let mut share = EntryTotals { stamps: Vec::with_capacity(group.len()), ..EntryTotals::default() };
+        let mut totals = EntryTotals { stamps: Vec::with_capacity(group.len()), ..EntryTotals::default() };
         let mut kept = Vec::with_capacity(group.len());
 
         // Add each command to the totals before checking the next one, because it may prevent a later command from
@@ -164,7 +164,7 @@ impl Proposals {
                     machine.state().map_or(token, |state| toggle_restore_tag(state.header(), *cx.cluster, token));
                 cx.reply(waiting.request, Ok(Answer::Accepted { token }));
             }
-            self.add(index, &command, early.then_some(cx.now), &mut share);
+            self.add(index, &command, early.then_some(cx.now), &mut totals);
             kept.push(waiting);
         }
 
@@ -178,7 +178,7 @@ impl Proposals {
         );
 
         self.count += kept.len();
-        self.proposed.insert(index, ProposedEntry { term, waiting: kept, share });
+        self.proposed.insert(index, ProposedEntry { term, waiting: kept, totals });
     }
 
     /// Returns whether an async write can be acknowledged before its entry commits, which requires that the write is
@@ -195,7 +195,7 @@ impl Proposals {
 
         // The totals must cover every entry that the state has not applied. They don't include entries from earlier
         // terms, or entries that were already applied once before the state was reloaded.
-        let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.taken;
+        let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.last_removed;
         point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
         // A split or a `Prepare` earlier in the log may move the key to another shard, or lock it, before this write is
         // applied.

@@ -76,7 +76,7 @@ pub(super) struct ProposedEntry {
     pub(super) term: Term,
     pub(super) waiting: Vec<CommandWaiter>,
     /// This entry's contribution to the running totals in `Proposals`.
-    share: EntryTotals,
+    totals: EntryTotals,
 }
 
 #[derive(Debug, Default)]
@@ -124,7 +124,7 @@ pub(super) struct Proposals {
     acknowledged: LogIndex,
     /// The highest log index whose entry was removed from the running totals. A reloaded state may be behind this
     /// index.
-    taken: LogIndex,
+    last_removed: LogIndex,
     early_commands: usize,
     early_bytes: usize,
     session_bytes: usize,
@@ -303,8 +303,8 @@ impl Proposals {
     /// Removes and returns the proposed entry at `index`, and subtracts it from the running totals.
     pub(super) fn take(&mut self, index: LogIndex) -> Option<ProposedEntry> {
         let proposed = self.proposed.remove(&index)?;
-        let share = &proposed.share;
-        self.taken = self.taken.max(index);
+        let share = &proposed.totals;
+        self.last_removed = self.last_removed.max(index);
         self.count -= proposed.waiting.len();
         while self.early.front().is_some_and(|(early, _)| *early <= index) {
             self.early.pop_front();

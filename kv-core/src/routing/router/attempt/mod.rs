@@ -127,7 +127,7 @@ pub struct Attempt {
     destination: Destination,
     deadline: Time,
     /// Whether an earlier attempt of the write may have taken effect.
-    unknown: bool,
+    may_have_applied: bool,
     sent: Option<SentRequest>,
     /// The nodes to skip for the rest of this round of attempts. Each attempt adds at most one entry.
     tried: Vec<NodeId>,
@@ -166,7 +166,7 @@ impl Attempt {
             kind,
             destination,
             deadline,
-            unknown: false,
+            may_have_applied: false,
             sent: None,
             tried: Vec::new(),
             sends_in_round: 0,
@@ -240,7 +240,7 @@ impl Attempt {
     pub fn session_dropped(&mut self) -> Decision {
         self.sent = None;
         self.tried.clear();
-        if self.unknown {
+        if self.may_have_applied {
             let message = "the cluster was restored from a copy while the write was in flight";
             return Decision::GiveUp(Error::unknown(ErrorKind::SessionExpired, message));
         }
@@ -250,14 +250,14 @@ impl Attempt {
     /// Returns whether an earlier attempt of this write may have taken effect. The current attempt is not considered.
     #[must_use]
     pub fn is_uncertain(&self) -> bool {
-        self.unknown
+        self.may_have_applied
     }
 
     /// Returns whether the write must now be sent as sync, even if the caller requested async, because an earlier
     /// attempt may have taken effect.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
-        self.unknown
+        self.may_have_applied
     }
 
     fn refused(&mut self, router: &mut Router, sent: SentRequest, error: &Error, now: Time) -> Reaction {
@@ -310,7 +310,7 @@ impl Attempt {
                 Reaction::Wait { micros_min: micros(error) }
             }
             // A new session can't deduplicate earlier attempts, so it could apply an uncertain write twice.
-            Remedy::NewSession if self.kind == OperationKind::SessionWrite && !self.unknown => {
+            Remedy::NewSession if self.kind == OperationKind::SessionWrite && !self.may_have_applied => {
                 point!(SessionRenewed);
                 Reaction::Renew
             }
@@ -369,7 +369,7 @@ impl Attempt {
             self.tried.push(node);
         }
 
-        point!(UncertainWriteResent if self.unknown && self.may_resend());
+        point!(UncertainWriteResent if self.may_have_applied && self.may_resend());
         if !self.may_resend() {
             point!(UncertainWriteGivenUp);
             return Reaction::GiveUp(self.with_operations_outcome(problem));
@@ -501,15 +501,15 @@ impl Attempt {
 
     fn record_outcome(&mut self, outcome: Outcome) {
         let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
-        self.unknown |= is_write && outcome == Outcome::Unknown;
+        self.may_have_applied |= is_write && outcome == Outcome::Unknown;
     }
 
     fn may_resend(&self) -> bool {
-        !(self.unknown && self.kind == OperationKind::Write)
+        !(self.may_have_applied && self.kind == OperationKind::Write)
     }
 
     fn with_operations_outcome(&self, error: Error) -> Error {
-        error.with_outcome(if self.unknown { Outcome::Unknown } else { Outcome::NotApplied })
+        error.with_outcome(if self.may_have_applied { Outcome::Unknown } else { Outcome::NotApplied })
     }
 
     fn deadline_error(&self) -> Error {

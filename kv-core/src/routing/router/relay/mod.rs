@@ -48,13 +48,13 @@ pub struct Relay {
     deadline: Time,
     kind: OperationKind,
     is_local_only: bool,
-    asked_own: bool,
-    asked_at: Time,
+    has_tried_own: bool,
+    sent_at: Time,
     first_failure: Option<Time>,
     tries: u32,
     unanswered: u32,
     /// Whether an earlier attempt of the write may have taken effect.
-    unknown: bool,
+    may_have_applied: bool,
     hint: Option<NodeId>,
     /// The last node that did not respond in time, and the time until which it is skipped.
     unresponsive: Option<(NodeId, Time)>,
@@ -70,12 +70,12 @@ impl Relay {
             deadline,
             kind,
             is_local_only,
-            asked_own: false,
-            asked_at: Time(0),
+            has_tried_own: false,
+            sent_at: Time(0),
             first_failure: None,
             tries: 0,
             unanswered: 0,
-            unknown: false,
+            may_have_applied: false,
             hint: None,
             unresponsive: None,
         }
@@ -93,7 +93,7 @@ impl Relay {
     /// The known or hinted leader is preferred. Next comes the local node, once, if it has a replica. After that, the
     /// shard's replicas are tried in round-robin order.
     pub fn next(&mut self, row: &ShardRow, now: Time) -> (NodeId, u64) {
-        self.asked_at = now;
+        self.sent_at = now;
         let left = self.deadline.micros_since(now);
         let answer_micros_max = match self.kind {
             OperationKind::Write => left,
@@ -116,7 +116,7 @@ impl Relay {
         if let Some(hint) = self.hint {
             return hint;
         }
-        if !self.asked_own && row.replica_on(self.own).is_some() {
+        if !self.has_tried_own && row.replica_on(self.own).is_some() {
             return self.own;
         }
         let nodes = row.replicas.iter().map(|place| place.node).cycle();
@@ -128,11 +128,11 @@ impl Relay {
     /// reason why there was none.
     pub fn failed(&mut self, node: NodeId, error: &Error, now: Time) -> Retry {
         let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
-        self.unknown |= is_write && error.outcome() == Outcome::Unknown;
+        self.may_have_applied |= is_write && error.outcome() == Outcome::Unknown;
 
         // A node that was slow to fail counts as unresponsive whatever its error, so that the next attempts try the
         // other nodes first.
-        let waited = now.micros_since(self.asked_at);
+        let waited = now.micros_since(self.sent_at);
         let is_unresponsive =
             node != self.own && (error.kind() == ErrorKind::Timeout || waited >= RESPONSE_TIMEOUT_MICROS_MIN);
         if is_unresponsive {
@@ -149,7 +149,7 @@ impl Relay {
         // overload.
         let is_stuck = is_unresponsive && error.kind() == ErrorKind::Overloaded;
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);
-        let is_harmless = !(self.unknown && self.kind == OperationKind::Write);
+        let is_harmless = !(self.may_have_applied && self.kind == OperationKind::Write);
         let is_in_time = now.plus_micros(pause) < self.deadline;
         if self.is_local_only || !elsewhere || !is_harmless || !is_in_time {
             return Retry::No;
@@ -158,7 +158,7 @@ impl Relay {
         // Only follow the first few hints immediately. Otherwise two nodes that name each other would cause a busy
         // loop.
         self.tries = self.tries.saturating_add(1);
-        self.asked_own |= node == self.own;
+        self.has_tried_own |= node == self.own;
         self.hint = error.leader().filter(|leader| *leader != node && !self.is_skipped(*leader, now));
         if self.hint.is_some() && self.tries <= IMMEDIATE_REDIRECTS_MAX {
             Retry::Immediately
@@ -171,7 +171,7 @@ impl Relay {
     /// attempt may have taken effect. An async write's token would not cover earlier attempts.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
-        self.unknown
+        self.may_have_applied
     }
 
     /// Converts the last attempt's error into the error for the whole call, with an outcome that covers all attempts.
@@ -181,7 +181,7 @@ impl Relay {
     pub fn give_up(&self, error: Error) -> Error {
         match error.kind() {
             ErrorKind::Conflict => error,
-            _ => error.with_outcome(if self.unknown { Outcome::Unknown } else { Outcome::NotApplied }),
+            _ => error.with_outcome(if self.may_have_applied { Outcome::Unknown } else { Outcome::NotApplied }),
         }
     }
 

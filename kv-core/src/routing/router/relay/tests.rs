@@ -36,7 +36,7 @@ fn timeout_error() -> Error {
     Error::unknown(ErrorKind::Timeout, "it did not answer in time")
 }
 
-const PAUSE: Retry = Retry::AfterBackoff(BACKOFF_MICROS_MIN);
+const BACKOFF: Retry = Retry::AfterBackoff(BACKOFF_MICROS_MIN);
 
 #[test]
 fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
@@ -44,7 +44,7 @@ fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
     assert_eq!(next_node(&mut relay, 1), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Retry::Immediately);
     assert_eq!(next_node(&mut relay, 1), 4);
-    assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
+    assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), BACKOFF);
     let mut asked = Vec::new();
     for _ in 0..3 {
         let node = next_node(&mut relay, 1);
@@ -60,7 +60,7 @@ fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
 fn the_known_leader_is_asked_first_then_the_own_replica() {
     let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
     assert_eq!(next_node(&mut relay, 1), 4);
-    assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
+    assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), BACKOFF);
     assert_eq!(next_node(&mut relay, 1), 3, "the own replica knows best which node leads now");
     assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Retry::Immediately);
     assert_eq!(next_node(&mut relay, 1), 2);
@@ -72,8 +72,8 @@ fn nodes_that_name_each_other_are_not_asked_in_a_tight_circle() {
     let further: Vec<_> =
         (0..5).map(|turn| relay.failed(NodeId(2 + turn % 2), &led_by(3 - turn % 2), Time(1))).collect();
     assert_eq!(further[..2], [Retry::Immediately; 2]);
-    assert_eq!(further[2..], [PAUSE; 3]);
-    assert_eq!(relay.failed(NodeId(3), &led_by(3), Time(1)), PAUSE, "a node that names itself is no hint");
+    assert_eq!(further[2..], [BACKOFF; 3]);
+    assert_eq!(relay.failed(NodeId(3), &led_by(3), Time(1)), BACKOFF, "a node that names itself is no hint");
 }
 
 #[test]
@@ -83,9 +83,9 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
         for operation in KINDS {
             let mut asked = relay(2, operation);
             let mut asked_again = relay(2, operation);
-            let expected = if operation == OperationKind::Write { Retry::No } else { PAUSE };
+            let expected = if operation == OperationKind::Write { Retry::No } else { BACKOFF };
             assert_eq!(asked.failed(NodeId(2), &unknown, Time(1)), expected, "{kind:?} {operation:?}");
-            assert_eq!(asked_again.failed(NodeId(2), &refused(kind), Time(1)), PAUSE, "{kind:?} {operation:?}");
+            assert_eq!(asked_again.failed(NodeId(2), &refused(kind), Time(1)), BACKOFF, "{kind:?} {operation:?}");
         }
     }
 }
@@ -118,7 +118,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
         assert!(relay.aborts_on_silence());
 
         let mut now = SILENCE_TIMEOUT_MICROS;
-        assert_eq!(relay.failed(NodeId(4), &timeout_error(), Time(now)), PAUSE);
+        assert_eq!(relay.failed(NodeId(4), &timeout_error(), Time(now)), BACKOFF);
         assert!(!relay.aborts_on_silence());
         assert_eq!(
             relay.next(&row(), Time(now)),
@@ -212,5 +212,5 @@ fn the_wait_for_a_frozen_leader_does_not_lengthen_the_next_pause() {
     assert_eq!(next_node(&mut relay, 0), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(0)), Retry::Immediately);
     assert_eq!(next_node(&mut relay, 0), 4);
-    assert_eq!(relay.failed(NodeId(4), &timeout_error(), Time(SILENCE_TIMEOUT_MICROS)), PAUSE);
+    assert_eq!(relay.failed(NodeId(4), &timeout_error(), Time(SILENCE_TIMEOUT_MICROS)), BACKOFF);
 }

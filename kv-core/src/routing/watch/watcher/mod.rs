@@ -143,12 +143,12 @@ impl Watcher {
             Start::After(token) => token.check(cluster, &range).map(|()| token)?,
             Start::Now | Start::Initial => {
                 let is_listing = start == Start::Initial;
-                let places = initial_positions(&range, is_listing, map);
-                WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, places }
+                let positions = initial_positions(&range, is_listing, map);
+                WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, positions }
             }
         };
 
-        let retries = vec![RetryState::default(); token.places.len()];
+        let retries = vec![RetryState::default(); token.positions.len()];
         Ok(Self {
             range,
             keys_only,
@@ -165,10 +165,10 @@ impl Watcher {
     /// `near` is preferred, followed by one in that node's zone.
     #[must_use]
     pub fn next_calls(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
-        debug_assert_eq!(self.retries.len(), self.token.places.len(), "each place has its tries");
+        debug_assert_eq!(self.retries.len(), self.token.positions.len(), "each place has its tries");
         let mut asks = Vec::new();
         let mut listing = self.arcs_being_listed();
-        for (place, retries) in self.token.places.iter().zip(&mut self.retries) {
+        for (place, retries) in self.token.positions.iter().zip(&mut self.retries) {
             // An arc that has its starting position waits until all arcs have one, because the caller must receive
             // `Started` before any event.
             if retries.in_flight.is_some() || (!self.is_started && place.after.is_some()) {
@@ -212,7 +212,7 @@ impl Watcher {
     }
 
     fn arcs_being_listed(&self) -> usize {
-        let places = self.token.places.iter().zip(&self.retries).filter(|(place, _)| place.unlisted.is_some());
+        let places = self.token.positions.iter().zip(&self.retries).filter(|(place, _)| place.unlisted.is_some());
         places.filter(|(place, retries)| !place.awaits_listing() || retries.in_flight.is_some()).count()
     }
 
@@ -233,11 +233,12 @@ impl Watcher {
     #[must_use]
     pub fn started(&mut self) -> Vec<(News, WatchToken)> {
         let mut news = Vec::new();
-        if !self.is_started && self.token.places.iter().all(|place| place.after.is_some()) {
+        if !self.is_started && self.token.positions.iter().all(|place| place.after.is_some()) {
             self.is_started = true;
             news.push((News::Started, self.token.clone()));
         }
-        if self.is_started && self.token.is_listing && self.token.places.iter().all(|place| place.unlisted.is_none()) {
+        if self.is_started && self.token.is_listing && self.token.positions.iter().all(|place| place.unlisted.is_none())
+        {
             self.token.is_listing = false;
             news.push((News::Synced, self.token.clone()));
         }
@@ -261,11 +262,11 @@ impl Watcher {
         let asked = places.find_map(|(at, retries)| Some((at, retries.in_flight.take_if(|asked| asked.0 == id)?)));
         let Some((at, (_, node, shard))) = asked else { return Ok(Vec::new()) };
 
-        let first = self.token.places[at].arc.first;
+        let first = self.token.positions[at].arc.first;
         let retries = &mut self.retries[at];
         match result {
             Ok(Some(changes)) => {
-                let after = self.token.places[at].after;
+                let after = self.token.positions[at].after;
                 // A replica responds early without changes when the watch's position is about to fall out of its
                 // history.
                 let is_early = retries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
@@ -309,7 +310,7 @@ impl Watcher {
         // The shard may no longer have a record of splitting off the arc. The arc's current owner may still have the
         // history.
         if let Some(owner) = map.row_at(first).filter(|row| row.shard != shard) {
-            self.token.places[at].shard = owner.shard;
+            self.token.positions[at].shard = owner.shard;
             self.retries[at] = RetryState::default();
             return Ok(Vec::new());
         }
@@ -318,7 +319,7 @@ impl Watcher {
 
     fn handle_changes(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
         let Changes { arc, shard, revision, generation, changes, listed, unlisted } = changes;
-        let place = self.token.places[at].clone();
+        let place = self.token.positions[at].clone();
         if !place.arc.begins_with(arc) || Some(revision) < place.after {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not match the watch"));
         }
@@ -330,25 +331,25 @@ impl Watcher {
         // arc or generation therefore needs a separate notification.
         if let Some(rest) = place.arc.behind(arc) {
             point!(WatchMetASplit);
-            self.token.places[at].arc = arc;
+            self.token.positions[at].arc = arc;
             // The child shard continues from the revision of the split, so the old position is valid there too.
-            self.token.places.insert(at + 1, ArcPosition { arc: rest, ..place.clone() });
+            self.token.positions.insert(at + 1, ArcPosition { arc: rest, ..place.clone() });
             self.retries.insert(at + 1, RetryState::default());
             debug_assert!(
-                self.token.places.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
+                self.token.positions.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
                 "the places of a token are adjacent"
             );
             tell(Vec::new(), &self.token);
         }
 
-        if std::mem::replace(&mut self.token.places[at].generation, generation) != generation {
+        if std::mem::replace(&mut self.token.positions[at].generation, generation) != generation {
             tell(Vec::new(), &self.token);
         }
 
         // Deliver the changes with the old `unlisted`, because a caller that resumes from their token has not seen the
         // listed entries yet.
-        self.token.places[at].shard = shard;
-        self.token.places[at].after = Some(revision);
+        self.token.positions[at].shard = shard;
+        self.token.positions[at].after = Some(revision);
         let has_moved = shard != place.shard;
         if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
             tell(changes, &self.token);
@@ -357,7 +358,7 @@ impl Watcher {
         }
 
         let has_listed = !listed.is_empty() || unlisted != place.unlisted;
-        self.token.places[at].unlisted = unlisted;
+        self.token.positions[at].unlisted = unlisted;
         if has_listed {
             tell(listed, &self.token);
         }
@@ -375,8 +376,8 @@ impl Watcher {
         point!(WatchLostHistory);
         // The caller has missed changes, so list all entries again.
         self.token.is_listing = true;
-        self.token.places = initial_positions(&self.range, self.token.is_listing, map);
-        self.retries = vec![RetryState::default(); self.token.places.len()];
+        self.token.positions = initial_positions(&self.range, self.token.is_listing, map);
+        self.retries = vec![RetryState::default(); self.token.positions.len()];
         vec![(News::HistoryLost, self.token.clone())]
     }
 }

@@ -66,7 +66,7 @@ impl IndexBuilder {
             seed: plan.seed,
             filter,
             keys: Vec::new(),
-            places: Vec::new(),
+            handles: Vec::new(),
             decompressed: Vec::new(),
             checksum: 0,
         };
@@ -115,7 +115,7 @@ impl IndexBuilder {
 
         // The zero entries for uncompressed sections are added lazily, when a compressed section follows or in
         // `finish`.
-        self.index.decompressed.resize(self.index.places.len(), 0);
+        self.index.decompressed.resize(self.index.handles.len(), 0);
 
         // A compressed block can't be read partially. If the budget is tight, append it to the previous section,
         // provided that section is also compressed.
@@ -133,12 +133,12 @@ impl IndexBuilder {
     /// Appends a compressed block that ends at file offset `end` to the last section.
     fn extend_last_section(&mut self, end: u64, records: &[u8], last_key: &[u8]) -> Result<(), CodecError> {
         point!(CompressedBlocksShareASection);
-        let number = self.index.places.len() - 1;
+        let number = self.index.handles.len() - 1;
         let place = self.index.handle(number);
         let mut crc = Hasher::new_with_initial(place.crc);
         crc.update(records);
 
-        self.index.places[number] =
+        self.index.handles[number] =
             PackedSectionHandle::new(place.offset..end, false, crc.finalize(), self.index.keys.len())?;
         self.index.decompressed[number] += records.len() as u32;
         last_key.clone_into(&mut self.last_key);
@@ -176,17 +176,17 @@ impl IndexBuilder {
         last.clone_into(&mut self.last_key);
 
         let place = PackedSectionHandle::new(extent, first == last, crc32fast::hash(records), self.index.keys.len())?;
-        self.index.places.push(place);
+        self.index.handles.push(place);
         Ok(())
     }
 
     pub(crate) fn finish(mut self) -> FileIndex {
         if !self.index.decompressed.is_empty() {
-            self.index.decompressed.resize(self.index.places.len(), 0);
+            self.index.decompressed.resize(self.index.handles.len(), 0);
         }
         self.index.decompressed.shrink_to_fit();
         self.index.keys.shrink_to_fit();
-        self.index.places.shrink_to_fit();
+        self.index.handles.shrink_to_fit();
         self.index.checksum = self.index.compute_checksum();
         self.index
     }

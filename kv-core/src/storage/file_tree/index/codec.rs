@@ -39,8 +39,8 @@ impl FileIndex {
         put_varint(out, self.filter_bytes() / 8);
         self.filter.iter().flat_map(BloomFilter::iter).for_each(|word| put_u64(out, word));
         put_bytes(out, &self.keys);
-        put_varint(out, self.places.len() as u64);
-        for place in &self.places {
+        put_varint(out, self.handles.len() as u64);
+        for place in &self.handles {
             put_u64(out, place.extent);
             put_u32(out, place.crc);
             put_u32(out, place.key_end);
@@ -66,17 +66,17 @@ impl FileIndex {
             (hashes > 0 && !words.is_empty()).then(|| BloomFilter::from_vec(words).seed(&0).hashes(hashes.into()));
 
         let keys = reader.bytes()?.to_vec();
-        let places = list(reader, |reader| {
+        let handles = list(reader, |reader| {
             Ok(PackedSectionHandle { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
         })?;
 
         // Validate the offsets here, because lookups slice the bounds with them without checking again.
-        let keys_end = places.last().map_or(0, |last| last.key_end as usize);
-        if based_on >= Some(state) || keys_end != keys.len() || !places.is_sorted_by_key(|place| place.key_end) {
+        let keys_end = handles.last().map_or(0, |last| last.key_end as usize);
+        if based_on >= Some(state) || keys_end != keys.len() || !handles.is_sorted_by_key(|place| place.key_end) {
             return Err(CodecError("states and bounds that follow each other"));
         }
 
-        let count = if has_compressed_sections { places.len() } else { 0 };
+        let count = if has_compressed_sections { handles.len() } else { 0 };
         let mut decompressed = Vec::with_capacity(count);
         for _ in 0..count {
             decompressed.push(reader.u32()?);
@@ -86,7 +86,7 @@ impl FileIndex {
             return Err(CodecError("compressed sections of at most 8 MiB"));
         }
 
-        let index = Self { based_on, state, file_bytes, seed, filter, keys, places, decompressed, checksum: 0 };
+        let index = Self { based_on, state, file_bytes, seed, filter, keys, handles, decompressed, checksum: 0 };
         Ok(Self { checksum: index.compute_checksum(), ..index })
     }
 }

@@ -51,7 +51,7 @@ pub struct FileIndex {
     filter: Option<BloomFilter>,
     /// The lower-bound keys of all sections, concatenated.
     keys: Vec<u8>,
-    places: Vec<PackedSectionHandle>,
+    handles: Vec<PackedSectionHandle>,
     /// The decompressed size of each section in bytes, or 0 for an uncompressed section. Empty if no section is
     /// compressed.
     decompressed: Vec<u32>,
@@ -138,17 +138,17 @@ impl FileIndex {
 
     fn compute_checksum(&self) -> u64 {
         let words = self.filter.iter().flat_map(BloomFilter::iter);
-        let words = words.chain(self.places.iter().flat_map(|place| [place.extent, place.key_end.into()]));
+        let words = words.chain(self.handles.iter().flat_map(|place| [place.extent, place.key_end.into()]));
         let words = words.chain(self.decompressed.iter().copied().map(u64::from));
         words.fold(xxh3_64_with_seed(&self.keys, self.seed), |sum, word| sum.rotate_left(1).wrapping_add(word))
     }
 
     fn sections_bytes(&self) -> u64 {
-        (self.keys.len() + size_of_val(&self.places[..]) + size_of_val(&self.decompressed[..])) as u64
+        (self.keys.len() + size_of_val(&self.handles[..]) + size_of_val(&self.decompressed[..])) as u64
     }
 
     pub(super) fn handle(&self, number: usize) -> SectionHandle {
-        let PackedSectionHandle { extent, crc, .. } = self.places[number];
+        let PackedSectionHandle { extent, crc, .. } = self.handles[number];
         let offset = extent & ((1 << OFFSET_BITS) - 1);
         let rest = (extent >> OFFSET_BITS) as u32;
         SectionHandle { offset, bytes: (rest >> 1) + 1, crc, number, is_single: rest & 1 == 1 }
@@ -166,13 +166,13 @@ impl FileIndex {
     }
 
     fn bound(&self, number: usize) -> &[u8] {
-        let begin = number.checked_sub(1).map_or(0, |before| self.places[before].key_end);
-        &self.keys[begin as usize..self.places[number].key_end as usize]
+        let begin = number.checked_sub(1).map_or(0, |before| self.handles[before].key_end);
+        &self.keys[begin as usize..self.handles[number].key_end as usize]
     }
 
     /// Returns the number of leading sections whose lower bound satisfies `holds`, using binary search.
     fn count_while(&self, holds: impl Fn(&[u8]) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.places.len());
+        let (mut low, mut high) = (0, self.handles.len());
         while low < high {
             let middle = low.midpoint(high);
             (low, high) = if holds(self.bound(middle)) { (middle + 1, high) } else { (low, middle) };

@@ -67,7 +67,7 @@ struct OpenWatch {
     stage: Stage,
     mailbox: Arc<Mailbox>,
     /// Updates that the client hasn't consumed yet. `memory_charge` accounts for the poll response that they came from.
-    news: std::vec::IntoIter<(News, WatchToken)>,
+    updates: std::vec::IntoIter<(News, WatchToken)>,
     memory_charge: Option<BacklogCharge>,
     /// Polls to resend because there was no memory for their responses.
     #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
@@ -121,9 +121,9 @@ impl WatchDriver {
         self.polls.retain(&map);
         shared.metrics.requests.record_received(1, false);
         let mailbox = Mailbox::open(range, keys_only, backlog, slot);
-        let news = watcher.started().into_iter();
+        let updates = watcher.started().into_iter();
 
-        let stage = if news.len() > 0 {
+        let stage = if updates.len() > 0 {
             Stage::Running(watcher)
         } else {
             let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
@@ -138,7 +138,7 @@ impl WatchDriver {
                     result = driver.start_limiter.run_limited(only, followed, driver.first_updates(user, &mailbox, &mut watcher)) => result,
                 };
                 // The watch may already have been dropped.
-                let _gone = sender.send(result.map(|news| (watcher, news)));
+                let _gone = sender.send(result.map(|updates| (watcher, updates)));
             });
             Stage::Starting(started)
         };
@@ -150,7 +150,7 @@ impl WatchDriver {
             has_generations,
             stage,
             mailbox,
-            news,
+            updates,
             memory_charge: None,
             polls_to_retry: Vec::new(),
             requested_at: Some(Instant::now()),
@@ -291,7 +291,7 @@ impl Source for OpenWatch {
                 Stage::Starting(started) => {
                     let (watcher, news) = started.await.map_err(|_| stopping())??;
                     self.stage = Stage::Running(watcher);
-                    self.news = news.into_iter();
+                    self.updates = news.into_iter();
                 }
                 Stage::Running(watcher) => {
                     let driver = &self.driver;
@@ -315,7 +315,7 @@ impl OpenWatch {
     /// Returns the next response for the client from the poll results received so far, or `None` if there is none yet.
     fn response(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
         loop {
-            if let Some((news, token)) = self.news.next() {
+            if let Some((news, token)) = self.updates.next() {
                 if news == News::HistoryLost {
                     self.driver.shared.clients.watches.histories_lost.inc();
                 }
@@ -327,18 +327,18 @@ impl OpenWatch {
                 return Ok(Some(response));
             }
 
-            self.news = Default::default();
+            self.updates = Default::default();
             self.memory_charge = None;
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(MailboxItem::Answer(id, result, kept)) => {
-                    self.news = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
+                    self.updates = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
                     self.memory_charge = Some(kept);
                 }
                 Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(poll),
                 None => match watcher.progress() {
                     news if news.is_empty() => return Ok(None),
-                    news => self.news = news.into_iter(),
+                    news => self.updates = news.into_iter(),
                 },
             }
         }

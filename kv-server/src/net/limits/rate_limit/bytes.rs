@@ -53,7 +53,7 @@ pub(crate) struct ByteLimiter {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Traffic {
     /// Total size of the complete messages received on the connection, in bytes.
-    pub(crate) whole_bytes: u64,
+    pub(crate) complete_bytes: u64,
     /// Bytes received so far for the connection's incomplete messages.
     pub(crate) held_bytes: u64,
     /// Whether requests across all connections use more than half of the port's memory limit.
@@ -68,7 +68,7 @@ impl Traffic {
         let is_under_pressure =
             connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
         Self {
-            whole_bytes: connection.complete_bytes(),
+            complete_bytes: connection.complete_bytes(),
             held_bytes: connection.partial_bytes() as u64,
             is_under_pressure,
             throttled: connection.port_memory().throttled() as u64,
@@ -77,7 +77,7 @@ impl Traffic {
 
     fn credit_bytes(&self) -> u64 {
         if self.is_under_pressure {
-            CREDIT_BYTES + self.whole_bytes.min(EARNED_BYTES_MAX)
+            CREDIT_BYTES + self.complete_bytes.min(EARNED_BYTES_MAX)
         } else {
             self.held_bytes + UNATTRIBUTED_BYTES_MAX
         }
@@ -97,13 +97,13 @@ impl ByteLimiter {
 
     /// Checks whether the connection's debt of wasted bytes is within its credit.
     pub(crate) fn is_within_credit(&self, traffic: &Traffic) -> bool {
-        self.data_bytes.saturating_sub(traffic.whole_bytes + self.forgiven_bytes) <= traffic.credit_bytes()
+        self.data_bytes.saturating_sub(traffic.complete_bytes + self.forgiven_bytes) <= traffic.credit_bytes()
     }
 
     /// Forgives debt for the elapsed time. Returns how long to pause reading if the connection's debt still exceeds its
     /// credit.
     pub(crate) fn throttle_delay(&mut self, now: Instant, traffic: &Traffic) -> Option<Duration> {
-        let useless = self.data_bytes.saturating_sub(traffic.whole_bytes);
+        let useless = self.data_bytes.saturating_sub(traffic.complete_bytes);
         self.forgiven_bytes = self.forgiven_bytes.min(useless);
         let credit = traffic.credit_bytes();
         let shared = BYTES_PER_SECOND / traffic.throttled.max(1);
@@ -127,8 +127,8 @@ mod tests {
     /// Number of throttled connections assumed by the tests. Each then gets 512 KiB per second.
     const THROTTLED: u64 = 128;
 
-    fn of(whole_bytes: u64, held_bytes: u64, is_under_pressure: bool) -> Traffic {
-        Traffic { whole_bytes, held_bytes, is_under_pressure, throttled: THROTTLED }
+    fn of(complete_bytes: u64, held_bytes: u64, is_under_pressure: bool) -> Traffic {
+        Traffic { complete_bytes, held_bytes, is_under_pressure, throttled: THROTTLED }
     }
 
     /// Simulates sending `bytes` bytes in chunks as fast as the limiter allows, and returns the elapsed seconds. If

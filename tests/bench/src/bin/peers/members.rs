@@ -137,7 +137,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
 /// Starts a host with the given number of members, and preloads the keys that the benchmark accesses. Returns the host
 /// and its shard map.
 async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1::ShardMap), String> {
-    let shape = Topology { founders: 1, joiners: 0, members };
+    let shape = Topology { initial_members: 1, joiners: 0, members };
     let (host, _) = System::start_shaped(args.server.clone(), shape, &["--replication", "1"], place).await?;
     let (.., map) = connect(&host.addresses[0]).await?;
     for member in &map.nodes {

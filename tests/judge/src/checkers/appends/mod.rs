@@ -61,7 +61,7 @@ struct List<'a> {
     /// The appends to the key in history order, so that those of one transaction are adjacent.
     appends: Vec<Append<'a>>,
     /// The index in `appends` of each appended element.
-    places: HashMap<&'a Element, usize>,
+    indexes: HashMap<&'a Element, usize>,
     reads: Vec<Read<'a>>,
     /// The elements of the longest read, as indexes into `appends`.
     order: Vec<usize>,
@@ -103,15 +103,15 @@ fn lists(history: &[Transaction]) -> Result<Lists<'_>, String> {
 
 impl<'a> List<'a> {
     fn new(history: &'a [Transaction], key: &'a Name) -> Self {
-        Self { history, key, appends: Vec::new(), places: HashMap::new(), reads: Vec::new(), order: Vec::new() }
+        Self { history, key, appends: Vec::new(), indexes: HashMap::new(), reads: Vec::new(), order: Vec::new() }
     }
 
     fn add_append(&mut self, writer: usize, element: &'a Element) -> Result<(), String> {
         // A client may reuse the elements of a failed transaction.
-        let earlier = self.places.get(element).map(|&place| &self.history[self.appends[place].writer]);
+        let earlier = self.indexes.get(element).map(|&place| &self.history[self.appends[place].writer]);
         match earlier.filter(|earlier| earlier.outcome() != OperationOutcome::Fail) {
             None => {
-                self.places.insert(element, self.appends.len());
+                self.indexes.insert(element, self.appends.len());
                 self.appends.push(Append { writer, element, position: None });
                 Ok(())
             }
@@ -131,7 +131,7 @@ impl<'a> List<'a> {
         let reader = longest.reader;
 
         for (position, element) in longest.elements.iter().enumerate() {
-            let Some(&place) = self.places.get(element) else {
+            let Some(&place) = self.indexes.get(element) else {
                 return Err(self.make_anomaly(
                     Class::Garbage,
                     reader,
@@ -253,7 +253,7 @@ impl<'a> List<'a> {
     /// Returns the position of `element` in the list, or `usize::MAX` if it was never read, so that it sorts after all
     /// others.
     fn position(&self, element: &Element) -> usize {
-        self.appends[self.places[element]].position.unwrap_or(usize::MAX)
+        self.appends[self.indexes[element]].position.unwrap_or(usize::MAX)
     }
 }
 

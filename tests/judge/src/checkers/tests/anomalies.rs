@@ -141,7 +141,7 @@ fn writes_of_unknown_outcome_take_effect_late_and_not_twice() {
 }
 
 /// A history with a single async write, accepted at index 5 of term 2.
-const EARLY: &str = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n";
+const ASYNC_WRITE: &str = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n";
 
 #[test]
 fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_kept() {
@@ -157,11 +157,11 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
         "1 c1 3@200 put j b async => 4@300 accepted 1/2/6\n2 c1 5@310 get j stale => 6@320 read 2:b age:0\n",
         "1 c1 3@200 wait_durable 1/2/5 => 4@300 durable\n",
     ] {
-        assert_bad(Guarantee::Order, &format!("{EARLY}{kept}{}", read(10, "absent")));
-        assert_good(&format!("{EARLY}{kept}{}", read(10, "1:a")));
+        assert_bad(Guarantee::Order, &format!("{ASYNC_WRITE}{kept}{}", read(10, "absent")));
+        assert_good(&format!("{ASYNC_WRITE}{kept}{}", read(10, "1:a")));
         // The write may take effect between the read and the response that shows it to be durable.
         assert_good(&format!(
-            "{EARLY}3 c2 3@100 get k linearizable => 13@990 read absent age:0\n{}",
+            "{ASYNC_WRITE}3 c2 3@100 get k linearizable => 13@990 read absent age:0\n{}",
             kept.replace("c1 3@", "c1 14@1")
                 .replace("=> 4@", "=> 15@1")
                 .replace("c1 5@", "c1 16@1")
@@ -171,11 +171,11 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
 
     // Writes under another leader, and earlier writes under this leader, prove nothing.
     for other in ["written 2 1/3/6", "written 2 1/2/4", "written 2 2/2/6"] {
-        assert_good(&format!("{EARLY}1 c1 3@200 put j b sync => 4@300 {other}\n{}", read(10, "absent")));
+        assert_good(&format!("{ASYNC_WRITE}1 c1 3@200 put j b sync => 4@300 {other}\n{}", read(10, "absent")));
     }
 
     // The counterexample has the async write, the later durable write, and the read that missed the async write.
-    let lost = run(&format!("{EARLY}1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n{}", read(10, "absent")));
+    let lost = run(&format!("{ASYNC_WRITE}1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n{}", read(10, "absent")));
     let judged = judge(&lost);
     let shown: Vec<_> =
         judged.violations().flat_map(|(_, violated)| &violated.operations).map(|shown| shown.id).collect();

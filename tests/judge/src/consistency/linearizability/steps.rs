@@ -86,7 +86,7 @@ pub type RequiredRevision = Option<Revision>;
 /// What is known about one write: whether it took effect, at which revision, and by when.
 struct Write<'a> {
     operation: &'a Operation,
-    fate: EffectCertainty,
+    certainty: EffectCertainty,
     revision: Option<Revision>,
     until: u64,
 }
@@ -111,14 +111,14 @@ pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
         let id =
             *by_value.get(&seen.value).ok_or_else(|| format!("value {} was seen but never written", seen.value))?;
         let write = writes.get_mut(&id).expect("values are indexed from these writes");
-        if write.fate == EffectCertainty::MustNot {
+        if write.certainty == EffectCertainty::MustNot {
             return Err(format!("value {} was seen, though operation {id} that wrote it took no effect", seen.value));
         }
         if let Some(revision) = write.revision.filter(|revision| *revision != seen.revision) {
             return Err(format!("value {} was seen at revisions {revision} and {}", seen.value, seen.revision));
         }
         write.revision = Some(seen.revision);
-        write.fate = EffectCertainty::Must;
+        write.certainty = EffectCertainty::Must;
         write.until = write.until.min(at.event);
         Ok((id, seen.revision))
     };
@@ -172,7 +172,7 @@ fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of:
         };
         let step =
             Step { id: *id, from: write.operation.invoked.event, until: write.until, effect: Effect::Write(change) };
-        match write.fate {
+        match write.certainty {
             EffectCertainty::Must => steps.must.push(step),
             EffectCertainty::May => steps.may.push(step),
             EffectCertainty::MustNot => {}
@@ -193,7 +193,7 @@ fn writes_of(operations: &[Operation]) -> Result<BTreeMap<u64, Write<'_>>, Strin
     let mut writes = BTreeMap::new();
     for operation in operations {
         let Call::Write { value, .. } = &operation.call else { continue };
-        let (fate, revision, until) = match &operation.completed {
+        let (certainty, revision, until) = match &operation.completed {
             Some((at, Answer::Written { revision, .. })) => {
                 if value.is_some() && *revision == Revision(0) {
                     return Err(format!("operation {} put a value and was told revision 0", operation.id));
@@ -208,7 +208,7 @@ fn writes_of(operations: &[Operation]) -> Result<BTreeMap<u64, Write<'_>>, Strin
             }
             Some((_, answer)) => return Err(format!("operation {} is a write and was told: {answer}", operation.id)),
         };
-        writes.insert(operation.id, Write { operation, fate, revision, until });
+        writes.insert(operation.id, Write { operation, certainty, revision, until });
     }
     Ok(writes)
 }
@@ -234,10 +234,10 @@ fn settle_durability(operations: &[Operation], writes: &mut BTreeMap<u64, Write<
                 Durability::Unknown => continue,
             };
 
-            if write.fate != EffectCertainty::May && write.fate != fate {
+            if write.certainty != EffectCertainty::May && write.certainty != fate {
                 return Err(format!("operation {id} was called both durable and lost"));
             }
-            write.fate = fate;
+            write.certainty = fate;
             if fate == EffectCertainty::Must {
                 write.until = write.until.min(at.event);
             }

@@ -58,10 +58,10 @@ struct RunReader {
     about: Option<RunMetadata>,
     operations: Vec<Operation>,
     /// Maps an operation id to its index in `operations`.
-    places: HashMap<u64, usize>,
+    operation_indexes: HashMap<u64, usize>,
     transactions: Vec<Transaction>,
     /// Maps a transaction id to its index in `transactions`.
-    transaction_places: HashMap<u64, usize>,
+    transaction_indexes: HashMap<u64, usize>,
     events: Vec<RunEvent>,
     /// Interned keys and values. Sharing them saves memory, because even a run with a million operations has few keys,
     /// and reads repeat the values of puts.
@@ -92,7 +92,7 @@ impl RunReader {
 
     fn invoke(&mut self, line: &Line<'_>) -> Parsed<()> {
         let id = required(line.id, "id")?;
-        if self.places.contains_key(&id) || self.transaction_places.contains_key(&id) {
+        if self.operation_indexes.contains_key(&id) || self.transaction_indexes.contains_key(&id) {
             return Err(format!("expected an operation with an `id` of its own: {id} was called before"));
         }
 
@@ -103,7 +103,7 @@ impl RunReader {
         let call = self.call(line)?;
         let client = required(line.client, "client")?;
         let operation = Operation { id, client, call, invoked: moment(line)?, stamps: Vec::new(), completed: None };
-        self.places.insert(id, self.operations.len());
+        self.operation_indexes.insert(id, self.operations.len());
         self.operations.push(operation);
         Ok(())
     }
@@ -111,7 +111,7 @@ impl RunReader {
     fn invoke_transaction(&mut self, id: u64, line: &Line<'_>) -> Parsed<()> {
         let client = required(line.client, "client")?;
         let steps = self.steps(line)?;
-        self.transaction_places.insert(id, self.transactions.len());
+        self.transaction_indexes.insert(id, self.transactions.len());
         self.transactions.push(Transaction { id, line: None, client, invoked: moment(line)?, completed: None, steps });
         Ok(())
     }
@@ -196,10 +196,13 @@ impl RunReader {
     fn complete(&mut self, line: &Line<'_>) -> Parsed<()> {
         let id = required(line.id, "id")?;
         let at = moment(line)?;
-        if let Some(&place) = self.transaction_places.get(&id) {
+        if let Some(&place) = self.transaction_indexes.get(&id) {
             return self.complete_transaction(place, line, at);
         }
-        let place = *self.places.get(&id).ok_or_else(|| format!("expected the completion of a call, found id {id}"))?;
+        let place = *self
+            .operation_indexes
+            .get(&id)
+            .ok_or_else(|| format!("expected the completion of a call, found id {id}"))?;
 
         let answer = match &*line.kind_of_line {
             "ok" => self.answer(place, line)?,

@@ -42,7 +42,7 @@ impl Campaign {
     /// Returns an error message if the file can't be read or contains a malformed line.
     pub(crate) fn begin(path: &Path) -> Result<Self, String> {
         let text = match std::fs::read_to_string(path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => HEAD.to_owned(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => HEADER.to_owned(),
             other => other.map_err(|error| format!("{}: {error}", path.display()))?,
         };
         let earlier = simulated::Campaign::read_all(&text).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -117,5 +117,5 @@ impl Campaign {
 }
 
 /// The header comment of a new campaign file.
-const HEAD: &str = "# What was simulated: a line a campaign, written by `sim --campaign`. Seeds of different lines mean what the simulator \
+const HEADER: &str = "# What was simulated: a line a campaign, written by `sim --campaign`. Seeds of different lines mean what the simulator \
                     was then.";

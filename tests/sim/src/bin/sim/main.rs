@@ -225,8 +225,8 @@ fn run_all(arguments: &Arguments) -> ExitCode {
     let runs = if campaign.is_some() || arguments.days.is_some() { u64::MAX } else { arguments.runs };
     let plans =
         |number| (number < runs).then(|| plan(arguments, first + number).expect("the settings were just tried"));
-    let reach = PointCoverage::default();
-    let mut totals = RunTotals { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
+    let coverage = PointCoverage::default();
+    let mut totals = RunTotals { campaign, failed: 0, simulated_micros: 0, coverage, began: cpu_seconds() };
     let jobs = if arguments.trace.is_some() { 1 } else { arguments.jobs };
     seeds::run_each(jobs, plans, || trace(arguments), |run| totals.record_run(arguments, run));
     totals.end(arguments)
@@ -278,7 +278,7 @@ struct RunTotals {
     campaign: Option<Campaign>,
     failed: u64,
     simulated_micros: u64,
-    reach: PointCoverage,
+    coverage: PointCoverage,
     began: f64,
 }
 
@@ -286,7 +286,7 @@ impl RunTotals {
     /// Adds a finished run to the totals and prints its report. Returns whether to continue with the next run.
     fn record_run(&mut self, arguments: &Arguments, run: FinishedRun) -> bool {
         self.simulated_micros += run.report.simulated_micros;
-        self.reach.add(&run.report);
+        self.coverage.add(&run.report);
         if let Some(path) = &arguments.history
             && let Err(error) = std::fs::write(path, run.history.to_string())
         {
@@ -331,7 +331,7 @@ impl RunTotals {
             self.simulated_micros as f64 / 1e6,
             self.simulated_micros as f64 / 1e6 / seconds
         ));
-        let reached_all = points::report_coverage(&self.reach, arguments.points, arguments.points_required);
+        let reached_all = points::report_coverage(&self.coverage, arguments.points, arguments.points_required);
         if self.failed > 0 || !reached_all { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }

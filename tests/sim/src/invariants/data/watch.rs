@@ -29,7 +29,7 @@ pub struct WatchChecker {
     /// listing.
     started: Option<Moment>,
     /// Whether the watch received, or is receiving, a listing of all existing entries.
-    knows_all: bool,
+    has_listing: bool,
     is_listing: bool,
     /// For each key, how many of its changes the watcher is up to date with.
     known: BTreeMap<Key, usize>,
@@ -40,7 +40,14 @@ impl WatchChecker {
     /// existing entries.
     #[must_use]
     pub fn new(range: KeyRange, is_initial: bool, now: Moment) -> Self {
-        Self { range, began: now, started: None, knows_all: is_initial, is_listing: is_initial, known: BTreeMap::new() }
+        Self {
+            range,
+            began: now,
+            started: None,
+            has_listing: is_initial,
+            is_listing: is_initial,
+            known: BTreeMap::new(),
+        }
     }
 
     /// Records that the watch was confirmed as started. A resumed watch receives this confirmation again, but only the
@@ -94,7 +101,7 @@ impl WatchChecker {
             (Some(known), _) => known == place && !is_listed,
             (None, _) if is_listed => self.is_listing && place + 1 >= count_before(all, self.began),
             (None, _) if place < count_before(all, self.began) => false,
-            (None, Some(before)) if self.knows_all => !all[before].exists(),
+            (None, Some(before)) if self.has_listing => !all[before].exists(),
             (None, Some(before)) => self.started.is_some_and(|started| all[before].at < started),
             (None, None) => true,
         };
@@ -110,7 +117,7 @@ impl WatchChecker {
     #[must_use]
     pub fn missing_change(&self, versions: &Versions, before: Moment) -> Option<String> {
         let Some(started) =
-            self.started.filter(|_| !self.knows_all).or((self.knows_all && !self.is_listing).then_some(self.began))
+            self.started.filter(|_| !self.has_listing).or((self.has_listing && !self.is_listing).then_some(self.began))
         else {
             return Some("the watch has not started, or is listing".to_owned());
         };
@@ -119,7 +126,7 @@ impl WatchChecker {
             let last = all[..count].last()?;
             let is_told = match self.known.get(key) {
                 Some(known) => *known >= count,
-                None if self.knows_all => all[count - 1..].iter().any(|version| !version.exists()),
+                None if self.has_listing => all[count - 1..].iter().any(|version| !version.exists()),
                 None => last.at < started,
             };
             (!is_told).then(|| format!("{:?} has not come", last.change))

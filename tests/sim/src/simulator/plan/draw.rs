@@ -5,7 +5,7 @@
 
 use fastrand::Rng;
 use kv_core::{
-    checkpoint::{COMPACTION_TRIGGER_FILES, SLICE_RECORDS_MAX},
+    checkpoint::{COMPACTION_TRIGGER_FILES, STEP_RECORDS_MAX},
     inbox::Limits,
     message::CHUNK_BYTES_MAX,
     settings::Settings,
@@ -127,7 +127,7 @@ impl Plan {
             log_bytes_max: 64 * 1024 * 1024,
             spares_max: 0,
             chunk_bytes_max: CHUNK_BYTES_MAX,
-            slice_records_max: SLICE_RECORDS_MAX,
+            slice_records_max: STEP_RECORDS_MAX,
             merge_deltas: COMPACTION_TRIGGER_FILES,
             storage: Storage::default(),
             costs: Costs {
@@ -245,7 +245,7 @@ fn draw_chunk(seed: u64) -> usize {
 /// that each job takes many steps.
 fn draw_slice(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "slices"));
-    if rng.u32(..4) == 0 { [1, 4, 16][rng.usize(..3)] } else { SLICE_RECORDS_MAX }
+    if rng.u32(..4) == 0 { [1, 4, 16][rng.usize(..3)] } else { STEP_RECORDS_MAX }
 }
 
 /// Chooses the number of delta files that triggers a compaction. In a quarter of all runs it is small, so that

@@ -15,7 +15,7 @@ use crate::invariants::{
 const OPERATIONS_MAX: usize = 12;
 
 /// Each property's name, with a one-sentence description of the guarantee that it checks.
-const PROMISES: &[(&str, &str)] = &[
+const GUARANTEES: &[(&str, &str)] = &[
     (
         "linearizability",
         "Each key behaves as if every operation on it happened at one moment between its call and its answer.",
@@ -116,7 +116,7 @@ const PROMISES: &[(&str, &str)] = &[
 /// Returns a one-sentence description of the guarantee that the named property checks.
 #[must_use]
 pub fn guarantee(property: &str) -> &'static str {
-    let known = PROMISES.iter().find(|(name, _)| *name == property);
+    let known = GUARANTEES.iter().find(|(name, _)| *name == property);
     known.map_or(
         "A property that the checkers judge; its file in tests/sim/src/invariants says which.",
         |(_, promise)| promise,
@@ -166,11 +166,11 @@ mod tests {
     #[test]
     fn every_property_of_the_checkers_has_a_sentence() {
         for name in [kv_judge::consistency::linearizability::NAME, "async loss", "kept promises", "one owner"] {
-            assert!(PROMISES.iter().any(|(known, _)| *known == name), "{name}");
+            assert!(GUARANTEES.iter().any(|(known, _)| *known == name), "{name}");
         }
-        let mut names: Vec<_> = PROMISES.iter().map(|(name, _)| *name).collect();
+        let mut names: Vec<_> = GUARANTEES.iter().map(|(name, _)| *name).collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), PROMISES.len());
+        assert_eq!(names.len(), GUARANTEES.len());
     }
 }

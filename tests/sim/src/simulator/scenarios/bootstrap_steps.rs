@@ -97,7 +97,7 @@ fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
         Some(FaultPlacement { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }) => {
             let member = world.machines[node].member.as_mut().expect("all are members");
             member.countdown = Some(number);
-            member.cut = cut;
+            member.interruption = cut;
         }
         other => world.fault_placement = other,
     }

@@ -350,7 +350,7 @@ impl World {
         }
         let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
         topics::check_backup(&genuine)?;
-        self.data.backups.check(self.data.spread.versions(), backup.began, entries.clone())?;
+        self.data.backups.check(self.data.cross_shard.versions(), backup.began, entries.clone())?;
         let contents = self.check_marks(backup, &entries.into_iter().collect())?;
 
         self.check_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kv_core::{
-    checkpoint::{COMPACTION_WIDTH, COMPRESSED_BLOCK_BYTES, SLICE_RECORDS_MAX},
+    checkpoint::{COMPACTION_WIDTH, COMPRESSED_BLOCK_BYTES, STEP_RECORDS_MAX},
     disk::{Span, StateStore},
     file_tree::IndexPlan,
     level::Level,
@@ -212,7 +212,7 @@ fn the_same_records_give_the_same_files_in_steps_of_any_size() {
             Vec::from_iter(bench.checkpoint_files().iter().map(|path| bench.disk.content(path)))
         };
 
-        let usual = contents(SLICE_RECORDS_MAX);
+        let usual = contents(STEP_RECORDS_MAX);
         for records_max in [1, 7] {
             assert!(contents(records_max) == usual, "{records_max} records a step, up to checkpoint {last}");
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_core::{
     checkpoint::{
-        COMPACTION_WIDTH, FILES_MAX, SLICE_BYTES_MAX, SLICE_RECORDS_MAX,
+        COMPACTION_WIDTH, FILES_MAX, STEP_BYTES_MAX, STEP_RECORDS_MAX,
         job::{CheckpointEvent, CheckpointJob},
     },
     points::{self, Point},
@@ -29,9 +29,9 @@ fn a_step_handles_no_more_than_a_slice() {
             bench.disk.take_counters();
             let step = bench.step();
             let done = bench.disk.take_counters();
-            assert!(step.records <= SLICE_RECORDS_MAX, "{step:?}");
-            assert!(step.bytes <= SLICE_BYTES_MAX + 10_000, "{step:?}");
-            assert!(done.bytes_written <= 2 * SLICE_BYTES_MAX as u64, "{done:?}");
+            assert!(step.records <= STEP_RECORDS_MAX, "{step:?}");
+            assert!(step.bytes <= STEP_BYTES_MAX + 10_000, "{step:?}");
+            assert!(done.bytes_written <= 2 * STEP_BYTES_MAX as u64, "{done:?}");
             assert!(done.syncs <= 8);
             steps += 1;
         }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use crate::programs;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Three simulated machines, indexed from 0, each running at most one server process. When they bootstrap a cluster
 /// together, they become nodes 1 to 3.
@@ -93,7 +93,7 @@ impl Machines {
     /// line.
     async fn exits_with(&mut self, machine: usize, words: &str) -> String {
         let process = self.processes[machine].as_mut().unwrap();
-        until(PATIENCE, async || process.exit_status().ok_or("it still runs")).await.unwrap();
+        until(TIMEOUT, async || process.exit_status().ok_or("it still runs")).await.unwrap();
         let message = last_lines(&self.log(machine), 1);
         assert!(message.contains(words), "{message}");
         message
@@ -111,7 +111,7 @@ impl Machines {
             tokio::time::sleep(Duration::from_millis(300)).await;
             Err(said)
         };
-        until(PATIENCE, look).await.unwrap_or_else(|said| {
+        until(TIMEOUT, look).await.unwrap_or_else(|said| {
             let logs = [0, 1, 2].map(|machine| last_lines(&self.log(machine), 4)).join("\n\n");
             panic!("`{line}` does not say {words:?}: {said}\n{logs}")
         })

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, client, cluster, wait_until_healthy},
+    support::{TIMEOUT, address, client, cluster, wait_until_healthy},
 };
 
 /// The connection preface that every HTTP/2 client sends first.
@@ -21,7 +21,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// open.
 fn send_garbage(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The server may close or reset the connection while we are still sending. Both are acceptable.
     let _sent = stream.write_all(bytes);
     let _closed = stream.shutdown(Shutdown::Write);

@@ -5,7 +5,7 @@ use kv_server::{Config, Server, testing::TestCluster};
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, assert_keys, client, cluster, put_keys, until},
+    support::{TIMEOUT, address, assert_keys, client, cluster, put_keys, until},
 };
 
 #[tokio::test]
@@ -70,5 +70,5 @@ async fn a_member_that_waits_for_the_others_says_so() {
     assert!(status.message().contains("waiting for"), "{status:?}");
     let client = Client::builder().endpoints([server.addresses().client.to_string()]);
     let refused = client.deadline(std::time::Duration::from_secs(1)).connect();
-    assert!(tokio::time::timeout(PATIENCE, refused).await.unwrap().is_err());
+    assert!(tokio::time::timeout(TIMEOUT, refused).await.unwrap().is_err());
 }

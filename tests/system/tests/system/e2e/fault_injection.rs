@@ -18,7 +18,7 @@ use crate::e2e::support::{client_of, cluster, wait_until_healthy};
 
 /// Maximum duration of an injected fault, chosen so that some faults are shorter than an election and some are longer.
 /// The test doesn't wait for nodes to detect a fault.
-const LASTS_MAX: Duration = Duration::from_millis(900);
+const FAULT_DURATION_MAX: Duration = Duration::from_millis(900);
 const DEADLINE: Duration = Duration::from_secs(2);
 
 /// Injects one fault of each of the given kinds under load, then asserts that the cluster recovers and that every
@@ -40,7 +40,7 @@ async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
     let mut load = Load::start(std::slice::from_ref(&client), &recorder, &shape);
 
     for (kind, seed) in kinds.iter().zip(seed..) {
-        let made = cluster.torment(&[*kind], seed, 1, LASTS_MAX).await.unwrap();
+        let made = cluster.torment(&[*kind], seed, 1, FAULT_DURATION_MAX).await.unwrap();
         assert_eq!((made.len(), made[0].nemesis), (1, *kind));
         assert!(!made[0].nodes.is_empty());
     }

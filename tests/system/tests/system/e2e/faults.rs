@@ -148,7 +148,7 @@ async fn an_orderly_stop_is_no_failure_for_anybody() {
     for key in keys(20) {
         client.put(&key, "during").await.unwrap();
     }
-    let ending = tokio::time::timeout(crate::e2e::support::PATIENCE, leaving.ended()).await.unwrap();
+    let ending = tokio::time::timeout(crate::e2e::support::TIMEOUT, leaving.ended()).await.unwrap();
     assert_eq!(ending, kv_server::Ending::Shutdown);
 
     for key in keys(30).skip(20) {

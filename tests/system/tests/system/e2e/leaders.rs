@@ -14,12 +14,12 @@ use tonic::Request;
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, client, keys},
+    support::{TIMEOUT, address, client, keys},
 };
 
 /// The test cluster's only data shard.
 const SHARD: ShardId = ShardId(1);
-const HAND_OVERS: u64 = 30;
+const LEADER_TRANSFERS: u64 = 30;
 /// Number of concurrent writers. There are two per node, so the leader handles both direct and forwarded requests.
 const WRITERS: u64 = 6;
 
@@ -29,7 +29,7 @@ async fn one_shard(change: impl Fn(&mut Config)) -> TestCluster {
         config.shards = 1;
         change(config);
     });
-    let cluster = timeout(PATIENCE, starting).await.expect("the cluster becomes ready").unwrap();
+    let cluster = timeout(TIMEOUT, starting).await.expect("the cluster becomes ready").unwrap();
 
     // Disable slow-node detection, because a node flagged as slow would give up every leadership it receives.
     let admin = client(&cluster).await.admin();
@@ -61,7 +61,7 @@ async fn write_until(cluster: &TestCluster, writer: u64, puts: &Cell<u64>, is_do
     let mut number = 0_u64;
     loop {
         let mut request = Request::new(raw::put(key.clone(), number.to_string()));
-        request.set_timeout(PATIENCE);
+        request.set_timeout(TIMEOUT);
         if let Err(status) = calls.put(request).await {
             panic!("put {number} of {key} failed: {status:?}");
         }
@@ -92,7 +92,7 @@ async fn hand_overs_fail_no_put_that_has_no_session() {
     let is_done = Cell::new(false);
     let writers = join_all((0..WRITERS).map(|writer| write_until(&cluster, writer, &puts, &is_done)));
     let hand_overs = async {
-        for _ in 0..HAND_OVERS {
+        for _ in 0..LEADER_TRANSFERS {
             let before = puts.get();
             until(async || puts.get() >= before + WRITERS).await;
 

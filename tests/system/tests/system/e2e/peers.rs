@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, client, cluster, keys, until, wait_until_healthy},
+    support::{TIMEOUT, address, client, cluster, keys, until, wait_until_healthy},
 };
 
 /// Builds the handshake message that node 2 would send to node 1.
@@ -69,13 +69,13 @@ async fn handshake(cluster: &TestCluster, by: Transport, hello: PeerHello) -> (C
     let (outgoing, requests) = mpsc::channel(16);
     outgoing.send(Envelope { content: Some(Content::Hello(hello)) }).await.unwrap();
     if by == Transport::Frames {
-        let answer = timeout(PATIENCE, exchange_frames(cluster.addresses(1).unwrap().peer, requests)).await.unwrap();
+        let answer = timeout(TIMEOUT, exchange_frames(cluster.addresses(1).unwrap().peer, requests)).await.unwrap();
         return (answer.content.unwrap(), outgoing);
     }
     let channel = raw::channel(&cluster.addresses(1).unwrap().peer.to_string()).await;
     let mut client = PeerClient::new(channel);
     let mut answers = client.exchange(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    let answer = timeout(PATIENCE, answers.message()).await.unwrap().unwrap().unwrap();
+    let answer = timeout(TIMEOUT, answers.message()).await.unwrap().unwrap().unwrap();
     // The connection stays open for as long as this task reads from it.
     tokio::spawn(async move { while let Ok(Some(_)) = answers.message().await {} });
     (answer.content.unwrap(), outgoing)
@@ -230,7 +230,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Waits for a server to stop on its own with a failure, and returns that failure.
 async fn failure(server: &Server) -> Failure {
-    match timeout(PATIENCE, server.ended()).await.expect("the node ends") {
+    match timeout(TIMEOUT, server.ended()).await.expect("the node ends") {
         Ending::Failed(failure) => failure,
         other => panic!("it did not fail: {other:?}"),
     }

@@ -22,12 +22,12 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::e2e::support::PATIENCE;
+use crate::e2e::support::TIMEOUT;
 
 /// Opens a gRPC channel to `address`.
 pub(crate) async fn channel(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    endpoint.timeout(PATIENCE).connect().await.unwrap()
+    endpoint.timeout(TIMEOUT).connect().await.unwrap()
 }
 
 /// Connects a raw gRPC client for making unary calls to the node at `address`.
@@ -47,7 +47,7 @@ pub(crate) async fn counter_value(http: SocketAddr, name: &str, reason: &str) ->
     let mut connection = TcpStream::connect(http).await.unwrap();
     connection.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut page = String::new();
-    timeout(PATIENCE, connection.read_to_string(&mut page)).await.unwrap().unwrap();
+    timeout(TIMEOUT, connection.read_to_string(&mut page)).await.unwrap().unwrap();
     let start = format!("{name}{{reason=\"{reason}\"}} ");
     page.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |count| count.trim().parse().unwrap())
 }
@@ -95,7 +95,7 @@ impl Stream {
 
     /// Sends a single operation on the stream and waits for its result.
     pub(crate) async fn ask(&mut self, shard: u64, epoch: u64, operation: op::Operation) -> result::Result {
-        let deadline_ms = PATIENCE.as_millis() as u32;
+        let deadline_ms = TIMEOUT.as_millis() as u32;
         let op = Op { id: 7, user: 0, shard, epoch, deadline_ms, operation: Some(operation) };
         let batch = batch_request_message::Message::Batch(BatchRequest { ops: vec![op] });
         self.outgoing.send(BatchRequestMessage { message: Some(batch) }).await.unwrap();
@@ -122,7 +122,7 @@ impl Stream {
 }
 
 async fn next(incoming: &mut Streaming<BatchResponseMessage>) -> Result<batch_response_message::Message, Status> {
-    let message = timeout(PATIENCE, incoming.message()).await.expect("an answer comes")?;
+    let message = timeout(TIMEOUT, incoming.message()).await.expect("an answer comes")?;
     message.and_then(|message| message.message).ok_or_else(|| Status::internal("the stream ended"))
 }
 
@@ -137,7 +137,7 @@ pub(crate) async fn call_with_bytes(address: &str, path: &'static str, message: 
     let streaming = client.streaming(tonic::Request::new(requests), path.parse().unwrap(), BytesCodec).await;
     match streaming {
         Err(status) => status,
-        Ok(response) => match timeout(PATIENCE, response.into_inner().message()).await.expect("an answer comes") {
+        Ok(response) => match timeout(TIMEOUT, response.into_inner().message()).await.expect("an answer comes") {
             Err(status) => status,
             Ok(message) => panic!("{path} took garbage and answered {message:?}"),
         },

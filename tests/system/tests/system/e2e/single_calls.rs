@@ -13,7 +13,7 @@ use tonic::{Code, Request, Status};
 
 use crate::e2e::{
     raw::{self, Stream},
-    support::{PATIENCE, address, cluster, keys, until},
+    support::{TIMEOUT, address, cluster, keys, until},
 };
 
 fn pushback(status: &Status) -> Option<i32> {
@@ -22,7 +22,7 @@ fn pushback(status: &Status) -> Option<i32> {
 
 fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(PATIENCE);
+    request.set_timeout(TIMEOUT);
     request
 }
 

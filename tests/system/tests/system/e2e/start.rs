@@ -7,7 +7,7 @@ use kv_core::types::NodeId;
 use kv_server::{Config, Ending, Server, Trouble, testing::TestCluster};
 use tokio::time::timeout;
 
-use crate::e2e::support::{PATIENCE, assert_keys, client, cluster, put_keys, wait_until_healthy};
+use crate::e2e::support::{TIMEOUT, assert_keys, client, cluster, put_keys, wait_until_healthy};
 
 #[tokio::test]
 async fn a_wiped_directory_is_refused_under_its_old_id() {
@@ -17,7 +17,7 @@ async fn a_wiped_directory_is_refused_under_its_old_id() {
     cluster.kill(3).unwrap();
     fs::remove_dir_all(cluster.data(3)).unwrap();
     cluster.restart(3).unwrap();
-    let ending = timeout(PATIENCE, cluster.server(3).unwrap().ended()).await.unwrap();
+    let ending = timeout(TIMEOUT, cluster.server(3).unwrap().ended()).await.unwrap();
     let Ending::Failed(failure) = ending else { panic!("it ended by {ending:?}") };
     assert_eq!(failure.trouble, Trouble::DataDirectory);
     assert!(failure.message.contains("wiped"), "{failure}");

@@ -9,16 +9,16 @@ use kv_tests::harness::{self, unhealthy_reason};
 use tokio::time::timeout;
 
 /// Default test timeout. It is far longer than any operation takes, even on a machine that is busy with other tests.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster with the given number of nodes and waits until it is ready.
 pub(crate) async fn cluster(nodes: u64) -> TestCluster {
-    timeout(PATIENCE, TestCluster::start(nodes)).await.expect("the cluster becomes ready").unwrap()
+    timeout(TIMEOUT, TestCluster::start(nodes)).await.expect("the cluster becomes ready").unwrap()
 }
 
 /// Connects a client to all nodes of the cluster, with a generous request deadline.
 pub(crate) async fn client(cluster: &TestCluster) -> Client {
-    client_of(cluster, PATIENCE).await
+    client_of(cluster, TIMEOUT).await
 }
 
 /// Connects a client to all nodes of the cluster, with the given request deadline.
@@ -35,16 +35,16 @@ pub(crate) fn address(cluster: &TestCluster, node: u64) -> String {
 /// Polls `look` until it returns `Some`, and returns the value. Panics on timeout, using `what` to describe the
 /// condition.
 pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
-    let found = harness::until(PATIENCE, async || look().await.ok_or(())).await;
+    let found = harness::until(TIMEOUT, async || look().await.ok_or(())).await;
     found.unwrap_or_else(|()| panic!("it never came to be that {what}"))
 }
 
 /// Waits until all running nodes are ready and every shard has a leader.
 pub(crate) async fn wait_until_healthy(cluster: &TestCluster, client: &Client) {
-    timeout(PATIENCE, cluster.ready()).await.expect("the nodes become ready").unwrap();
+    timeout(TIMEOUT, cluster.ready()).await.expect("the nodes become ready").unwrap();
     let running = cluster.nodes().filter(|node| cluster.server(*node).is_some()).count();
     let look = async || unhealthy_reason(&client.status().await.unwrap(), running).map_or(Ok(()), Err);
-    harness::until(PATIENCE, look).await.expect("the cluster becomes whole");
+    harness::until(TIMEOUT, look).await.expect("the cluster becomes whole");
 }
 
 /// Generates `count` test keys, starting at `key-0`, which are spread across many shards.

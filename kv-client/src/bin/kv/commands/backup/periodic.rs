@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     session::{Session, exit_with_state},
-    take::{NOT_MADE, check_pruned, print_result},
+    take::{NO_BACKUP_MESSAGE, check_pruned, print_result},
 };
 use crate::{
     backup::{BackupOptions, Error, Store, Taken},
@@ -85,7 +85,7 @@ impl PeriodicBackup<'_> {
                 }
                 Err(RunError::Other(Error::Interrupted)) => return Ok(()),
                 Err(RunError::Setup(error)) if !has_succeeded || is_abandoned(&error) => {
-                    return Err(exit_with_state(NOT_MADE)(error));
+                    return Err(exit_with_state(NO_BACKUP_MESSAGE)(error));
                 }
                 Err(RunError::Setup(error) | RunError::Other(error)) => {
                     exit_with_state("No backup was made. Earlier ones are intact, and this command tries again.")(

@@ -15,7 +15,7 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-const LEFT_WHOLE: &str = "The remaining backups are intact.";
+const REMAINING_INTACT_MESSAGE: &str = "The remaining backups are intact.";
 
 /// Retention options, which determine the backups to keep for each cluster.
 #[derive(Debug, clap::Args)]
@@ -105,7 +105,7 @@ pub(super) async fn prune(session: &Session, wanted: Prune, output: &Output) -> 
             store.prune(&retention).await
         }
     };
-    let pruned = session.with_progress_and_cleanup(pruning).await.map_err(exit_with_state(LEFT_WHOLE))?;
+    let pruned = session.with_progress_and_cleanup(pruning).await.map_err(exit_with_state(REMAINING_INTACT_MESSAGE))?;
     print_result(&pruned, wanted.dry_run, output)
 }
 

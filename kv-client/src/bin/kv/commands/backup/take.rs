@@ -19,14 +19,14 @@ use crate::{
 
 /// Exit code for a backup that completed, but whose pruning or protection step failed. It is distinct so that scripts
 /// don't immediately retake the backup.
-const NOT_PRUNED: u8 = 9;
-pub(super) const NOT_MADE: &str =
+const EXIT_NOT_PRUNED: u8 = 9;
+pub(super) const NO_BACKUP_MESSAGE: &str =
     "No backup was made. Earlier ones are intact, and the next one reuses the files that were copied.";
 
 const SUBCOMMANDS: [&str; 7] = ["list", "verify", "scan", "get", "protect", "prune", "remove"];
 /// Subcommand names from other tools that users might try with `kv backup`. They are rejected instead of being treated
 /// as a new backup directory.
-const GUESSES: &str = "abort add cancel cat check clean cleanup config create del delete describe diff du dump expire \
+const GUESSED_SUBCOMMANDS: &str = "abort add cancel cat check clean cleanup config create del delete describe diff du dump expire \
     export find forget gc history import info init inspect keys ls log logs make now purge read repair restore rm run \
     save schedule show size start stat state stats status stop take test unlock validate version view";
 
@@ -88,7 +88,7 @@ pub(super) async fn run(common: &Common, args: Take, session: Session, output: &
 
     let client = common.connect().await?;
     let taking = async { Store::create(&url, session.options.clone()).await?.back_up(&client, &options).await };
-    let taken = session.with_progress_and_cleanup(taking).await.map_err(exit_with_state(NOT_MADE))?;
+    let taken = session.with_progress_and_cleanup(taking).await.map_err(exit_with_state(NO_BACKUP_MESSAGE))?;
     print_result(&taken, output)?;
     check_pruned(&taken, &options)
 }
@@ -100,7 +100,11 @@ pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(),
     } else {
         "The backup is whole, but older ones or their files were not removed. The next backup retries that.".to_owned()
     };
-    taken.removed.clone().map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
+    taken
+        .removed
+        .clone()
+        .map(drop)
+        .map_err(|error| Exit::Status(EXIT_NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
 
 /// Returns whether `word` looks like a guessed or mistyped subcommand. Any other word is treated as a directory, and
@@ -108,7 +112,7 @@ pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(),
 fn is_meant_as_subcommand(word: &str) -> bool {
     let word = word.to_ascii_lowercase();
     let is_slip_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;
-    let is_known = SUBCOMMANDS.into_iter().chain(GUESSES.split(' ')).any(|known| known == word);
+    let is_known = SUBCOMMANDS.into_iter().chain(GUESSED_SUBCOMMANDS.split(' ')).any(|known| known == word);
     // `last` and `project` are one typo away from `list` and `protect`, but are plausible directory names.
     let is_slip = !["last", "project"].contains(&word.as_str())
         && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_slip_of);

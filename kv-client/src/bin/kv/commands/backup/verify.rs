@@ -12,7 +12,7 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-const AFTER_DAMAGE: &str = "Take a new backup now: it uploads the corrupt files again.";
+const CORRUPTION_ADVICE: &str = "Take a new backup now: it uploads the corrupt files again.";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Verify {
@@ -58,7 +58,7 @@ pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Resu
         output.line(json!({ "whole": whole }))?;
     }
     let is_damaged = errors.iter().any(|error| matches!(error, Error::Damaged(_)));
-    report_errors(errors, if is_damaged { AFTER_DAMAGE } else { "" })
+    report_errors(errors, if is_damaged { CORRUPTION_ADVICE } else { "" })
 }
 
 /// Verifies a backup and returns it with its key count. For an encrypted backup without a decryption key, only the file

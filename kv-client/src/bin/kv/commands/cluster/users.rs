@@ -196,7 +196,7 @@ fn report_token(done: &str, made: &NewToken, output: &Output) -> Result<(), Exit
 fn report(done: &str, token: Option<&str>, changed: &Changed, output: &Output) -> Result<(), Exit> {
     eprintln!("{done}");
     if !changed.is_enabled {
-        eprintln!("{OFF}");
+        eprintln!("{AUTH_DISABLED_MESSAGE}");
     }
     match (output.format, token) {
         (Format::Json, _) => output.line(
@@ -208,7 +208,8 @@ fn report(done: &str, token: Option<&str>, changed: &Changed, output: &Output) -
     unconfirmed(&changed.unconfirmed).map_or(Ok(()), |message| Err(Exit::NotReady { message, waited: true }))
 }
 
-const OFF: &str = "authentication is off: rights and limits apply only after `kv auth enable --keep NAMES`";
+const AUTH_DISABLED_MESSAGE: &str =
+    "authentication is off: rights and limits apply only after `kv auth enable --keep NAMES`";
 
 fn unconfirmed(nodes: &[NodeId]) -> Option<String> {
     let names: Vec<_> = nodes.iter().map(|node| format!("node {node}")).collect();
@@ -235,7 +236,9 @@ fn list(list: &UserList, output: &Output) -> Result<(), Exit> {
         ]
     });
     output.line(table(["USER", "RIGHTS", "LIMITS", "OLD TOKEN ENDS"], rows.collect()))?;
-    if let Some(note) = if list.is_enabled { unconfirmed(&list.unconfirmed) } else { Some(OFF.to_owned()) } {
+    if let Some(note) =
+        if list.is_enabled { unconfirmed(&list.unconfirmed) } else { Some(AUTH_DISABLED_MESSAGE.to_owned()) }
+    {
         eprintln!("{note}");
     }
     Ok(())

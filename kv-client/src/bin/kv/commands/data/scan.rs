@@ -30,7 +30,7 @@ pub(crate) struct Scan {
 }
 
 /// Target size of a batch of scan results, in bytes. A batch is printed once it reaches this size or the scan ends.
-const PART_BYTES: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 
 /// Reads the entries of a scan in batches.
 ///
@@ -52,7 +52,7 @@ impl ScanBatches {
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyEntry>>, Error> {
         let mut part = Vec::new();
         let mut bytes = 0;
-        while self.end.is_none() && bytes < PART_BYTES {
+        while self.end.is_none() && bytes < BATCH_BYTES {
             match self.entries.next().await {
                 Some(Ok(entry)) => {
                     bytes += size_of::<KeyEntry>() + entry.key.len() + entry.value.len();

@@ -52,7 +52,7 @@ const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;
 pub(crate) struct Script {
     statements: Vec<Statement>,
     /// Each statement's position in the input, for error messages: "line 3", or "element 2" in a JSON array.
-    places: Vec<String>,
+    positions: Vec<String>,
 }
 
 /// Reads and parses a transaction from `path`, or from standard input if `path` is `None` or `-`.
@@ -80,7 +80,7 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
     let mut add = |place: String, statement: Result<Option<Statement>, String>| {
         if let Some(statement) = statement.map_err(|why| format!("{place}: {why}"))? {
             script.statements.push(statement);
-            script.places.push(place);
+            script.positions.push(place);
         }
         Ok::<_, String>(())
     };
@@ -180,7 +180,7 @@ impl Script {
                 && error.key().is_some_and(|key| key[..] == *statement.key())
                 && matches!(statement.verb(), Verb::Require(wanted) if *wanted != error.current().unwrap_or_default())
         };
-        match self.statements.iter().zip(&self.places).find(is_unmet) {
+        match self.statements.iter().zip(&self.positions).find(is_unmet) {
             Some((_, place)) => Exit::stopped(error, format!("The requirement is in {place}. Nothing was changed.")),
             None => error.into(),
         }
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn lines_and_json_read_the_same_however_they_are_saved() {
         let expected = parse(LINES.as_bytes()).unwrap();
-        assert_eq!(expected.places, ["line 2", "line 3", "line 5", "line 6", "line 7"]);
+        assert_eq!(expected.positions, ["line 2", "line 3", "line 5", "line 6", "line 7"]);
         assert_eq!(
             expected.statements[3].verb(),
             &Verb::Put("ü\n".into(), Some(std::time::Duration::from_millis(1_500)))

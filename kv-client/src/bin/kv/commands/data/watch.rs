@@ -18,7 +18,7 @@ use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
 
 /// Approximate maximum size of one write to standard output, in bytes. Watch events that have already arrived are
 /// batched up to this size.
-const PART_BYTES: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 /// How long to let a pending write to standard output finish once a signal has arrived. The write is not abandoned
 /// immediately, because the reading process may already have received all of its data.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ async fn follow(
     loop {
         // Batch the events that have already arrived into one write. `written` advances only after a write completes,
         // so a watch that resumes from it misses nothing.
-        let at_hand = if text.len() < PART_BYTES { watching.next().now_or_never() } else { None };
+        let at_hand = if text.len() < BATCH_BYTES { watching.next().now_or_never() } else { None };
         if !matches!(at_hand, Some(Some(Ok(_)))) {
             let mut writing = pin!(output.write_chunk(std::mem::take(&mut text)));
             tokio::select! {

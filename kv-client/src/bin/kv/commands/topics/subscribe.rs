@@ -18,7 +18,7 @@ use crate::output::{Format, Output, exit::Exit, json_line};
 
 /// Approximate maximum size of one write to standard output, in bytes. Messages that have already arrived are batched
 /// up to this size.
-const PART_BYTES: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 
 /// Arguments of `kv subscribe`.
 #[derive(Debug, clap::Args)]
@@ -97,7 +97,7 @@ impl Follower<'_> {
     fn gather(&mut self, first: &Received) -> kv_client::Result<()> {
         self.add(first);
         while self.left > 0
-            && self.text.len() < PART_BYTES
+            && self.text.len() < BATCH_BYTES
             && let Some(next) = self.subscriber.next().now_or_never().flatten()
         {
             self.add(&next?);

@@ -84,7 +84,7 @@ async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, St
     let (callers, pace) = if fault == Fault::Kill { (OVERWRITE.callers, SATURATED_PACE) } else { (0, PACE) };
     let (paced, load, slow_disk) =
         tokio::join!(put_steadily(&store, pace, time), saturate(&store, callers, time), make_fault);
-    if slow_disk?.is_some_and(|tampered| tampered.end("sync") == 0) {
+    if slow_disk?.is_some_and(|tampered| tampered.detach("sync") == 0) {
         return Err("strace has delayed no sync: may this user trace processes?".to_owned());
     }
     Ok(paced?.into_iter().chain(load?).collect())

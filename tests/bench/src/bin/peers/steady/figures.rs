@@ -4,9 +4,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kv_bench::results::{
-    BASE_MERGES, BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, ERRORS, FILE_READS, KEYS, LONGEST,
-    MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P99_TIMELINE, P999, PER_SECOND, RATE_TIMELINE, READ, SECONDS, SYNCS,
-    WRITTEN,
+    BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, ERRORS, FILE_READS, KEYS, LONGEST,
+    MAJOR_COMPACTIONS, MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P99_TIMELINE, P999, PER_SECOND, RATE_TIMELINE, READ,
+    SECONDS, SYNCS, WRITTEN,
 };
 use kv_client::load::{Plan, Side, Window};
 
@@ -109,7 +109,7 @@ pub(super) fn of(turns: &[Turn], plan: &Plan) -> BTreeMap<&'static str, Vec<f64>
         (CHECKPOINT_BYTES, sum(|turn| turn.counted.checkpoint_bytes) / stored_records),
         (READ, sum(|turn| turn.used.read_bytes as f64) / stored_bytes),
         (WRITTEN, sum(|turn| turn.used.written_bytes as f64) / stored_bytes),
-        (BASE_MERGES, sum(|turn| turn.base_merges as f64)),
+        (MAJOR_COMPACTIONS, sum(|turn| turn.base_merges as f64)),
         (MEMORY, peak(|turn| turn.used.resident_bytes) / NODES as f64 / MIB),
         (DISK, peak(|turn| turn.disk_bytes) / MIB),
     ];

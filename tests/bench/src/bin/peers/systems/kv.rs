@@ -82,7 +82,7 @@ pub(super) async fn start_shaped(
 ) -> Result<(System, Layout), String> {
     let members = shape.members.to_string();
     let settings = [settings, &["--members", &members]].concat();
-    let system = start(Kind::Kv, shape.founders, shape.joiners, server, &settings, place).await?;
+    let system = start(Kind::Kv, shape.initial_members, shape.joiners, server, &settings, place).await?;
     let client =
         Client::builder().endpoints(system.addresses.clone()).connect().await.map_err(|error| error.to_string())?;
     let layout = async || client.admin().layout().await.map_err(|error| error.to_string());

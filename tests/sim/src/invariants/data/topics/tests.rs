@@ -17,7 +17,7 @@ const DONE: TopicResult = TopicResult::Done { count: 1, needs_sweep: false };
 
 #[derive(Default)]
 struct Fixture {
-    judge: TopicChecker,
+    checker: TopicChecker,
     entries: BTreeMap<Key, Entry>,
     revision: Revision,
     time: LogTime,
@@ -75,7 +75,7 @@ impl Fixture {
         let revision = self.revision;
         self.entries.remove(&key);
         self.entries.extend((kind == EventKind::Put).then(|| (key.clone(), Entry { revision, value: value.clone() })));
-        self.judge.changed(&Event { kind, key, revision, place: revision, value }).unwrap();
+        self.checker.changed(&Event { kind, key, revision, place: revision, value }).unwrap();
     }
 
     fn forge(&mut self, action: TopicAction, forge: impl FnOnce(&mut Plan)) -> Result<(), &'static str> {
@@ -83,7 +83,7 @@ impl Fixture {
         let mut plan = command.plan(self.moment(), &mut |key| self.entries.get(key).cloned());
         forge(&mut plan);
         let run = TopicRun { command, result: plan.result, step: self.write(plan.writes) };
-        self.judge.ran(&run, self.micros, 1_000_000, &mut ExpiryChecker::default()).map_err(|(property, _)| property)
+        self.checker.ran(&run, self.micros, 1_000_000, &mut ExpiryChecker::default()).map_err(|(property, _)| property)
     }
 
     /// Expires the first key whose kind matches `is_it`, and lets `forge` tamper with the resulting writes before they
@@ -101,7 +101,7 @@ impl Fixture {
         let mut writes = after_expiry(&partition(), &expired, self.moment(), &mut |key| self.entries.get(key).cloned());
         forge(&mut writes);
         let step = self.write(writes);
-        self.judge
+        self.checker
             .expired(&partition(), &step, self.micros, 1_000_000, &mut ExpiryChecker::default())
             .map_err(|(property, _)| property)
     }
@@ -141,7 +141,7 @@ impl Fixture {
     }
 
     fn ledger(&self) -> &Ledger {
-        self.judge.ledger(&partition()).unwrap()
+        self.checker.ledger(&partition()).unwrap()
     }
 }
 

@@ -23,8 +23,8 @@ use crate::{
 };
 
 const KIB: usize = 1024;
-const LONG_BYTES: usize = 16 * KIB;
-const SHORT_BYTES: usize = 8;
+const LARGE_BYTES: usize = 16 * KIB;
+const SMALL_BYTES: usize = 8;
 /// Interval at which the simulated writers poll for responses and send new requests, in microseconds.
 const STEP_MICROS: u64 = 20_000;
 
@@ -63,7 +63,7 @@ pub(super) fn small_puts(stage: &mut ScenarioDriver) -> StepResult {
         for (number, open) in &mut callers {
             let Some(request) = *open else {
                 if rng.u32(..8) == 0 {
-                    *open = Some(put(stage.world, *number, LONG_BYTES, &mut rng)?);
+                    *open = Some(put(stage.world, *number, LARGE_BYTES, &mut rng)?);
                 }
                 continue;
             };
@@ -77,7 +77,7 @@ pub(super) fn small_puts(stage: &mut ScenarioDriver) -> StepResult {
                 refused += 1;
             }
         }
-        short.push(put(stage.world, 1_000 + step, SHORT_BYTES, &mut rng)?);
+        short.push(put(stage.world, 1_000 + step, SMALL_BYTES, &mut rng)?);
         stage.run_for(STEP_MICROS);
     }
     stage.world.plan.costs.step_micros = step_micros;

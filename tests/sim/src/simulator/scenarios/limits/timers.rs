@@ -138,7 +138,7 @@ fn read_for(
             if call.is_none() {
                 let mut transaction = world.unique_transaction(partition);
                 transaction.reads.insert(0, key(tag, 0));
-                assert!(world.data.spread.called(&transaction, world.observer.own_moment()), "no two are alike");
+                assert!(world.data.cross_shard.called(&transaction, world.observer.own_moment()), "no two are alike");
                 world.data.calls_open += 1;
 
                 let node = world.leader_of(primary).ok_or("the shards keep their leaders")?;

@@ -83,7 +83,7 @@ fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bo
         true => transaction.mutations = mutations.into(),
         false => transaction.reads.extend(mutations.map(|mutation| mutation.key)),
     }
-    assert!(world.data.spread.called(&transaction, world.observer.own_moment()), "no two are alike");
+    assert!(world.data.cross_shard.called(&transaction, world.observer.own_moment()), "no two are alike");
     world.data.calls_open += 1;
     (world.ask_for_answer(node, primary, Operation::Transact(Box::new(transaction.clone()))), transaction)
 }

@@ -108,7 +108,7 @@ impl Machine {
     /// interruption determines what data is lost.
     pub(crate) fn lose_power(&mut self) {
         let member = self.member.as_mut();
-        match member.and_then(|member| member.countdown.take().map(|_| member.cut)) {
+        match member.and_then(|member| member.countdown.take().map(|_| member.interruption)) {
             None | Some(Interruption::Power) => self.disk.crash(&mut self.rng),
             Some(Interruption::PowerAndAll) => self.disk.crash_keeping(|| false, |_, _| false),
             Some(Interruption::Kill) => self.disk.kill(),

@@ -48,7 +48,7 @@ use crate::{
 };
 
 /// A CPU-starved node runs for `1 / STARVED_PART` of each throttling period.
-pub(crate) const STARVED_PART: u64 = 20;
+pub(crate) const STARVED_DIVISOR: u64 = 20;
 
 /// Number of parallel connections (lanes) between two nodes.
 pub const LANES: usize = Lane::Snapshot as usize + 1;
@@ -428,7 +428,7 @@ impl Machine {
     pub fn frozen_until(&self, now: u64) -> u64 {
         let throttled = self.starved.map_or(0, |starved| {
             let into = (now + starved.period - starved.phase) % starved.period;
-            if into < starved.period / STARVED_PART { 0 } else { now + starved.period - into }
+            if into < starved.period / STARVED_DIVISOR { 0 } else { now + starved.period - into }
         });
         self.paused_until.max(throttled)
     }

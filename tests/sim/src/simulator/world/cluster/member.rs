@@ -43,7 +43,7 @@ pub struct Member {
     /// node is running.
     pub(crate) countdown: Option<u64>,
     /// The kind of interruption that occurs when `countdown` reaches zero.
-    pub(crate) cut: Interruption,
+    pub(crate) interruption: Interruption,
     /// Number of disk operations counted so far, across all starts and all writes of the identity file.
     pub(crate) steps: u64,
 }
@@ -89,7 +89,7 @@ impl Member {
             rng: plan.stream(&format!("member {id}")),
             cut_percent,
             countdown: None,
-            cut: Interruption::Power,
+            interruption: Interruption::Power,
             steps: 0,
         }
     }

@@ -54,7 +54,7 @@ impl World {
     pub(super) fn call_cross_shard(&mut self, client: usize, transaction: Transaction, deadline: u64) -> bool {
         let at = self.observer.own_moment();
         let number = self.data.last;
-        let is_new = self.data.spread.called(&transaction, at);
+        let is_new = self.data.cross_shard.called(&transaction, at);
         if is_new {
             self.trace.log(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
             self.data.calls_open += 1;
@@ -65,7 +65,7 @@ impl World {
 
     pub(crate) fn cross_shard_answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) {
         self.data.calls_open -= 1;
-        if let Err(what) = self.data.spread.answered(transaction, result) {
+        if let Err(what) = self.data.cross_shard.answered(transaction, result) {
             self.fail(atomic::NAME, what);
         }
         match result {
@@ -114,7 +114,7 @@ impl World {
         }
 
         self.take_effects();
-        if let Some(owed) = self.data.spread.unfinished_change() {
+        if let Some(owed) = self.data.cross_shard.unfinished_change() {
             self.fail(atomic::NAME, format!("{owed:?} is committed, and no lock is left to do it"));
         }
     }

@@ -96,7 +96,7 @@ pub(crate) struct DataClients {
     pub(crate) topics: TopicUsers,
     pub(crate) topic_checker: TopicChecker,
     atomic: AtomicityChecker,
-    pub(crate) spread: CrossShardChecker,
+    pub(crate) cross_shard: CrossShardChecker,
     pub(crate) backups: BackupChecker,
     /// Number of cross-shard transactions that were reported to their callers as committed.
     pub(crate) commits: u64,
@@ -124,7 +124,7 @@ impl DataClients {
             topics: TopicUsers::new(plan),
             topic_checker: TopicChecker::default(),
             atomic: AtomicityChecker::default(),
-            spread: CrossShardChecker::default(),
+            cross_shard: CrossShardChecker::default(),
             backups: BackupChecker::default(),
             commits: 0,
             expiry: ExpiryChecker::default(),
@@ -288,7 +288,7 @@ impl World {
                         self.fail(atomic::NAME, what);
                     }
                 }
-                Effect::Committed(decide, outcome) => match self.data.spread.committed(at, &decide, &outcome) {
+                Effect::Committed(decide, outcome) => match self.data.cross_shard.committed(at, &decide, &outcome) {
                     Ok((called, transaction)) => {
                         for Mutation { key, put } in &transaction.mutations {
                             let ttl = put.as_ref().and_then(|(_, lifetime)| lifetime.ttl());
@@ -299,13 +299,13 @@ impl World {
                     Err(what) => self.fail(atomic::NAME, what),
                 },
                 Effect::LockReleased(lock, change) => {
-                    if let Err(what) = self.data.spread.freed(lock, change.as_ref()) {
+                    if let Err(what) = self.data.cross_shard.freed(lock, change.as_ref()) {
                         self.fail(atomic::NAME, what);
                     }
                     change.into_iter().for_each(|change| self.data.versions.add(at, change));
                 }
                 Effect::Changed(change) => {
-                    if let Err(what) = self.data.spread.changed(at, &change) {
+                    if let Err(what) = self.data.cross_shard.changed(at, &change) {
                         self.fail(atomic::NAME, what);
                     }
                     if change.kind == EventKind::Expired

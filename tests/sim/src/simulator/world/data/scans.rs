@@ -138,7 +138,7 @@ impl World {
 
     fn end_scan(&mut self, number: u64, is_complete: bool) {
         let Some(ActiveScan { scanned, .. }) = self.data.scans.remove(&number) else { return };
-        if let Err(what) = scan::check(&ObservedScan { is_complete, ..scanned }, self.data.spread.versions()) {
+        if let Err(what) = scan::check(&ObservedScan { is_complete, ..scanned }, self.data.cross_shard.versions()) {
             self.fail(scan::NAME, what);
         }
     }

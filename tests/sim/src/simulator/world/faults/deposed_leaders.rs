@@ -156,7 +156,7 @@ enum MessageAction {
 pub(crate) struct StaleLeaderInjector {
     rng: Rng,
     /// Average number of stale-leader episodes per simulated minute, or 0 to disable them.
-    often: f64,
+    per_minute: f64,
     /// Number of stale-leader episodes generated so far.
     drawn: u64,
     episodes: Vec<Episode>,
@@ -164,7 +164,7 @@ pub(crate) struct StaleLeaderInjector {
 
 impl StaleLeaderInjector {
     pub(crate) fn new(plan: &Plan) -> Self {
-        Self { rng: plan.stream("unaware"), often: plan.unaware.often, drawn: 0, episodes: Vec::new() }
+        Self { rng: plan.stream("unaware"), per_minute: plan.unaware.often, drawn: 0, episodes: Vec::new() }
     }
 
     fn episode(&mut self, number: u64) -> Option<&mut Episode> {
@@ -223,8 +223,8 @@ impl Episode {
 impl World {
     /// Schedules the next stale-leader episode, if the plan enables them.
     pub(crate) fn schedule_stale_leader(&mut self) {
-        let StaleLeaderInjector { rng, often, .. } = &mut self.stale_leaders;
-        self.queue.push_at_random_time(self.now, rng, *often, Event::StaleLeader(StaleLeaderEvent::Begin));
+        let StaleLeaderInjector { rng, per_minute, .. } = &mut self.stale_leaders;
+        self.queue.push_at_random_time(self.now, rng, *per_minute, Event::StaleLeader(StaleLeaderEvent::Begin));
     }
 
     pub(crate) fn stale_leader_event(&mut self, unaware: &StaleLeaderEvent) {

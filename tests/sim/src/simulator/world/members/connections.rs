@@ -40,7 +40,7 @@ const CLOSE_MICROS_MAX: u64 = 5_000;
 #[derive(Debug)]
 pub(super) struct Contacts {
     machines: usize,
-    made: Vec<Option<Contact>>,
+    connections: Vec<Option<Contact>>,
     /// For each machine, whether its last process was stopped by a power loss, which leaves its connections unclosed.
     lost_power: Vec<bool>,
     rng: Rng,
@@ -55,11 +55,11 @@ struct Contact {
 
 impl Contacts {
     pub(super) fn new(machines: usize, rng: Rng) -> Self {
-        Self { machines, made: vec![None; machines * machines], lost_power: vec![false; machines], rng }
+        Self { machines, connections: vec![None; machines * machines], lost_power: vec![false; machines], rng }
     }
 
     fn of(&mut self, from: usize, to: usize) -> &mut Option<Contact> {
-        &mut self.made[from * self.machines + to]
+        &mut self.connections[from * self.machines + to]
     }
 }
 

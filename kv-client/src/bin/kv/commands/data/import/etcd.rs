@@ -27,7 +27,7 @@ use crate::output::shown;
 
 /// Maximum memory, in bytes, for buffering the keys of an etcd dump until the first non-empty value appears. If it is
 /// exceeded, the dump is rejected as having no values.
-const HELD_BYTES_MAX: usize = 8 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of rejected etcd keys to list by name in the import report. The rest are only counted.
 const NAMED_KEYS_MAX: usize = 20;
 /// Maximum number of bytes of a key to show in a message. Longer keys are truncated.
@@ -111,8 +111,8 @@ struct RangeResponse {
 pub(super) struct Dump {
     options: DumpOptions,
     has_values: bool,
-    held: Vec<Entry>,
-    held_bytes: usize,
+    buffered: Vec<Entry>,
+    buffered_bytes: usize,
     is_limited: bool,
     /// Whether any key in the dump had fields stripped from it, possibly including its lease.
     is_stripped: bool,
@@ -163,13 +163,13 @@ impl Dump {
         }
 
         if self.has_values {
-            self.held_bytes = 0;
-            return Ok(self.held.drain(..));
+            self.buffered_bytes = 0;
+            return Ok(self.buffered.drain(..));
         }
-        if self.held_bytes > HELD_BYTES_MAX {
+        if self.buffered_bytes > BUFFERED_BYTES_MAX {
             self.check_values()?;
         }
-        Ok(self.held.drain(..0))
+        Ok(self.buffered.drain(..0))
     }
 
     fn take_pair(&mut self, pair: KeyValue, object: &Object) -> Result<(), String> {
@@ -197,8 +197,15 @@ impl Dump {
 
         self.tagged += u64::from(hash_tag(&key).len() < key.len());
         self.reserved += u64::from(RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes())));
-        self.held_bytes += size_of::<Entry>() + key.len();
-        self.held.push(Entry { line: object.line, next_line: object.next_line, key, value, ttl, is_from_etcd: true });
+        self.buffered_bytes += size_of::<Entry>() + key.len();
+        self.buffered.push(Entry {
+            line: object.line,
+            next_line: object.next_line,
+            key,
+            value,
+            ttl,
+            is_from_etcd: true,
+        });
         Ok(())
     }
 
@@ -227,11 +234,11 @@ impl Dump {
 
     /// Fails if keys are still buffered because the dump has not contained any non-empty value.
     pub(super) fn check_values(&self) -> Result<(), InputError> {
-        let Some(first) = self.held.first() else { return Ok(()) };
+        let Some(first) = self.buffered.first() else { return Ok(()) };
         let cause = format!(
             "this etcd dump has no value in {}; make it without --keys-only. If the values are really empty, add \
              --empty-values",
-            counted(self.held.len() as u64)
+            counted(self.buffered.len() as u64)
         );
         Err(InputError { line: first.line, cause })
     }

@@ -59,7 +59,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 const READ_AHEAD: usize = 32;
 
 /// Exit code of an import that skipped a topic, a blob or an etcd key. It is the same code as for a failed condition.
-const LEFT_OUT: u8 = 4;
+const EXIT_SKIPPED: u8 = 4;
 
 /// Arguments of `kv import`.
 #[derive(Debug, clap::Args)]
@@ -211,7 +211,7 @@ fn print_result(Imported { written, mut left_out }: Imported, report: Report, ou
     left_out.extend(report.left_out);
     if !left_out.is_empty() {
         let message = format!("{}\n    Everything else was written: {}.", left_out.join("\nkv: "), counted(written));
-        return Err(Exit::Status(LEFT_OUT, Some(message)));
+        return Err(Exit::Status(EXIT_SKIPPED, Some(message)));
     }
     match output.format {
         Format::Json if report.leased > 0 => output.line(json!({ "imported": written, "leased": report.leased })),

@@ -21,11 +21,11 @@ use rustix::process::{WaitOptions, wait};
 
 /// The environment variable that `kv` sets to a unique id for each command it spawns. Descendant processes inherit it,
 /// which lets `kv` trace them back to their command.
-const MARK_VARIABLE: &str = "KV_COMMAND_ID";
+const COMMAND_ID_VARIABLE: &str = "KV_COMMAND_ID";
 
 /// Process-wide registry of the running child commands. It is shared by all process trees, because `wait` can return
 /// the exit status of any child.
-static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(), started: 0, families: 0 });
+static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(), started: 0, live_trees: 0 });
 
 struct Commands {
     /// The running child commands by process id, each with a cell that is set to its exit status when it is reaped.
@@ -33,7 +33,7 @@ struct Commands {
     /// Number of child commands started so far. The `families` field counts the commands whose `ProcessTree` has not
     /// been dropped yet.
     started: u64,
-    families: usize,
+    live_trees: usize,
 }
 
 impl Commands {
@@ -119,15 +119,15 @@ struct Process {
 impl ProcessTree {
     pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
         let mut commands = Commands::lock();
-        let is_alone = adopt_orphans() && commands.families == 0;
+        let is_alone = adopt_orphans() && commands.live_trees == 0;
         let preexisting_children = is_alone.then(|| if commands.reap() { all() } else { BTreeMap::new() });
 
         let number = commands.started + 1;
-        let id = command.env(MARK_VARIABLE, command_id(number)).spawn()?.id();
+        let id = command.env(COMMAND_ID_VARIABLE, command_id(number)).spawn()?.id();
         let termination = Arc::default();
         commands.running.insert(id, Arc::clone(&termination));
         commands.started = number;
-        commands.families += 1;
+        commands.live_trees += 1;
         Ok(Self { command: id, number, termination, members: BTreeMap::new(), preexisting_children })
     }
 
@@ -192,7 +192,7 @@ impl ProcessTree {
                 strangers.get(&id).is_none_or(|old| old.started != process.started)
             }
             _ => {
-                let own = format!("{MARK_VARIABLE}={}", command_id(self.number));
+                let own = format!("{COMMAND_ID_VARIABLE}={}", command_id(self.number));
                 let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
                 environment.split(|byte| *byte == 0).any(|variable| variable == own.as_bytes())
             }
@@ -202,7 +202,7 @@ impl ProcessTree {
 
 impl Drop for ProcessTree {
     fn drop(&mut self) {
-        Commands::lock().families -= 1;
+        Commands::lock().live_trees -= 1;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 use kv_core::{
-    checkpoint::SLICE_RECORDS_MAX,
+    checkpoint::STEP_RECORDS_MAX,
     command::{Lifetime, Mutation, Transaction},
     io::Operation,
     ring,
@@ -46,7 +46,7 @@ pub(super) enum UsagePattern {
 
 impl UsagePattern {
     pub(super) fn draw(rng: &mut Rng, plan: &Plan) -> Self {
-        let can_storm = plan.slice_records_max >= SLICE_RECORDS_MAX && plan.data.publish_millis <= 400;
+        let can_storm = plan.slice_records_max >= STEP_RECORDS_MAX && plan.data.publish_millis <= 400;
         match rng.u32(..10) {
             0 => Self::Ordered,
             1 => Self::LongDelays,
@@ -74,7 +74,7 @@ pub(super) struct CallGenerator<'a> {
     /// The checker's reference model of the partition, or `None` until the partition exists.
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) groups: usize,
-    pub(super) style: UsagePattern,
+    pub(super) pattern: UsagePattern,
     /// Whether the call may use topic timers, which need feature level 4.
     pub(super) uses_timers: bool,
     /// Whether the call may be a `Skip` command, which needs feature level 5.
@@ -101,7 +101,7 @@ impl CallGenerator<'_> {
     /// Randomly decides whether this call is part of a retry storm, which makes it large or makes it fail. Most calls
     /// are, if the partition's usage pattern has storms.
     fn is_storming(&mut self) -> bool {
-        matches!(self.style, UsagePattern::RetryStorm | UsagePattern::Scattered)
+        matches!(self.pattern, UsagePattern::RetryStorm | UsagePattern::Scattered)
             && !self.is_draining
             && self.rng.u32(..5) > 0
     }
@@ -175,7 +175,7 @@ impl CallGenerator<'_> {
     }
 
     fn limits(&mut self) -> Limits {
-        if self.style == UsagePattern::Scattered {
+        if self.pattern == UsagePattern::Scattered {
             let messages_max = [0, 500][self.rng.usize(..2)];
             return Limits { messages_max, drops_oldest: true, is_queue: true, ..Limits::default() };
         }
@@ -208,8 +208,8 @@ impl CallGenerator<'_> {
         transaction.requirements.push((key.clone(), Revision(0)));
         transaction.mutations.push(Mutation { key, put: Some((record, Lifetime::Forever)) });
 
-        if self.uses_timers && (self.style == UsagePattern::Ordered || self.rng.bool()) {
-            let is_ordered = self.style == UsagePattern::Ordered;
+        if self.uses_timers && (self.pattern == UsagePattern::Ordered || self.rng.bool()) {
+            let is_ordered = self.pattern == UsagePattern::Ordered;
             let extra = Extra { topic_id: TOPIC_ID, tuning: self.tuning(), is_ordered, ..Extra::default() };
             let record = Value::new(extra.encode()).expect("it is short");
             transaction
@@ -234,7 +234,7 @@ impl CallGenerator<'_> {
     /// than a single command may delete.
     pub(super) fn publish(&mut self) -> Transaction {
         let is_rare = self.rng.u32(..60) == 0 && self.ledger.is_some_and(|ledger| ledger.next() < 150);
-        let is_large = (is_rare && self.style != UsagePattern::Ordered) || self.is_storming();
+        let is_large = (is_rare && self.pattern != UsagePattern::Ordered) || self.is_storming();
         let count = if is_large { OFFSETS_MAX } else { [1, 1, 2, 3][self.rng.usize(..4)] };
         let message = |at| {
             let padding = ".".repeat([1, 1, 10, 60][self.rng.usize(..4)]);
@@ -261,7 +261,7 @@ impl CallGenerator<'_> {
     /// Generates a transaction that settles some of the deliveries in `held`. Extended deliveries stay in `held`, as
     /// does an occasional settled one, and unsettled deliveries may be abandoned.
     pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
-        if self.style == UsagePattern::Scattered && !self.is_draining {
+        if self.pattern == UsagePattern::Scattered && !self.is_draining {
             let verdicts = [Verdict::RetryAfter(Ttl::clamped(TIME_MILLIS_MAX)), Verdict::Done];
             let settle = |(offset, token)| Settlement { offset, token, verdict: verdicts[offset as usize % 2] };
             return self.with_writes(TopicAction::Ack(group.clone(), held.drain(..).map(settle).collect()));
@@ -287,7 +287,7 @@ impl CallGenerator<'_> {
             let (verdict, keeps) = match self.rng.u32(..16) {
                 _ if self.is_draining => (Verdict::Done, false),
                 _ if is_storming => (Verdict::RetryAfter(self.time()), false),
-                2 if self.style == UsagePattern::LongDelays && self.uses_timers && self.rng.u32(..4) == 0 => {
+                2 if self.pattern == UsagePattern::LongDelays && self.uses_timers && self.rng.u32(..4) == 0 => {
                     (Verdict::RetryAfter(Ttl::clamped(LONG_PAUSE_MILLIS)), false)
                 }
                 0 | 1 => (Verdict::Extend(self.time()), true),

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 use kv_core::{
-    checkpoint::SLICE_RECORDS_MAX,
+    checkpoint::STEP_RECORDS_MAX,
     error::Error,
     io::{Answer, Operation},
     level::Level,
@@ -62,7 +62,7 @@ struct User {
     partition: Partition,
     /// Number of consumer groups on the user's partition.
     groups: usize,
-    style: UsagePattern,
+    pattern: UsagePattern,
     role: Role,
     /// Whether the user has no call in flight or scheduled.
     is_idle: bool,
@@ -79,10 +79,10 @@ impl TopicUsers {
         for number in 0..plan.data.partitions {
             let partition = Partition::new(&topic, number).expect("a plan has few");
             let groups = rng.usize(1..=3);
-            let style = UsagePattern::draw(&mut styles, plan);
+            let pattern = UsagePattern::draw(&mut styles, plan);
             let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
             let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
-            users.extend(roles.map(|role| User { partition: partition.clone(), groups, style, role, is_idle: true }));
+            users.extend(roles.map(|role| User { partition: partition.clone(), groups, pattern, role, is_idle: true }));
         }
         Self { rng, users, open: BTreeMap::new(), is_draining: false }
     }
@@ -116,7 +116,7 @@ impl World {
         let has_timers = self.observer.level(META_SHARD) >= Some(Level::TOPIC_TIMERS);
         let will_have_timers = self.plan.members.newest() >= Level::TOPIC_TIMERS;
         let TopicUsers { rng, users, is_draining, .. } = &mut self.data.topics;
-        let User { partition, groups, style, role, .. } = &mut users[user];
+        let User { partition, groups, pattern, role, .. } = &mut users[user];
 
         // A few calls are enough to show that a cluster at level 3 rejects timers.
         let is_early = will_have_timers
@@ -128,12 +128,12 @@ impl World {
             ledger: self.data.topic_checker.ledger(partition),
             partition,
             groups: *groups,
-            style: *style,
+            pattern: *pattern,
             uses_timers: has_timers || is_early,
             may_skip: self.observer.level(META_SHARD) >= Some(Level::LISTED_RETRIES),
             number: self.data.last,
             plan: self.plan.data,
-            may_grow: self.plan.slice_records_max >= SLICE_RECORDS_MAX,
+            may_grow: self.plan.slice_records_max >= STEP_RECORDS_MAX,
             is_draining: *is_draining,
         };
         (role, draw)
@@ -279,7 +279,7 @@ impl World {
             return 0;
         }
 
-        let ordered = users.iter().filter(|user| matches!(user.style, UsagePattern::Ordered));
+        let ordered = users.iter().filter(|user| matches!(user.pattern, UsagePattern::Ordered));
         let messages = ordered.filter_map(|user| Some(self.data.topic_checker.ledger(&user.partition)?.next())).max();
         messages.unwrap_or(0) * (1_000 * WAIT_MILLIS_MAX + self.plan.workload.deadline_micros)
     }

@@ -54,7 +54,7 @@ impl Role {
                 *self = Self::Ended;
                 draw.publish()
             }
-            Self::Publisher if draw.ledger?.next() < draw.style.published_max() => draw.publish(),
+            Self::Publisher if draw.ledger?.next() < draw.pattern.published_max() => draw.publish(),
             Self::Operator if !draw.is_draining => draw.operate(),
             Self::Publisher | Self::Operator | Self::Ended => return None,
             Self::Consumer { group, held, .. } if !held.is_empty() => draw.settle(group, held),

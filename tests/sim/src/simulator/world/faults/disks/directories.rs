@@ -20,9 +20,9 @@ use crate::simulator::{
 };
 
 /// Maximum number of directory operations that succeed before the injected failure.
-const NAMES_BEFORE_MAX: u64 = 12;
+const OPERATIONS_BEFORE_FAILURE_MAX: u64 = 12;
 /// Maximum number of recent writes that a key index loses when its process exits.
-const WRITES_BACK_MAX: usize = 40;
+const LOST_WRITES_MAX: usize = 40;
 
 /// Randomly generates failed directory operations, half-created WAL segments and lost key index writes.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(crate) struct DirectoryFaultInjector {
     rng: Rng,
     segments: Rng,
     trees: Option<Rng>,
-    often: f64,
+    per_minute: f64,
 }
 
 impl DirectoryFaultInjector {
@@ -40,7 +40,7 @@ impl DirectoryFaultInjector {
             rng: plan.stream("failing names"),
             segments: plan.stream("half-made segments"),
             trees,
-            often: plan.names.often,
+            per_minute: plan.names.often,
         }
     }
 }
@@ -48,8 +48,8 @@ impl DirectoryFaultInjector {
 impl World {
     /// Schedules the next directory fault, if the plan enables them.
     pub(crate) fn schedule_directory_fault(&mut self) {
-        let DirectoryFaultInjector { rng, often, .. } = &mut self.directory_faults;
-        self.queue.push_at_random_time(self.now, rng, *often, Event::DirectoryFault);
+        let DirectoryFaultInjector { rng, per_minute, .. } = &mut self.directory_faults;
+        self.queue.push_at_random_time(self.now, rng, *per_minute, Event::DirectoryFault);
     }
 
     /// Makes one of the next directory operations on a random node fail, and schedules the next such fault.
@@ -59,7 +59,7 @@ impl World {
         }
         let rng = &mut self.directory_faults.rng;
         let node = rng.usize(..self.machines.len());
-        let before = rng.u64(..=NAMES_BEFORE_MAX);
+        let before = rng.u64(..=OPERATIONS_BEFORE_FAILURE_MAX);
         if self.all_are_bootstrapped() {
             *self.counts.disk_faults.entry(FAILED_NAMES).or_default() += 1;
             self.trace.log(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));
@@ -82,7 +82,7 @@ impl World {
             self.machines[node].store.truncate_indexes();
             *self.counts.disk_faults.entry(VALUES_WERE_LOST).or_default() += 1;
         }
-        let writes = if rng.bool() { rng.usize(1..=WRITES_BACK_MAX) } else { return };
+        let writes = if rng.bool() { rng.usize(1..=LOST_WRITES_MAX) } else { return };
         self.machines[node].store.undo_writes(writes);
         *self.counts.disk_faults.entry(TREE_WENT_BACK).or_default() += 1;
     }

@@ -45,7 +45,7 @@ pub(crate) struct Divergence {
     /// Random number generator for altering key indexes, if the plan enables that.
     trees: Option<Rng>,
     /// Average number of injected divergences per simulated minute, or 0 to disable them.
-    often: f64,
+    per_minute: f64,
     /// Number of divergences generated so far.
     drawn: u64,
     /// The replicas whose state may have diverged, keyed by node and shard, each with its applied index at the time it
@@ -67,7 +67,7 @@ impl Divergence {
         Self {
             rng: plan.stream("divergences"),
             trees,
-            often: plan.divergences.often,
+            per_minute: plan.divergences.often,
             drawn: 0,
             altered: BTreeMap::new(),
             suspect: BTreeSet::new(),
@@ -114,7 +114,7 @@ impl World {
     /// Schedules the next injected state divergence, if the plan enables them.
     pub(crate) fn schedule_divergence(&mut self) {
         let divergence = &mut self.divergence;
-        self.queue.push_at_random_time(self.now, &mut divergence.rng, divergence.often, Event::Diverge);
+        self.queue.push_at_random_time(self.now, &mut divergence.rng, divergence.per_minute, Event::Diverge);
     }
 
     /// Alters the state of a random replica if the fault atlas allows it, and schedules the next divergence.
