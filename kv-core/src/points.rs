@@ -432,9 +432,9 @@ mod tests {
 
     #[test]
     fn names_and_sentences_differ() {
-        let mut told: Vec<_> = Point::ALL.iter().flat_map(|point| [point.name(), point.sentence()]).collect();
-        told.sort_unstable();
-        told.dedup();
-        assert_eq!(told.len(), 2 * Point::COUNT);
+        let mut texts: Vec<_> = Point::ALL.iter().flat_map(|point| [point.name(), point.sentence()]).collect();
+        texts.sort_unstable();
+        texts.dedup();
+        assert_eq!(texts.len(), 2 * Point::COUNT);
     }
 }

@@ -100,8 +100,8 @@ impl<H: Hooks> LockStep<H> {
         let mut cluster = Self { nodes, stores, inputs, now: Time(1), hooks };
         for id in record.members.iter().map(|member| member.node) {
             let store = H::Store::default();
-            let opening = OpenParams::first(id, record.clone(), settings.clone(), cluster.now);
-            let (node, describe, outputs) = open_node(opening, Box::new(store.clone()));
+            let params = OpenParams::first(id, record.clone(), settings.clone(), cluster.now);
+            let (node, describe, outputs) = open_node(params, Box::new(store.clone()));
             cluster.inputs.insert(id, vec![describe]);
             cluster.nodes.insert(id, node);
             cluster.stores.insert(id, store);
@@ -168,10 +168,10 @@ impl<H: Hooks> LockStep<H> {
     /// Runs one turn on every node that has inputs or unfinished work. Returns whether any node ran.
     pub fn round(&mut self) -> bool {
         let mut has_moved = false;
-        let goes_on = self.hooks.turns_without_inputs();
+        let runs_without_inputs = self.hooks.turns_without_inputs();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let (node, inputs) = self.nodes.get_mut(&id).zip(self.inputs.get_mut(&id)).expect("a node has an inbox");
-            if inputs.is_empty() && !(goes_on && node.has_more()) {
+            if inputs.is_empty() && !(runs_without_inputs && node.has_more()) {
                 continue;
             }
             has_moved = true;
@@ -188,8 +188,8 @@ impl<H: Hooks> LockStep<H> {
     /// # Panics
     /// Panics if the nodes never become idle.
     pub fn settle(&mut self) {
-        let comes_to_rest = (0..ROUNDS_MAX).any(|_| !self.round());
-        assert!(comes_to_rest, "the nodes never come to rest; their next inputs: {:?}", self.inputs);
+        let settles = (0..ROUNDS_MAX).any(|_| !self.round());
+        assert!(settles, "the nodes never come to rest; their next inputs: {:?}", self.inputs);
     }
 
     /// Delivers `ticks` ticks to every node, letting the cluster settle after each one.
@@ -217,9 +217,9 @@ pub fn bootstrap_record(nodes: u64, shards: u32, replication: u32) -> BootstrapR
 }
 
 /// Opens a new node. Returns the node, the input that announces its client address, and its initial outputs.
-pub fn open_node(opening: OpenParams, store: Box<dyn StateStore>) -> (Node, Input, Vec<Output>) {
+pub fn open_node(params: OpenParams, store: Box<dyn StateStore>) -> (Node, Input, Vec<Output>) {
     let mut outputs = Vec::new();
-    let node = Node::open(opening, store, &mut outputs).expect("a new node opens");
+    let node = Node::open(params, store, &mut outputs).expect("a new node opens");
     let mut own = node.map().nodes.iter().find(|known| known.node == node.id()).expect("it is on its map").clone();
     own.client_address = format!("n{}:2", node.id());
     (node, Input::Describe(own), outputs)

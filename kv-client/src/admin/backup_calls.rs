@@ -78,9 +78,9 @@ impl Nodes {
         self.cluster.routing.cluster()
     }
 
-    /// Calls `look` with the client's shard map. Fails with `StaleEpoch` if there is no map or `look` returns `None`.
-    pub fn with_map<T>(&self, look: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
-        let found = self.cluster.routing.router().checked_map().and_then(look);
+    /// Calls `inspect` with the client's shard map. Fails with `StaleEpoch` if there is no map or `inspect` returns `None`.
+    pub fn with_map<T>(&self, inspect: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
+        let found = self.cluster.routing.router().checked_map().and_then(inspect);
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "a shard is missing from the shard map"))
     }
 
@@ -163,10 +163,10 @@ impl Nodes {
     ) -> Result<A, Error> {
         let Cluster { routing, dialer, .. } = &*self.cluster;
         let address = routing.address(node).unwrap_or_default();
-        let unreached = |reason: &str| self.drop_connection(node, ErrorKind::NoQuorum, reason);
+        let unreachable_error = |reason: &str| self.drop_connection(node, ErrorKind::NoQuorum, reason);
         let channel = Arc::clone(lock(&self.channels).entry(node).or_default());
         let channel = channel.get_or_try_init(|| dialer.cluster_bound_channel(&address)).await;
-        let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
+        let client = BackupClient::new(channel.map_err(|reason| unreachable_error(&reason.to_string()))?.clone());
 
         let sent = send(client, dialer.request(message)).await;
         sent.map(Response::into_inner).map_err(|status| match status.code() {
@@ -174,7 +174,7 @@ impl Nodes {
                 Error::invalid(format!("node {node} runs a version without backups; upgrade it first"))
             }
             _ if convert::is_denial(&status) => Error::denied(status.message().to_owned()),
-            _ if status.details().is_empty() => unreached(status.message()),
+            _ if status.details().is_empty() => unreachable_error(status.message()),
             _ => convert::status(&status),
         })
     }

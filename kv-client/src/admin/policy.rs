@@ -43,9 +43,11 @@ impl Admin {
         }
         // The first pass only reads the policy, to detect nodes that are not upgraded before any hold is lifted.
         for change in [None, Some(Change::HoldLevel(false))] {
-            let told = join_all(nodes.iter().map(|node| self.send_policy_change(node.node, change.clone()))).await;
+            let results = join_all(nodes.iter().map(|node| self.send_policy_change(node.node, change.clone()))).await;
             let outcome = if change.is_none() { Outcome::NotApplied } else { Outcome::Unknown };
-            told.into_iter().try_for_each(|told| told.map(drop).map_err(|error| error.with_outcome(outcome)))?;
+            results
+                .into_iter()
+                .try_for_each(|results| results.map(drop).map_err(|error| error.with_outcome(outcome)))?;
         }
         Ok(())
     }

@@ -84,12 +84,12 @@ fn the_last_replica_is_never_given_up_and_one_disk_is_told() {
     let one_left = layout(vec![node(1, "", 1), node(2, "", 1)], vec![shard(7, &[1, 2])]);
     let forecast = Forecast::new(&one_left, &[NodeId(2)]).unwrap();
     assert!(forecast.weakened().next().is_some());
-    let told = forecast.to_string();
+    let report = forecast.to_string();
     assert!(
-        told.ends_with(
+        report.ends_with(
             "shard 7 keeps 1 of 2 replicas, because no other node can take one, and then has the data on one disk only"
         ),
-        "{told}"
+        "{report}"
     );
     assert!(Forecast::new(&one_left, &[NodeId(1), NodeId(2)]).is_err());
     let five = layout((1..=4).map(|id| node(id, "", 1)).collect(), vec![shard(7, &[1, 2, 3, 4])]);
@@ -184,8 +184,8 @@ fn a_split_that_gave_way_is_not_reported_as_done() {
 #[test]
 fn a_silent_node_says_for_how_long_and_what_holds_its_repair() {
     let silent = vec![v1::SilentNode { node: 2, minutes: 12 }];
-    let told = v1::Outlook { silent, hold: v1::RepairHold::ManySilent.into(), ..Default::default() };
-    let seen = Layout { outlook: Some(super::Outlook::new(&told)), ..layout(vec![node(2, "", 1)], Vec::new()) };
+    let report = v1::Outlook { silent, hold: v1::RepairHold::ManySilent.into(), ..Default::default() };
+    let seen = Layout { outlook: Some(super::Outlook::new(&report)), ..layout(vec![node(2, "", 1)], Vec::new()) };
     let expected = "node 2 has been silent for 12 of the last 60 minutes; many nodes are silent, so only `kv node remove` replaces it";
     assert_eq!(seen.sentences(), [expected]);
 }

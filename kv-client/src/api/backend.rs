@@ -203,9 +203,9 @@ impl LazyCluster {
     }
 
     fn discovery_lock(&self) -> DiscoveryLock {
-        let mut turns = lock(&self.discovery_locks);
-        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-        turns.entry(Handle::current().id()).or_default().clone()
+        let mut locks = lock(&self.discovery_locks);
+        locks.retain(|_, turn| Arc::strong_count(turn) > 1);
+        locks.entry(Handle::current().id()).or_default().clone()
     }
 
     /// Discovers the cluster, unless a discovery started by an earlier caller succeeds first.
@@ -395,8 +395,12 @@ impl Backend {
         }
     }
 
-    /// Calls `look` with the client's shard map. The map is empty for an in-process store.
-    pub(super) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
+    /// Calls `inspect` with the client's shard map. The map is empty for an in-process store.
+    pub(super) async fn with_map<T>(
+        &self,
+        deadline: Option<Duration>,
+        inspect: impl FnOnce(&ShardMap) -> T,
+    ) -> Result<T> {
         let backend = if let Store::Snapshot { origin, .. } = &self.shared.store { origin } else { self };
         let router = match &backend.shared.store {
             Store::Cluster(lazy) => {
@@ -404,7 +408,7 @@ impl Backend {
             }
             Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => None,
         };
-        Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
+        Ok(inspect(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
     }
 
     /// Returns the cluster, discovering it first if necessary.

@@ -245,7 +245,7 @@ impl ClientBuilder {
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
 
-        let is_patient = self.connect_deadline.is_none() && self.settings.deadline == DEADLINE_DEFAULT;
+        let uses_default_deadline = self.connect_deadline.is_none() && self.settings.deadline == DEADLINE_DEFAULT;
         let began = Instant::now();
         let timeout = self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX);
 
@@ -255,7 +255,7 @@ impl ClientBuilder {
         let found = tokio::select! {
             found = ConnectedCluster::discover(&self.settings, began + timeout) => found,
             never = async {
-                is_resolver_slow = is_patient && !wait_for_dns(&self.settings.dial.endpoints, began + timeout / 2).await;
+                is_resolver_slow = uses_default_deadline && !wait_for_dns(&self.settings.dial.endpoints, began + timeout / 2).await;
                 std::future::pending().await
             } => never,
         };
@@ -269,7 +269,7 @@ impl ClientBuilder {
             found => found?,
         };
 
-        if is_patient || began.elapsed() > self.settings.dial.connect_timeout {
+        if uses_default_deadline || began.elapsed() > self.settings.dial.connect_timeout {
             // Resolve the other nodes' names now, or the first calls would spend their deadlines waiting for a slow
             // resolver.
             let addresses: Vec<_> = found
@@ -279,8 +279,11 @@ impl ClientBuilder {
                 .into_iter()
                 .filter_map(|node| found.cluster.routing.address(node))
                 .collect();
-            wait_for_dns(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + timeout })
-                .await;
+            wait_for_dns(
+                &addresses,
+                if uses_default_deadline { Instant::now() + RESOLVER_WAIT_MAX } else { began + timeout },
+            )
+            .await;
         }
 
         Ok(Client { backend: Backend::of_cluster(self.settings, Some(found)) })

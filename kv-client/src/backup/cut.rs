@@ -110,8 +110,8 @@ impl CutDriver {
     pub(super) async fn release(&self, nodes: &Nodes) {
         let Some((id, calls)) = lock(&self.releases).take() else { return };
         let stragglers = std::mem::take(&mut *lock(&self.stragglers));
-        let (doubtful, others) = calls.into_iter().partition(|call| stragglers.contains(&call.node));
-        join(nodes.run(id, doubtful, STRAGGLER_WAIT), nodes.run(id, others, CLEAN_UP_WAIT)).await;
+        let (straggler_calls, others) = calls.into_iter().partition(|call| stragglers.contains(&call.node));
+        join(nodes.run(id, straggler_calls, STRAGGLER_WAIT), nodes.run(id, others, CLEAN_UP_WAIT)).await;
     }
 
     /// Returns the longest time for which any of this backup's cuts paused writes.

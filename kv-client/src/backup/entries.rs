@@ -86,12 +86,12 @@ impl Verified {
 
         let reading = self.store.download(&self.backup, at, move |download, shard| {
             let mut batcher = Batcher { batch: Vec::new(), bytes: 0, sender };
-            let give = |found: BackupEntry| {
+            let emit = |found: BackupEntry| {
                 if wants(found.key.as_bytes(), found.entry.value.as_bytes()) {
                     batcher.push(found);
                 }
             };
-            download.read(is_encrypted, |files| reader.entries(files, &shard.to_backup_shard(), give))?;
+            download.read(is_encrypted, |files| reader.entries(files, &shard.to_backup_shard(), emit))?;
             batcher.flush();
             Ok(())
         });
@@ -129,7 +129,7 @@ impl Batcher {
         self.bytes = 0;
         if !self.batch.is_empty() {
             // If the receiver was dropped, the download stops when it fetches its next range.
-            let _unheard = self.sender.blocking_send(std::mem::take(&mut self.batch));
+            let _ignored = self.sender.blocking_send(std::mem::take(&mut self.batch));
         }
     }
 }

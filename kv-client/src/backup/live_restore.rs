@@ -193,13 +193,13 @@ impl Verified {
         Ok(Plan { verified: self.clone(), selection, chosen: Arc::new(chosen), preview })
     }
 
-    /// Reads `shards` to find the topics and blobs within `keys` that are complete. If `gives_others` is set, all other
+    /// Reads `shards` to find the topics and blobs within `keys` that are complete. If `yields_others` is set, all other
     /// entries within `keys` are passed to `work`.
     pub(super) async fn catalog<F: Future<Output = Result<()>>>(
         &self,
         shards: Range<usize>,
         keys: Keys,
-        gives_others: bool,
+        yields_others: bool,
         work: impl Fn(Vec<KeyEntry>) -> F,
     ) -> Result<Chosen> {
         let catalog = Arc::new(Mutex::new(Catalog::default()));
@@ -207,22 +207,22 @@ impl Verified {
         let wants: Filter = Arc::new(move |key, value| {
             let is_selected = keys.contains(key);
             let is_part = may_have_parts(key) && lock(&shared).note(key, value, is_selected);
-            is_selected && !is_part && gives_others
+            is_selected && !is_part && yields_others
         });
         self.each_batch(shards, &wants, 1, work).await?;
         Ok(std::mem::take(&mut *lock(&catalog)).choose())
     }
 
-    /// Reads several shards concurrently and calls `work` on each batch of entries, with up to `at_once` concurrent
+    /// Reads several shards concurrently and calls `work` on each batch of entries, with up to `concurrency` concurrent
     /// calls per shard.
     async fn each_batch<F: Future<Output = Result<()>>>(
         &self,
         shards: Range<usize>,
         wants: &Filter,
-        at_once: usize,
+        concurrency: usize,
         work: impl Fn(Vec<KeyEntry>) -> F,
     ) -> Result<()> {
-        let work_on = |at| self.batches(at, wants).try_for_each_concurrent(at_once, &work);
+        let work_on = |at| self.batches(at, wants).try_for_each_concurrent(concurrency, &work);
         stream::iter(shards).map(work_on).buffer_unordered(self.store.jobs).try_collect().await
     }
 

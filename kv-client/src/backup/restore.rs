@@ -298,9 +298,9 @@ fn conflicting_restore_error(Restore { backup, progress, .. }: Restore) -> Error
 
 /// Records the restore's progress in the meta shard, and fails if this is no longer the active restore.
 async fn advance(nodes: &Nodes, restore: Restore) -> Result<()> {
-    let (_, noted) = record_on_shard(nodes, META_SHARD, restore, 0).await?;
-    let is_same = (noted.number, noted.backup) == (restore.number, restore.backup);
-    if is_same && noted.progress < Restore::CANCELLED { Ok(()) } else { Err(conflicting_restore_error(noted)) }
+    let (_, recorded) = record_on_shard(nodes, META_SHARD, restore, 0).await?;
+    let is_same = (recorded.number, recorded.backup) == (restore.number, restore.backup);
+    if is_same && recorded.progress < Restore::CANCELLED { Ok(()) } else { Err(conflicting_restore_error(recorded)) }
 }
 
 async fn last_restore(nodes: &Nodes) -> Result<Restore> {
@@ -325,10 +325,10 @@ async fn record_on_all_shards(nodes: &Nodes, restore: Restore, floor: u64) -> Re
     loop {
         let mut shards: Vec<_> = nodes.with_map(|map| Some(map.map().shards.iter().map(|row| row.shard).collect()))?;
         shards.retain(|shard| *shard != META_SHARD);
-        let notes = stream::iter(shards).map(|shard| record_on_shard(nodes, shard, restore, floor));
-        let noted: Vec<_> = notes.buffer_unordered(CONCURRENCY_MAX).try_collect().await?;
-        if cover_the_ring(noted.iter().filter_map(|(arc, _)| *arc)) {
-            return Ok(noted.into_iter().map(|(_, restore)| restore).collect());
+        let recordings = stream::iter(shards).map(|shard| record_on_shard(nodes, shard, restore, floor));
+        let recorded: Vec<_> = recordings.buffer_unordered(CONCURRENCY_MAX).try_collect().await?;
+        if cover_the_ring(recorded.iter().filter_map(|(arc, _)| *arc)) {
+            return Ok(recorded.into_iter().map(|(_, restore)| restore).collect());
         }
         retries.after(CoreError::not_applied(ErrorKind::StaleEpoch, "a shard is being split")).await?;
     }
@@ -348,8 +348,11 @@ async fn record_on_shard(
             .call_leader(shard, request, |mut node, request| async move { node.note_restore(request).await })
             .await
         {
-            Ok(noted) => {
-                return Ok((noted.arc.map(arc_from_wire), restore_from_wire(noted.notes.unwrap_or_default().restore)));
+            Ok(recorded) => {
+                return Ok((
+                    recorded.arc.map(arc_from_wire),
+                    restore_from_wire(recorded.notes.unwrap_or_default().restore),
+                ));
             }
             Err(error) => retries.after(error).await?,
         }

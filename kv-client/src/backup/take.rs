@@ -281,7 +281,7 @@ impl BackupRun<'_> {
     /// Creates a cut, copies all its files to the store and writes the manifest. Retries with a new cut if a node fails
     /// or files disappear from the store.
     async fn write_backup(&self, predecessor: &Predecessor, store_lock: &StoreLock<'_>) -> Result<Backup> {
-        let mut futile_cuts = 0;
+        let mut unproductive_cuts = 0;
         loop {
             self.store.tracker.begin("making checkpoints", 0);
             let CompletedCut { id, span, parts } =
@@ -308,8 +308,8 @@ impl BackupRun<'_> {
                 Err(error @ Error::Cluster(_)) => error,
                 Err(error) => return Err(error),
             };
-            futile_cuts += usize::from(lock(&self.state).copied.len() == copied_before);
-            if futile_cuts == CUTS_WITHOUT_PROGRESS_MAX {
+            unproductive_cuts += usize::from(lock(&self.state).copied.len() == copied_before);
+            if unproductive_cuts == CUTS_WITHOUT_PROGRESS_MAX {
                 return Err(error);
             }
 
@@ -525,8 +525,9 @@ impl BackupRun<'_> {
             let send =
                 |mut node: v1::backup_client::BackupClient<_>, request| async move { node.note_backup(request).await };
             let Err(error) = self.nodes.call_leader(META_SHARD, request, send).await else { return true };
-            let can_note = self.nodes.with_map(|map| Some(map.map().members.level >= Level::BACKUP_NOTES)) == Ok(true);
-            if !can_note || retries.after(error).await.is_err() {
+            let can_record =
+                self.nodes.with_map(|map| Some(map.map().members.level >= Level::BACKUP_NOTES)) == Ok(true);
+            if !can_record || retries.after(error).await.is_err() {
                 return false;
             }
         }

@@ -56,9 +56,9 @@ impl Store {
     /// Returns `Damaged` with a list of all corrupt files, or `Invalid` if the backup is encrypted and no configured
     /// identity can decrypt it.
     pub async fn verify(&self, backup: &Backup) -> Result<Verified> {
-        let (reader, damage) = self.verify_shards(backup).await?;
-        check_no_corruption(backup, &damage)?;
-        Ok(Verified::new(self, backup, reader, &damage))
+        let (reader, corrupt) = self.verify_shards(backup).await?;
+        check_no_corruption(backup, &corrupt)?;
+        Ok(Verified::new(self, backup, reader, &corrupt))
     }
 
     /// Verifies a backup like [`Self::verify`], but skips corrupt shards instead of failing. [`Verified::left_out`]
@@ -68,11 +68,11 @@ impl Store {
     /// Returns `Damaged` if the backup is corrupt and none of its intact shards has any keys, or `Invalid` if the
     /// backup is encrypted and no configured identity can decrypt it.
     pub async fn salvage(&self, backup: &Backup) -> Result<Verified> {
-        let (reader, damage) = self.verify_shards(backup).await?;
+        let (reader, corrupt) = self.verify_shards(backup).await?;
         if reader.keys == 0 {
-            check_no_corruption(backup, &damage)?;
+            check_no_corruption(backup, &corrupt)?;
         }
-        Ok(Verified::new(self, backup, reader, &damage))
+        Ok(Verified::new(self, backup, reader, &corrupt))
     }
 
     /// Verifies only the SHA-256 of each file in the backup. This needs no decryption key, even for an encrypted
@@ -81,8 +81,8 @@ impl Store {
     /// # Errors
     /// Returns `Damaged` with a list of all corrupt files.
     pub async fn verify_hashes(&self, backup: &Backup) -> Result<()> {
-        let damage = self.run_verification(backup, |download, _| download.check_hashes(), drop).await?;
-        check_no_corruption(backup, &damage)
+        let corrupt = self.run_verification(backup, |download, _| download.check_hashes(), drop).await?;
+        check_no_corruption(backup, &corrupt)
     }
 
     async fn verify_shards(&self, backup: &Backup) -> Result<(BackupReader, CorruptShards)> {
@@ -93,8 +93,8 @@ impl Store {
         };
 
         let mut all = BackupReader::default();
-        let damage = self.run_verification(backup, verify, |reader| all.absorb(reader)).await?;
-        Ok((all, damage))
+        let corrupt = self.run_verification(backup, verify, |reader| all.absorb(reader)).await?;
+        Ok((all, corrupt))
     }
 
     /// Runs the check `prove` on all shards of a backup, several at a time. Passes the result for each intact shard to
@@ -110,16 +110,16 @@ impl Store {
         let mut verifications =
             pin!(stream::iter(0..backup.manifest.shards.len()).map(verify_one).buffer_unordered(self.jobs));
 
-        let mut damage = Vec::new();
+        let mut corrupt = Vec::new();
         while let Some((at, proof)) = verifications.next().await {
             match proof {
                 Ok(proven) => take(proven),
-                Err(Error::Damaged(lines)) => damage.push((at, lines)),
+                Err(Error::Damaged(lines)) => corrupt.push((at, lines)),
                 Err(error) => return Err(error),
             }
         }
-        damage.sort();
-        Ok(damage)
+        corrupt.sort();
+        Ok(corrupt)
     }
 
     /// Runs `work` on a blocking thread, with access to the files of the shard at manifest index `at`. If this future
@@ -161,8 +161,8 @@ impl Store {
     }
 }
 
-fn check_no_corruption(backup: &Backup, damage: &CorruptShards) -> Result<()> {
-    let lines: Vec<_> = damage.iter().flat_map(|(_, lines)| lines.lines()).collect();
+fn check_no_corruption(backup: &Backup, corrupt: &CorruptShards) -> Result<()> {
+    let lines: Vec<_> = corrupt.iter().flat_map(|(_, lines)| lines.lines()).collect();
     match lines[..] {
         [] => Ok(()),
         [only] => Err(corruption_error(backup, only)),
@@ -175,13 +175,13 @@ pub(super) fn corruption_error(backup: &Backup, what: &str) -> Error {
 }
 
 impl Verified {
-    fn new(store: &Store, backup: &Backup, reader: BackupReader, damage: &CorruptShards) -> Self {
+    fn new(store: &Store, backup: &Backup, reader: BackupReader, corrupt: &CorruptShards) -> Self {
         let left_out =
-            damage.iter().flat_map(|(at, lines)| describe_losses(&backup.manifest.shards[*at], lines, &reader));
+            corrupt.iter().flat_map(|(at, lines)| describe_losses(&backup.manifest.shards[*at], lines, &reader));
         Self {
             store: store.clone(),
             backup: backup.clone(),
-            corrupt_shards: damage.iter().map(|(at, _)| *at).collect(),
+            corrupt_shards: corrupt.iter().map(|(at, _)| *at).collect(),
             complete_parts: None,
             left_out: left_out.collect(),
             reader: Arc::new(reader),

@@ -134,8 +134,8 @@ impl<'a> Collect<'a> {
     }
 
     /// Sets a progress callback, which is called after each deleted piece with the number of pieces deleted so far.
-    pub fn on_progress(mut self, tell: impl FnMut(u64) + Send + 'a) -> Self {
-        self.on_progress = Box::new(tell);
+    pub fn on_progress(mut self, report: impl FnMut(u64) + Send + 'a) -> Self {
+        self.on_progress = Box::new(report);
         self
     }
 

@@ -58,8 +58,8 @@ impl DeleteBlob {
         let bucket = &self.bucket;
 
         // Deleting the timer gives the transaction a second hash tag, which backups rely on.
-        let give_up = |change: Transaction, old: UploadId| change.delete(bucket.timer_key(old));
-        let (_, old) = bucket.replace_with(&self.name, self.condition, self.change(), give_up).await?;
+        let dispose_old = |change: Transaction, old: UploadId| change.delete(bucket.timer_key(old));
+        let (_, old) = bucket.replace_with(&self.name, self.condition, self.change(), dispose_old).await?;
         let Some(old) = old else { return Ok(false) };
 
         if let Err(error) = bucket.delete_pieces(old).await {

@@ -190,12 +190,12 @@ impl BucketImport {
 
     async fn has_all_pieces(&self, blob: &Blob) -> Result<bool> {
         // Query the time to live, which shows whether the key exists without fetching its value.
-        let look = |number| {
+        let check_piece = |number| {
             let piece = self.bucket.client.ttl(self.bucket.piece_key(blob.upload, number));
             piece.consistency(Consistency::Linearizable).deadline(self.bucket.deadline()).into_future()
         };
-        let looks = stream::iter(0..blob.pieces()).map(look).buffer_unordered(CONCURRENT_PIECES_MAX);
-        looks.try_all(|piece| ready(piece.is_some())).await
+        let checks = stream::iter(0..blob.pieces()).map(check_piece).buffer_unordered(CONCURRENT_PIECES_MAX);
+        checks.try_all(|piece| ready(piece.is_some())).await
     }
 
     /// Returns the id under which to import a blob upload. This is normally the upload's original id. If the cluster

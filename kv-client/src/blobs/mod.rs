@@ -204,7 +204,7 @@ impl Bucket {
     }
 
     /// Commits the transaction `change`, which replaces or deletes a blob's manifest. If the blob already exists,
-    /// `give_up` is called to add the writes that dispose of its old upload. Retries if another writer changes the blob
+    /// `dispose_old` is called to add the writes that dispose of its old upload. Retries if another writer changes the blob
     /// concurrently.
     ///
     /// Returns the new revision and the old upload's id, if any.
@@ -213,7 +213,7 @@ impl Bucket {
         name: &str,
         condition: Option<Revision>,
         change: Transaction,
-        give_up: impl Fn(Transaction, UploadId) -> Transaction,
+        dispose_old: impl Fn(Transaction, UploadId) -> Transaction,
     ) -> Result<(Revision, Option<UploadId>)> {
         let key = self.manifest_key(name);
         let rounds = RetryBudget::within(self.deadline());
@@ -221,7 +221,7 @@ impl Bucket {
         loop {
             let old = self.head_if(name, condition).await?;
             let commit = match &old {
-                Some(old) => give_up(change.clone().require(&key, old.revision), old.upload),
+                Some(old) => dispose_old(change.clone().require(&key, old.revision), old.upload),
                 None => change.clone().require_absent(&key),
             };
             match self.commit(commit).await {

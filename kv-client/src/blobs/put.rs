@@ -83,8 +83,8 @@ impl<'a> PutBlob<'a> {
     }
 
     /// Sets a progress callback, which is called after each stored piece with the number of bytes stored so far.
-    pub fn on_progress(mut self, tell: impl FnMut(u64) + Send + 'a) -> Self {
-        self.on_progress = Box::new(tell);
+    pub fn on_progress(mut self, report: impl FnMut(u64) + Send + 'a) -> Self {
+        self.on_progress = Box::new(report);
         self
     }
 

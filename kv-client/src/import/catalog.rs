@@ -105,8 +105,8 @@ impl Catalog {
                 chosen
                     .left_out
                     .push(format!("the topic {name} is left out, since only a part of it is chosen; {advice}"));
-            } else if let Some(lack) = parts.missing_part(&name, false) {
-                chosen.left_out.push(topic_incomplete(&name, &lack));
+            } else if let Some(missing) = parts.missing_part(&name, false) {
+                chosen.left_out.push(topic_incomplete(&name, &missing));
             } else {
                 chosen.topics.insert(name, parts.keys);
             }

@@ -132,7 +132,7 @@ impl Import {
                 TopicImportOutcome::Written(keys) => imported.written += keys,
                 TopicImportOutcome::Same => {}
                 TopicImportOutcome::Exists => imported.left_out.push(topic_exists(&name)),
-                TopicImportOutcome::Incomplete(lack) => imported.left_out.push(topic_incomplete(&name, &lack)),
+                TopicImportOutcome::Incomplete(missing) => imported.left_out.push(topic_incomplete(&name, &missing)),
             }
         }
 
@@ -169,8 +169,8 @@ fn topic_exists(name: &Name) -> String {
     format!("the topic {name} is left out, since the cluster has it; to replace it, run `kv topic delete {name}` first")
 }
 
-fn topic_incomplete(name: &Name, lack: &str) -> String {
-    format!("the topic {name} is left out, since it comes without {lack}")
+fn topic_incomplete(name: &Name, missing: &str) -> String {
+    format!("the topic {name} is left out, since it comes without {missing}")
 }
 
 fn blob_left_out(bucket: &str, name: &str, why: &str) -> String {

@@ -156,10 +156,10 @@ impl Claim {
     pub(crate) fn check(&self, read: &Read, newest: StreamOrdinal) {
         // There are two signs of a restore: the key has a different value at the token's revision, or the shard hasn't
         // reached that revision.
-        let is_anothers =
+        let has_other_holder =
             read.entry.as_ref().is_some_and(|held| held.revision == self.token && held.value != self.value);
         let mut checked = lock(&self.checked);
-        if is_anothers || read.revision < self.token {
+        if has_other_holder || read.revision < self.token {
             *checked = None;
             self.end();
         } else {

@@ -153,8 +153,8 @@ impl Cluster {
     }
 
     fn migrate_to_current_runtime(&self, mut runtime_state: MutexGuard<'_, RuntimeState>) {
-        let Some(upkeep) = &runtime_state.maintenance_task else { return };
-        upkeep.abort();
+        let Some(maintenance) = &runtime_state.maintenance_task else { return };
+        maintenance.abort();
         runtime_state.runtime = Handle::current();
         runtime_state.maintenance_task = Some(self.spawn_maintenance());
         self.routing.streams.abandon();
@@ -234,8 +234,8 @@ impl Cluster {
 
     /// Stops the background tasks. Links are closed when their last user drops them.
     pub(crate) fn close(&self) {
-        if let Some(upkeep) = lock(&self.runtime_state).maintenance_task.take() {
-            upkeep.abort();
+        if let Some(maintenance) = lock(&self.runtime_state).maintenance_task.take() {
+            maintenance.abort();
         }
         self.sessions.close();
     }

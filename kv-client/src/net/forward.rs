@@ -175,12 +175,12 @@ mod tests {
 
     #[test]
     fn only_an_operation_that_was_not_sent_is_not_applied() {
-        let told = |failure| error(NodeId(2), failure).outcome();
-        assert_eq!(told(LinkError::NotSent("refused".into())), Outcome::NotApplied);
-        assert_eq!(told(LinkError::Full), Outcome::NotApplied);
-        assert_eq!(told(LinkError::Congested), Outcome::NotApplied);
-        assert_eq!(told(LinkError::Broken("reset".into())), Outcome::Unknown);
-        assert_eq!(told(LinkError::TimedOut), Outcome::Unknown);
+        let outcome_of = |failure| error(NodeId(2), failure).outcome();
+        assert_eq!(outcome_of(LinkError::NotSent("refused".into())), Outcome::NotApplied);
+        assert_eq!(outcome_of(LinkError::Full), Outcome::NotApplied);
+        assert_eq!(outcome_of(LinkError::Congested), Outcome::NotApplied);
+        assert_eq!(outcome_of(LinkError::Broken("reset".into())), Outcome::Unknown);
+        assert_eq!(outcome_of(LinkError::TimedOut), Outcome::Unknown);
     }
 
     #[tokio::test]

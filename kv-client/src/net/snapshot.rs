@@ -173,8 +173,8 @@ impl Pins {
     async fn close(&self) -> Result<()> {
         self.end(Loss::Closed);
         let request = snapshot_close_to_wire(self.table.id);
-        let tell = async { self.ask_coordinator(request, Instant::now() + COORDINATOR_TIMEOUT).await.map(drop) };
-        self.closed.get_or_init(|| tell).await.clone()
+        let send_close = async { self.ask_coordinator(request, Instant::now() + COORDINATOR_TIMEOUT).await.map(drop) };
+        self.closed.get_or_init(|| send_close).await.clone()
     }
 
     async fn ask_coordinator(&self, request: v1::op::Operation, deadline: Instant) -> Result<SnapshotAnswer> {

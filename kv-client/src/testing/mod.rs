@@ -262,9 +262,9 @@ mod tests {
     #[tokio::test]
     async fn writes_are_conditional_and_versioned() {
         let client = MemoryKv::new().client();
-        let born = client.put("b", "1").if_revision(Revision(0)).await.unwrap().revision.unwrap();
+        let created = client.put("b", "1").if_revision(Revision(0)).await.unwrap().revision.unwrap();
         let error = client.put("b", "2").if_revision(Revision(0)).await.unwrap_err();
-        assert_eq!((error.kind(), error.current()), (ErrorKind::Conflict, Some(born)), "0 stands for an absent key");
+        assert_eq!((error.kind(), error.current()), (ErrorKind::Conflict, Some(created)), "0 stands for an absent key");
         let client = MemoryKv::new().client();
         let first = client.put("a", "1").if_absent().return_previous().await.unwrap();
         assert_eq!((first.revision, first.previous), (Some(Revision(1)), Previous::Absent));
@@ -310,24 +310,33 @@ mod tests {
     async fn a_failure_applies_to_the_chosen_operations_the_given_number_of_times() {
         let kv = MemoryKv::new();
         let client = kv.client();
-        let told = |error: Error| (error.kind(), error.outcome());
+        let kind_and_outcome = |error: Error| (error.kind(), error.outcome());
         kv.fail(Failure::new(ErrorKind::Overloaded).gets().key("a").times(2));
         kv.fail(Failure::new(ErrorKind::Unavailable).puts().outcome(Outcome::Unknown));
         kv.fail(Failure::new(ErrorKind::Timeout).deletes().after_the_fact());
         client.get("b").await.unwrap();
         for _ in 0..2 {
-            assert_eq!(client.get("a").await.map_err(told), Err((ErrorKind::Overloaded, Outcome::NotApplied)));
+            assert_eq!(
+                client.get("a").await.map_err(kind_and_outcome),
+                Err((ErrorKind::Overloaded, Outcome::NotApplied))
+            );
         }
         client.get("a").await.unwrap();
-        assert_eq!(client.put("a", "1").await.map_err(told), Err((ErrorKind::Unavailable, Outcome::Unknown)));
+        assert_eq!(
+            client.put("a", "1").await.map_err(kind_and_outcome),
+            Err((ErrorKind::Unavailable, Outcome::Unknown))
+        );
         assert_eq!(client.get("a").await.unwrap(), None, "this write did not take effect");
         client.put("a", "1").await.unwrap();
-        assert_eq!(client.delete("a").await.map_err(told), Err((ErrorKind::Timeout, Outcome::Unknown)));
+        assert_eq!(client.delete("a").await.map_err(kind_and_outcome), Err((ErrorKind::Timeout, Outcome::Unknown)));
         assert_eq!(client.get("a").await.unwrap(), None, "this delete took effect");
 
         kv.fail(Failure::new(ErrorKind::Unavailable).always());
         for _ in 0..10 {
-            assert_eq!(client.get("a").await.map_err(told), Err((ErrorKind::Unavailable, Outcome::NotApplied)));
+            assert_eq!(
+                client.get("a").await.map_err(kind_and_outcome),
+                Err((ErrorKind::Unavailable, Outcome::NotApplied))
+            );
         }
         kv.heal();
         client.get("a").await.unwrap();

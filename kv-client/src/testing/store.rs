@@ -310,7 +310,7 @@ impl Store {
     }
 
     fn now(&self) -> Duration {
-        self.created_at.map_or(Duration::ZERO, |born| born.elapsed()).saturating_add(self.advanced)
+        self.created_at.map_or(Duration::ZERO, |created_at| created_at.elapsed()).saturating_add(self.advanced)
     }
 
     fn deadline(&self, ttl: Option<Ttl>) -> Option<Duration> {

@@ -194,8 +194,8 @@ mod tests {
             ("99999999999999999999999999999999999999999999w", "too long"),
         ];
         for (text, reason) in missed {
-            let told = duration(text).unwrap_err();
-            assert!(told.contains(reason), "{text:?}: {told}");
+            let message = duration(text).unwrap_err();
+            assert!(message.contains(reason), "{text:?}: {message}");
         }
     }
 }

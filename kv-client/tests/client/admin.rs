@@ -35,10 +35,10 @@ fn refusal(kind: v1::ErrorKind, message: &str) -> v1::ErrorDetail {
 async fn a_drain_is_followed_until_the_node_holds_nothing() {
     let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
-    let mut told: Vec<String> = Vec::new();
+    let mut reported: Vec<String> = Vec::new();
     let drain = admin.drain(NodeId(2)).wait(LONG).on_progress(|progress| {
         let of_one = progress.steps.iter().find(|step| step.shard == Some(ShardId(1)));
-        told.extend(of_one.map(ToString::to_string).filter(|text| told.last() != Some(text)));
+        reported.extend(of_one.map(ToString::to_string).filter(|text| reported.last() != Some(text)));
     });
     let progress = drain.await.unwrap();
     assert!(progress.is_done(), "{progress:?}");
@@ -50,7 +50,11 @@ async fn a_drain_is_followed_until_the_node_holds_nothing() {
         "shard 1: node 4 has caught up, and gets its vote",
         "shard 1: the replica on node 2 is being removed",
     ];
-    assert_eq!(told.iter().filter(|text| expected.contains(&text.as_str())).count(), expected.len(), "{told:#?}");
+    assert_eq!(
+        reported.iter().filter(|text| expected.contains(&text.as_str())).count(),
+        expected.len(),
+        "{reported:#?}"
+    );
     let layout = admin.layout().await.unwrap();
     assert_eq!((layout.nodes[1].standing, layout.nodes[1].replicas), (Standing::Draining, 0));
     assert_eq!(operations(&cluster), [AdminOperation::SetMemberState { node: 2, standing: Wanted::Draining }]);
@@ -117,10 +121,10 @@ async fn a_replica_moves_and_the_same_operation_again_changes_nothing() {
 async fn each_operation_splits_a_shard_once() {
     let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
-    let mut told = Vec::new();
-    let waited = admin.split(ShardId(1)).wait(LONG).on_progress(|progress| told.push(progress.to_string()));
+    let mut reported = Vec::new();
+    let waited = admin.split(ShardId(1)).wait(LONG).on_progress(|progress| reported.push(progress.to_string()));
     assert!(waited.await.unwrap().is_done());
-    assert_eq!(told.first().unwrap(), "shard 1: the upper half of its keys goes to the new shard 4");
+    assert_eq!(reported.first().unwrap(), "shard 1: the upper half of its keys goes to the new shard 4");
     let layout = admin.layout().await.unwrap();
     let arc = |shard: u64| layout.shard(ShardId(shard)).unwrap().arc.clone().unwrap();
     assert_eq!(arc(4).start() - 1, *arc(1).end());

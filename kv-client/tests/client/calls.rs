@@ -161,8 +161,8 @@ async fn a_deadline_too_short_for_any_answer_does_not_affect_other_calls() {
     client.put("a", "1").await.unwrap();
     for _ in 0..20 {
         cluster.store.lock().write_faults.push_back(WriteFault::Silence);
-        let _in_vain = client.put("a", "2").deadline(Duration::from_millis(2)).await.unwrap_err();
-        let _in_vain = client.get("a").deadline(Duration::from_micros(50)).await;
+        let _timed_out = client.put("a", "2").deadline(Duration::from_millis(2)).await.unwrap_err();
+        let _timed_out = client.get("a").deadline(Duration::from_micros(50)).await;
         client.get("a").await.unwrap();
     }
     // If the client had marked node 1 as down, it would have sent requests to the other nodes.
@@ -174,7 +174,7 @@ async fn writes_too_short_for_any_answer_open_one_session_together() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     for _ in 0..50 {
-        let _in_vain = client.put("a", "1").deadline(Duration::from_micros(50)).await;
+        let _timed_out = client.put("a", "1").deadline(Duration::from_micros(50)).await;
     }
     client.put("a", "2").await.unwrap();
     assert_eq!(cluster.store.lock().count(|operation| matches!(operation, Operation::OpenSession(_))), 1);
@@ -224,8 +224,8 @@ async fn concurrent_operations_join_into_messages_and_keep_their_places() {
     let client = cluster.client().await;
     client.put("warm", "up").await.unwrap();
     cluster.store.lock().messages.clear();
-    let patience = Duration::from_secs(120);
-    let puts = (0..WRITES).map(|number| client.put(format!("key{number}"), "v").deadline(patience).into_future());
+    let long_deadline = Duration::from_secs(120);
+    let puts = (0..WRITES).map(|number| client.put(format!("key{number}"), "v").deadline(long_deadline).into_future());
     for result in futures_util::future::join_all(puts).await {
         result.unwrap();
     }
@@ -296,8 +296,8 @@ async fn an_async_write_can_be_asked_about() {
 async fn an_async_write_whose_answer_was_lost_is_sent_again_as_sync() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
-    let nothing_came_of_it = refusal(v1::ErrorKind::Overloaded, v1::Outcome::NotApplied);
-    cluster.store.lock().write_faults.extend([WriteFault::Refuse(nothing_came_of_it), WriteFault::ApplyThenBreak]);
+    let not_applied = refusal(v1::ErrorKind::Overloaded, v1::Outcome::NotApplied);
+    cluster.store.lock().write_faults.extend([WriteFault::Refuse(not_applied), WriteFault::ApplyThenBreak]);
     let receipt = client.put("a", "1").durability(Durability::Async).await.unwrap();
     assert_eq!((receipt.revision, receipt.token), (Some(Revision(1)), None), "the answer is final");
 
@@ -374,9 +374,9 @@ async fn nodes_with_unreachable_announced_addresses_are_asked_where_they_answere
     let client = client.connect_deadline(Duration::from_secs(60)).connect().await.unwrap();
     let error = client.put("a", "2").await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
-    let told = error.to_string();
-    assert!(told.contains("--client-address"), "{told}");
-    assert!(told.contains(&refusing[1].1), "{told}");
+    let reported = error.to_string();
+    assert!(reported.contains("--client-address"), "{reported}");
+    assert!(reported.contains(&refusing[1].1), "{reported}");
 }
 
 #[tokio::test]
@@ -408,14 +408,14 @@ async fn a_client_can_be_there_before_its_cluster() {
     let early = lazy.put("a", "1").deadline(Duration::from_millis(5)).await.unwrap_err();
     assert_eq!((early.kind(), early.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
 
-    let patient = builder.deadline(Duration::from_millis(5)).connect_deadline(Duration::from_secs(60)).connect();
-    let mut patient = std::pin::pin!(patient);
-    assert!(tokio::time::timeout(Duration::from_millis(10), &mut patient).await.is_err(), "it waits");
+    let slow_connect = builder.deadline(Duration::from_millis(5)).connect_deadline(Duration::from_secs(60)).connect();
+    let mut slow_connect = std::pin::pin!(slow_connect);
+    assert!(tokio::time::timeout(Duration::from_millis(10), &mut slow_connect).await.is_err(), "it waits");
     cluster.kill(1);
     cluster.nodes.push(fake::Node::start_on(listener, 1, cluster.store.clone()));
     let map = fake::map(2, &cluster.nodes);
     cluster.store.lock().map = map;
-    patient.await.unwrap();
+    slow_connect.await.unwrap();
     lazy.put("a", "1").await.unwrap();
     assert_eq!(Client::builder().connect_lazy().unwrap_err().kind(), ErrorKind::Invalid);
 }
@@ -424,12 +424,12 @@ async fn a_client_can_be_there_before_its_cluster() {
 async fn status_shows_builds_and_nodes_that_have_not_caught_up() {
     let cluster = Cluster::start(2);
     let client = cluster.client().await;
-    for (told, expected) in [(None, true), (Some(false), false), (Some(true), true)] {
-        cluster.store.lock().caught_up = told;
+    for (reported, expected) in [(None, true), (Some(false), false), (Some(true), true)] {
+        cluster.store.lock().caught_up = reported;
         let detail = client.detailed_status().await.unwrap();
         assert_eq!((detail.is_caught_up(), detail.status.is_whole()), (expected, true));
         assert_eq!(detail.nodes.len(), 2);
-        assert!(detail.nodes.values().all(|node| node.caught_up == told));
+        assert!(detail.nodes.values().all(|node| node.caught_up == reported));
         assert!(detail.nodes.values().all(|node| node.commit.as_deref() == Some("0123456789abcdef")));
     }
 }

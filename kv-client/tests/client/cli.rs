@@ -100,9 +100,9 @@ fn a_time_that_was_too_short_is_told_as_such() {
     let address = silent.local_addr().unwrap().to_string();
     let short = kv(&cluster, &["--endpoints", &address, "--timeout", "1ms", "put", "a", "1"]);
     assert_eq!(code(&short), 5, "{short:?}");
-    let told = text(&short.stderr);
-    assert!(told.contains("no node answered within 1ms"), "{told}");
-    assert!(told.contains("--timeout"), "{told}");
+    let printed = text(&short.stderr);
+    assert!(printed.contains("no node answered within 1ms"), "{printed}");
+    assert!(printed.contains("--timeout"), "{printed}");
 }
 
 #[test]
@@ -286,8 +286,8 @@ fn the_page_on_the_command_line_shows_real_output() {
     assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&5.into(), &"draining".into()));
     let shards = json(&kv(&cluster, &["shard", "list", "-o", "json"]));
     assert_eq!(shards["shards"][1]["planned_nodes"], serde_json::json!([1, 4, 3]));
-    let vain = run_documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
-    assert_eq!(code(&vain), 6);
+    let expired_wait = run_documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
+    assert_eq!(code(&expired_wait), 6);
 
     let small = Cluster::start(3);
     small.raise_level();
@@ -351,9 +351,9 @@ fn status_waits_for_moves_only_if_it_is_asked_to() {
     cluster.store.lock().members.stage_max = Some(Stage::Entries);
     assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
     assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m"])), 0);
-    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert_eq!(code(&vain), 6, "{vain:?}");
-    assert!(text(&vain.stderr).contains("had not settled"), "{vain:?}");
+    let expired_wait = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert_eq!(code(&expired_wait), 6, "{expired_wait:?}");
+    assert!(text(&expired_wait.stderr).contains("had not settled"), "{expired_wait:?}");
     cluster.store.lock().members.stage_max = None;
     let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
     assert_eq!(code(&settled), 0, "{settled:?}");
@@ -368,14 +368,14 @@ fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
     // An upgrade hold at the newest level doesn't prevent members from joining.
     for holds_level in [true, false] {
         cluster.store.lock().members.holds_level = holds_level;
-        let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-        assert!(text(&vain.stderr).contains("node 1 runs members that have not joined"), "{vain:?}");
+        let expired_wait = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+        assert!(text(&expired_wait.stderr).contains("node 1 runs members that have not joined"), "{expired_wait:?}");
     }
     cluster.join(2);
-    let standings = [(1, v1::Standing::Filling), (2, v1::Standing::Draining)];
+    let member_states = [(1, v1::Standing::Filling), (2, v1::Standing::Draining)];
     cluster.store.lock().map.hosts = vec![v1::HostMember { node: 2, host: 1 }];
     cluster.store.lock().map.standings =
-        standings.map(|(node, standing)| v1::NodeStanding { node, standing: standing.into() }).into();
+        member_states.map(|(node, standing)| v1::NodeStanding { node, standing: standing.into() }).into();
     let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
     assert_eq!(code(&settled), 0, "{settled:?}");
 }
@@ -386,9 +386,9 @@ fn a_single_host_has_not_settled_between_two_splits() {
     cluster.raise_level();
     cluster.store.lock().map.standings = vec![v1::NodeStanding { node: 1, standing: v1::Standing::Filling.into() }];
     cluster.store.lock().members.outlook = Some(v1::Outlook { shards_min: 24, ..Default::default() });
-    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert!(code(&vain) != 0, "{vain:?}");
-    assert!(text(&vain.stderr).contains("shards into 24"), "{vain:?}");
+    let expired_wait = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert!(code(&expired_wait) != 0, "{expired_wait:?}");
+    assert!(text(&expired_wait.stderr).contains("shards into 24"), "{expired_wait:?}");
 }
 
 #[test]
@@ -404,8 +404,8 @@ fn status_says_what_the_cluster_can_lose() {
     assert!(crowded.contains("1 node, 0 zones"), "{crowded}");
     assert!(crowded.contains("half of the replicas or more in one zone"), "{crowded}");
     cluster.kill(3);
-    let told = json(&kv(&cluster, &["status", "-o", "json"]));
-    assert_eq!((&told["node_failures_tolerated"], &told["shards_missing_replicas"]), (&0.into(), &4.into()));
+    let printed = json(&kv(&cluster, &["status", "-o", "json"]));
+    assert_eq!((&printed["node_failures_tolerated"], &printed["shards_missing_replicas"]), (&0.into(), &4.into()));
 }
 
 #[test]
@@ -414,15 +414,15 @@ fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_
     cluster.store.lock().members.stage_max = Some(Stage::Entries);
     assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
     cluster.kill(2);
-    let vain = kv(&cluster, &["status", "--wait", "300ms"]);
-    assert_eq!(code(&vain), 6, "{vain:?}");
-    assert!(text(&vain.stderr).contains("node 2 still has replicas"), "{vain:?}");
+    let expired_wait = kv(&cluster, &["status", "--wait", "300ms"]);
+    assert_eq!(code(&expired_wait), 6, "{expired_wait:?}");
+    assert!(text(&expired_wait.stderr).contains("node 2 still has replicas"), "{expired_wait:?}");
     cluster.store.lock().members.stage_max = None;
     assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m", "--settled"])), 0);
     cluster.store.lock().leaders.insert(1, 3);
-    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert_eq!(code(&vain), 6, "{vain:?}");
-    assert!(text(&vain.stderr).contains("shard 1 has another leader"), "{vain:?}");
+    let expired_wait = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert_eq!(code(&expired_wait), 6, "{expired_wait:?}");
+    assert!(text(&expired_wait.stderr).contains("shard 1 has another leader"), "{expired_wait:?}");
 }
 
 #[test]
@@ -432,8 +432,10 @@ fn a_removal_is_taken_back_with_its_plans() {
     cluster.store.lock().map.level = 2;
     cluster.store.lock().members.stage_max = Some(Stage::Planned);
     assert_eq!(code(&kv(&cluster, &["node", "remove", "2", "--yes"])), 0);
-    for said in ["node 2 stays, and takes replicas again\n", "nothing to cancel: node 2 is not being removed\n"] {
-        assert_eq!(text(&kv(&cluster, &["node", "remove", "2", "--cancel"]).stdout), said);
+    for expected_text in
+        ["node 2 stays, and takes replicas again\n", "nothing to cancel: node 2 is not being removed\n"]
+    {
+        assert_eq!(text(&kv(&cluster, &["node", "remove", "2", "--cancel"]).stdout), expected_text);
     }
     assert_eq!(code(&kv(&cluster, &["node", "remove", "9", "--cancel"])), 2);
     assert_eq!(cluster.store.lock().map.plans, []);

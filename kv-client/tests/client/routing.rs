@@ -87,9 +87,9 @@ async fn a_node_that_is_silent_does_not_delay_news_of_others() {
     let node = v1::Node { node: 9, client_address: address, weight: 1, ..Default::default() };
     cluster.store.lock().map.nodes.push(node);
     // The deadline is shorter than the 15 s after which the client abandons a hung connection.
-    let patient =
+    let slow_builder =
         builder_for_first_node(&cluster).connect_timeout(Duration::from_secs(60)).deadline(Duration::from_secs(8));
-    let client = patient.connect().await.unwrap();
+    let client = slow_builder.connect().await.unwrap();
     client.put("a", "0").await.unwrap();
     cluster.store.lock().pushes_map = false;
     // The client can only discover each of these moves by fetching a new shard map.
@@ -124,8 +124,8 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
     let other = Cluster::with_id(1, 9);
     let addresses = format!("{},{}", other.url(), start_slow_proxy(ours.nodes[0].address.clone()).await);
     let connect = |url: String| {
-        let patience = Duration::from_secs(60);
-        Client::builder().url(&url).unwrap().deadline(patience).connect_timeout(patience).connect()
+        let long_timeout = Duration::from_secs(60);
+        Client::builder().url(&url).unwrap().deadline(long_timeout).connect_timeout(long_timeout).connect()
     };
     assert_eq!(connect(addresses.clone()).await.unwrap_err().kind(), ErrorKind::WrongCluster);
     let id = ours.client().await.cluster_id().await.unwrap();

@@ -64,7 +64,7 @@ impl BackupDiff {
         self.has_keys
     }
 
-    /// Calls `give` for each difference within the later shard's arc, in key order, and verifies the file hashes and
+    /// Calls `on_difference` for each difference within the later shard's arc, in key order, and verifies the file hashes and
     /// digests of both shards. Returns a new comparison that holds the transaction locks found along the way.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ impl BackupDiff {
         earlier_shard: &BackupShard,
         later_files: &mut dyn FileSource,
         later_shard: &BackupShard,
-        give: &mut dyn FnMut(Difference),
+        on_difference: &mut dyn FnMut(Difference),
     ) -> Result<Self, String> {
         let mut earlier_entries = Entries::open(&self.earlier, earlier_files, earlier_shard, &self.prefix)?;
         let mut later_entries = Entries::open(&self.later, later_files, later_shard, &self.prefix)?;
@@ -104,7 +104,7 @@ impl BackupDiff {
             let differs = earlier.as_ref().map(comparable_state) != later.as_ref().map(comparable_state)
                 || (self.compares_deadlines && has_deadline_moved(earlier.as_ref(), later.as_ref(), elapsed_millis));
             if differs && later_shard.owns_position(ring::position(key.as_bytes())) {
-                give(Difference { key: key.clone(), earlier, later });
+                on_difference(Difference { key: key.clone(), earlier, later });
             }
         }
 

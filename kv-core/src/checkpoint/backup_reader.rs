@@ -122,7 +122,7 @@ impl BackupReader {
         writes.filter(|lock| primary.owns_position(lock.owner.primary)).map(|lock| &lock.key)
     }
 
-    /// Calls `give` once for each entry of a shard, in key order. All shards must have been verified first.
+    /// Calls `on_entry` once for each entry of a shard, in key order. All shards must have been verified first.
     ///
     /// # Errors
     /// Returns a human-readable description of where the backup is corrupt.
@@ -130,11 +130,11 @@ impl BackupReader {
         &self,
         files: &mut dyn FileSource,
         shard: &BackupShard,
-        mut give: impl FnMut(BackupEntry),
+        mut on_entry: impl FnMut(BackupEntry),
     ) -> Result<(), String> {
         let mut entries = Entries::open(self, files, shard, &[])?;
         while let Some(entry) = entries.next(files)? {
-            give(entry);
+            on_entry(entry);
         }
         Ok(())
     }

@@ -201,9 +201,9 @@ fn verify_files(
 ) -> Result<(), CorruptFile> {
     let mut reader = MergedReader::open(files, place, names)?;
     loop {
-        let mut slice = StepBudget::default();
-        let is_end = reader.read_batch(files, &mut slice, &mut Vec::new())?;
-        read(slice.bytes);
+        let mut budget = StepBudget::default();
+        let is_end = reader.read_batch(files, &mut budget, &mut Vec::new())?;
+        read(budget.bytes);
         if is_end {
             return reader.verify();
         }

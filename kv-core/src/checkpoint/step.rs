@@ -118,7 +118,7 @@ impl From<StoreError> for TaskError {
 }
 
 impl From<CorruptFile> for TaskError {
-    fn from(damaged: CorruptFile) -> Self {
-        Self::Files(damaged)
+    fn from(corrupt_file: CorruptFile) -> Self {
+        Self::Files(corrupt_file)
     }
 }

@@ -228,9 +228,14 @@ impl Configuration {
             }
 
             ConfigurationStep::Vote { promote, demote } => {
-                let rise = |group: &[ReplicaId]| group.is_sorted_by(|one, next| one < next);
-                let is_of = |group: &[ReplicaId], all: &[ReplicaId]| group.iter().all(|replica| all.contains(replica));
-                if !(rise(promote) && rise(demote) && is_of(promote, &self.learners) && is_of(demote, &self.voters)) {
+                let is_ascending = |group: &[ReplicaId]| group.is_sorted_by(|one, next| one < next);
+                let is_subset =
+                    |group: &[ReplicaId], all: &[ReplicaId]| group.iter().all(|replica| all.contains(replica));
+                if !(is_ascending(promote)
+                    && is_ascending(demote)
+                    && is_subset(promote, &self.learners)
+                    && is_subset(demote, &self.voters))
+                {
                     return Err(NotAdmitted);
                 }
 

@@ -90,8 +90,9 @@ impl Node {
     /// Handles a report of free disk space. If space is low, drops the state pinned for snapshots to free its files,
     /// before the node has to reject writes or runs out of compaction headroom.
     fn handle_free_space(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
-        let lacking = self.environment.pressure.disk_bytes_wanted(&self.environment.settings).saturating_sub(bytes);
-        let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(lacking, scope));
+        let missing_bytes =
+            self.environment.pressure.disk_bytes_wanted(&self.environment.settings).saturating_sub(bytes);
+        let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(missing_bytes, scope));
 
         // The checkpoint thread will close the unpinned files shortly. Until then the node needs space that is actually
         // free, so count no more expected space than is already available.
@@ -222,8 +223,8 @@ impl Node {
                 // receive them.
                 self.setting_sync.send_settings(from, outputs);
             }
-            PeerMessage::Settings(told) => {
-                self.setting_sync.handle_settings(from, &told, &environment.map, &mut environment.settings)
+            PeerMessage::Settings(received) => {
+                self.setting_sync.handle_settings(from, &received, &environment.map, &mut environment.settings)
             }
             PeerMessage::Unheard { nodes } => self.failure_detector.handle_unreachable_report(from, nodes, replicas),
             PeerMessage::UsersVersion(version) => self.user_sync.handle_version(from, version, replicas, outputs),
@@ -379,12 +380,13 @@ impl Node {
 
     fn snapshot_level_error(&self) -> Error {
         let needed = Level::SNAPSHOTS;
-        let lack = format!("snapshots need level {needed}, and the cluster is at level {}", self.map().members.level);
+        let problem =
+            format!("snapshots need level {needed}, and the cluster is at level {}", self.map().members.level);
         if self.levels.is_held(&self.replicas) || self.peers.check_level(needed, self.map()).is_err() {
-            return Error::invalid(format!("{lack}; upgrade all nodes, and end any hold with `kv upgrade finish`"));
+            return Error::invalid(format!("{problem}; upgrade all nodes, and end any hold with `kv upgrade finish`"));
         }
         let message =
-            format!("{lack}; the level rises once all nodes are running, a minute after the last one was upgraded");
+            format!("{problem}; the level rises once all nodes are running, a minute after the last one was upgraded");
         Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
     }
 

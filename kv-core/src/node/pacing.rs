@@ -357,8 +357,8 @@ impl Lane {
 
         let shard = self.shards.entry(request.shard).or_default();
         let has_budget = !shard.has_waiting
-            && node_budget.is_none_or(|room| self.admitted_bytes < share_of_a_tick(room, &node.settings))
-            && shard_budget.is_none_or(|room| shard.admitted_bytes < share_of_a_tick(room, &node.settings));
+            && node_budget.is_none_or(|budget| self.admitted_bytes < share_of_a_tick(budget, &node.settings))
+            && shard_budget.is_none_or(|budget| shard.admitted_bytes < share_of_a_tick(budget, &node.settings));
         if has_budget {
             self.admitted_bytes += node_budget.map_or(0, |_| bytes_of(request));
             shard.admitted_bytes += shard_budget.map_or(0, |_| bytes_of(request));

@@ -116,8 +116,8 @@ impl Replica {
             return Ok(self.backup.insert(Box::new(backup)));
         }
 
-        let is_over = || failed("the cut took too long, the leader has changed, or another backup has begun");
-        let backup = self.backup.as_mut().filter(|backup| backup.id == id).ok_or_else(is_over)?;
+        let has_expired = || failed("the cut took too long, the leader has changed, or another backup has begun");
+        let backup = self.backup.as_mut().filter(|backup| backup.id == id).ok_or_else(has_expired)?;
 
         // Steps must arrive in order, and each only after the previous one was answered.
         match (backup.stage, step, backup.is_coordinated) {
@@ -126,7 +126,7 @@ impl Replica {
                 backup.answer(BackupAnswer::Pending, cx);
                 backup.until = cx.steady.plus_micros(PAUSE_MICROS);
             }
-            _ if backup.waiting.is_some() => return Err(is_over()),
+            _ if backup.waiting.is_some() => return Err(has_expired()),
 
             (Stage::Prepare, BackupStep::Hold { .. }, true) => {
                 // The cut holds back the writes, so this step doesn't wait for any entry.
@@ -155,9 +155,9 @@ impl Replica {
                 backup.begin(Stage::Confirm, cx.steady, PAUSE_MICROS);
                 self.confirm_backup_leadership(id);
             }
-            _ => return Err(is_over()),
+            _ => return Err(has_expired()),
         }
-        self.backup.as_deref_mut().ok_or_else(is_over)
+        self.backup.as_deref_mut().ok_or_else(has_expired)
     }
 
     /// Returns whether this leader has prepared backup `id` and is waiting for a coordinated cut to append its

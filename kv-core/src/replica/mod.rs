@@ -91,8 +91,8 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the log has lost data that it previously contained. Such a log must not be used to respond to anything.
-    pub(crate) fn open(opening: ReplicaInit, settings: &Settings) -> Result<Self, BadLog> {
-        let ReplicaInit { shard, recovered, checkpoint, initial, seed } = opening;
+    pub(crate) fn open(init: ReplicaInit, settings: &Settings) -> Result<Self, BadLog> {
+        let ReplicaInit { shard, recovered, checkpoint, initial, seed } = init;
         let id = recovered.replica;
         let install = recovered.install.clone();
         Ok(Self {

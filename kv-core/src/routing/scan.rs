@@ -198,7 +198,7 @@ impl ScanMerger {
         // than a share are fetched a few at a time.
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
         let rests = short.filter_map(|part| Some((part, part.rest.as_ref()?)));
-        let (long, usual): (Vec<_>, Vec<_>) = rests.partition(|(part, _)| part.left_out > bytes_max);
+        let (large, usual): (Vec<_>, Vec<_>) = rests.partition(|(part, _)| part.left_out > bytes_max);
         let request = |(part, rest): (&Part, &KeyRange)| PageRequest {
             scan: Scan { range: rest.clone(), reverse: self.reverse, keys_only: self.keys_only },
             arc: part.arc,
@@ -209,7 +209,7 @@ impl ScanMerger {
         };
         usual
             .into_iter()
-            .chain(self.select_large_to_fetch(long, bytes_max).into_iter().take(left))
+            .chain(self.select_large_to_fetch(large, bytes_max).into_iter().take(left))
             .map(request)
             .collect()
     }
@@ -218,11 +218,11 @@ impl ScanMerger {
     /// order, within the prefetch budget.
     fn select_large_to_fetch<'a>(
         &self,
-        mut long: Vec<(&'a Part, &'a KeyRange)>,
+        mut large: Vec<(&'a Part, &'a KeyRange)>,
         share_bytes: usize,
     ) -> Vec<(&'a Part, &'a KeyRange)> {
-        long.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
-        let Some((_, first)) = long.first() else { return long };
+        large.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
+        let Some((_, first)) = large.first() else { return large };
 
         // The scan can't make progress if the first large entry is the next key and everything before it has been
         // returned. In that case, fetch the entry even if it exceeds the budget.
@@ -238,12 +238,12 @@ impl ScanMerger {
         // Prefetch the others only while they fit in the budget together with the large entries that are already
         // buffered.
         let mut bytes: usize = held().map(Found::bytes).filter(|bytes| *bytes > share_bytes).sum();
-        let fitting = long.iter().take_while(|(part, _)| {
+        let fitting = large.iter().take_while(|(part, _)| {
             bytes += part.left_out;
             bytes <= self.prefetch_bytes
         });
-        long.truncate(fitting.count().max(usize::from(is_needed)));
-        long
+        large.truncate(fitting.count().max(usize::from(is_needed)));
+        large
     }
 
     /// Processes a shard's response to one of the scan's requests.
@@ -391,12 +391,12 @@ mod tests {
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };
         for found in all.iter().filter(|found| is_asked(found.key.as_bytes())) {
             let key = found.key.as_bytes();
-            let is_long = Some(found.bytes()) > request.entry_bytes_max;
-            page.left_out = is_long.then(|| found.bytes());
-            page.entries.extend((!is_long).then(|| found.clone()));
+            let is_large = Some(found.bytes()) > request.entry_bytes_max;
+            page.left_out = is_large.then(|| found.bytes());
+            page.entries.extend((!is_large).then(|| found.clone()));
             let bytes: usize = page.entries.iter().map(Found::bytes).sum();
-            if is_long || page.entries.len() >= request.count_max || bytes >= request.bytes_max {
-                page.next = Some(if is_long == request.scan.reverse { successor(key) } else { key.clone() });
+            if is_large || page.entries.len() >= request.count_max || bytes >= request.bytes_max {
+                page.next = Some(if is_large == request.scan.reverse { successor(key) } else { key.clone() });
                 break;
             }
         }
@@ -429,13 +429,13 @@ mod tests {
         let spread = (0..1_000).map(|number| format!("b{number:03}"));
         let all: Vec<_> = tagged.chain(spread).map(found).collect();
 
-        let mut merge = ScanMerger::new(Scan::default(), Some(50), &record(3, 100, 3).layout());
+        let mut merger = ScanMerger::new(Scan::default(), Some(50), &record(3, 100, 3).layout());
         let mut entries = Vec::new();
-        while !merge.is_done() {
-            for request in merge.requests() {
-                merge.handle_page(page(&all, &request)).unwrap();
+        while !merger.is_done() {
+            for request in merger.requests() {
+                merger.handle_page(page(&all, &request)).unwrap();
             }
-            entries.extend(merge.next_page());
+            entries.extend(merger.next_page());
         }
         assert_eq!(entries, all[..50]);
     }
@@ -459,14 +459,14 @@ mod tests {
             }
 
             let scan = Scan { reverse, ..Scan::default() };
-            let mut merge = ScanMerger::new(scan, None, &record(3, 40, 3).layout()).with_prefetch_bytes(ahead);
+            let mut merger = ScanMerger::new(scan, None, &record(3, 40, 3).layout()).with_prefetch_bytes(ahead);
             let mut keys = Vec::new();
-            while !merge.is_done() {
-                let requests = merge.requests();
-                requests.iter().for_each(|request| merge.handle_page(page(&all, request)).unwrap());
-                let held: usize = merge.parts.iter().map(|part| part.bytes).sum();
+            while !merger.is_done() {
+                let requests = merger.requests();
+                requests.iter().for_each(|request| merger.handle_page(page(&all, request)).unwrap());
+                let held: usize = merger.parts.iter().map(|part| part.bytes).sum();
                 prop_assert!(held <= ahead + 4 * PAGE_BYTES_MAX, "{held} bytes");
-                let entries = merge.next_page();
+                let entries = merger.next_page();
                 prop_assert!(!entries.is_empty() || !requests.is_empty());
                 keys.extend(entries.into_iter().map(|found| found.key));
             }

@@ -252,23 +252,23 @@ impl ShardState {
             // The leader chose these keys from an earlier state. A split, restore or lock may have happened since.
             let of_topic = ExpiredKey::classify(key, self.header.level);
             let partition = of_topic.as_ref().map(|(partition, _)| partition);
-            let mut stays = *deadline > self.header.time
+            let mut is_retained = *deadline > self.header.time
                 || !self.header.owns(key)
                 || self.header.pauses_expiry()
                 || self.locks.must_defer_expiry(key, partition, self.header.level);
 
-            if !stays
+            if !is_retained
                 && let Some(partition) = partition
                 && !opened.contains(partition)
             {
                 if self.writer(tree).charge_head(partition)? {
                     opened.insert(partition.clone());
                 } else {
-                    stays = true;
+                    is_retained = true;
                 }
             }
 
-            let gone = if stays { None } else { self.writer(tree).expire(key, *deadline)? };
+            let gone = if is_retained { None } else { self.writer(tree).expire(key, *deadline)? };
             revisions.push(gone.as_ref().map_or(Revision(0), |(revision, _)| *revision));
             if let Some(((partition, kind), (_, entry))) = of_topic.zip(gone)
                 && !is_oversized_timer(kind, &entry, self.header.level)

@@ -162,8 +162,8 @@ impl Pin {
         let mut cost = RECORD_COST_BYTES + lock.bytes();
 
         if let Intent::Put(value, lifetime) = &lock.intent {
-            let is_kept = *lifetime == Lifetime::Kept;
-            let old = if is_kept { writer::stored(&self.memtables, tree, &lock.key)? } else { None };
+            let keeps_ttl = *lifetime == Lifetime::Kept;
+            let old = if keeps_ttl { writer::stored(&self.memtables, tree, &lock.key)? } else { None };
             cost += old.as_ref().map_or(0, |old| old.entry.value.as_bytes().len());
 
             let deadline = writer::deadline_of(*lifetime, old.and_then(|old| old.deadline), self.time);

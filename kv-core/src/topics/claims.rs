@@ -60,14 +60,14 @@ impl Draft<'_> {
             // An untried delivery has not failed its last attempt. For example, a restore may have interrupted that
             // attempt.
             let is_spared = self.context.has_timers() && pending.is_untried();
-            let dies = pending.due <= self.context.time
+            let should_dead_letter = pending.due <= self.context.time
                 && self.is_exhausted(pending)
                 && !is_spared
                 && group.dead.count() < DEAD_MAX;
-            if dies {
+            if should_dead_letter {
                 group.dead.insert(pending.offset);
             }
-            !dies
+            !should_dead_letter
         });
     }
 

@@ -217,25 +217,25 @@ impl Lookups<'_> {
 
     /// Returns the offsets from which the commands may start advancing their groups through the list of messages.
     fn start_offsets(&mut self) -> BTreeSet<u64> {
-        let mut places = BTreeSet::new();
+        let mut starts = BTreeSet::new();
         let mut names = BTreeSet::new();
         for action in self.actions {
             match action {
                 TopicAction::Claim { .. } => {}
                 TopicAction::Rewind(_, offset) | TopicAction::Skip(_, offset) => {
-                    places.insert(self.draft.head.next.min(*offset));
+                    starts.insert(self.draft.head.next.min(*offset));
                 }
                 // A later claim may recreate the group at offset 0.
-                TopicAction::RemoveGroup(_) => _ = places.insert(0),
+                TopicAction::RemoveGroup(_) => _ = starts.insert(0),
                 _ => continue,
             }
             names.extend(action.group());
         }
 
         for name in names {
-            places.insert(self.draft.group(name).map_or(0, |group| group.next));
+            starts.insert(self.draft.group(name).map_or(0, |group| group.next));
         }
-        places
+        starts
     }
 
     /// Prefetches the page index, and the pages through which consumer groups may advance.
@@ -249,9 +249,9 @@ impl Lookups<'_> {
         }
 
         let steps = self.offsets.len() + self.actions.iter().map(|action| action.count()).sum::<usize>();
-        for place in self.start_offsets() {
+        for start in self.start_offsets() {
             // Don't count the first page, since all of its offsets may be below the starting offset.
-            let first = Page::number_of(place);
+            let first = Page::number_of(start);
             let mut passed = 0;
             for &(number, count) in self.draft.pages.index.pages_from(first) {
                 (self.draft.lookup)(&partition.page(number));

@@ -68,12 +68,12 @@ impl Draft<'_> {
         // retries have waited longer.
         if extra.returns.count() == 0 {
             let mut group = self.group(&name)?;
-            let has_place = return_capacity(&group, self.context.time) > 0;
-            if has_place {
+            let has_capacity = return_capacity(&group, self.context.time) > 0;
+            if has_capacity {
                 self.requeue(&mut group, retry)?;
             }
             self.put_group(&name, group);
-            if has_place {
+            if has_capacity {
                 return Ok(());
             }
         }

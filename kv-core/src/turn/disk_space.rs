@@ -152,16 +152,16 @@ impl DiskSpace {
 
     /// Restores the headroom state saved by the previous run, unless the operator has enabled or disabled the
     /// compaction headroom since.
-    pub(crate) fn resume(&mut self, kept: SavedHeadroom, compaction_bytes: u64) {
-        if kept.wants_compaction_headroom != self.saved_headroom().wants_compaction_headroom {
+    pub(crate) fn resume(&mut self, saved: SavedHeadroom, compaction_bytes: u64) {
+        if saved.wants_compaction_headroom != self.saved_headroom().wants_compaction_headroom {
             return;
         }
 
         self.compaction_bytes = Some(compaction_bytes);
-        self.released_wal_bytes = kept.lent_bytes;
-        if !kept.wants_compaction_headroom {
-            self.keeps_unused_log_bytes = kept.has_had_headroom;
-        } else if kept.has_had_headroom {
+        self.released_wal_bytes = saved.lent_bytes;
+        if !saved.wants_compaction_headroom {
+            self.keeps_unused_log_bytes = saved.has_had_headroom;
+        } else if saved.has_had_headroom {
             self.headroom = CompactionHeadroom::Reserved;
         }
     }
@@ -197,8 +197,8 @@ impl DiskSpace {
             self.keeps_unused_log_bytes = true;
         }
 
-        let lent_to_timers = settings.disk_reserve_bytes / 100 * TIMER_RESERVE_PERCENT;
-        let spare_bytes = free_bytes.saturating_sub(reserve_bytes - lent_to_timers);
+        let timer_reserve = settings.disk_reserve_bytes / 100 * TIMER_RESERVE_PERCENT;
+        let spare_bytes = free_bytes.saturating_sub(reserve_bytes - timer_reserve);
         self.timer_bytes.set(Some(spare_bytes.saturating_sub(self.headroom_bytes(settings)) / MEMTABLE_COPIES));
 
         self.state = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
@@ -338,12 +338,12 @@ mod tests {
 
     #[test]
     fn space_that_the_log_has_not_used_yet_is_for_compactions() {
-        let note_log = |disk: &mut DiskSpace, bytes| {
+        let report_log_size = |disk: &mut DiskSpace, bytes| {
             disk.record_log_report(&LogReport { bytes, usual_bytes: 400, ..LogReport::default() });
         };
         let mut disk = DiskSpace::default();
         disk.record_compaction_bytes(500);
-        note_log(&mut disk, 100);
+        report_log_size(&mut disk, 100);
         assert_eq!(state_at(&mut disk, 399), DiskSpaceState::Enough, "an upgrade stops no puts");
 
         assert_eq!(state_at(&mut disk, 400), DiskSpaceState::Enough);
@@ -353,7 +353,7 @@ mod tests {
         assert_eq!(state_at(&mut disk, RESERVE), DiskSpaceState::Enough, "the reserve has room for this merge");
 
         disk.record_compaction_bytes(500);
-        note_log(&mut disk, 400);
+        report_log_size(&mut disk, 400);
         assert_eq!(state_at(&mut disk, RESERVE), DiskSpaceState::Enough);
     }
 }

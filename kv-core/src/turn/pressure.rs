@@ -364,7 +364,7 @@ impl WritePressure {
 /// Returns the bytes remaining below `bytes_max` if at most a quarter of it is left, in which case writes are
 /// throttled. Otherwise returns `None`.
 pub(crate) fn scarce_budget(bytes: usize, bytes_max: usize) -> Option<usize> {
-    Some(bytes_max.saturating_sub(bytes)).filter(|room| *room <= bytes_max / 4)
+    Some(bytes_max.saturating_sub(bytes)).filter(|remaining| *remaining <= bytes_max / 4)
 }
 
 fn disk_full_error(message: &'static str) -> Error {

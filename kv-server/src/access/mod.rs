@@ -177,7 +177,7 @@ fn authorize_call(
         )));
     }
 
-    let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
+    let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|claimed_user| claimed_user == name);
     let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
         let refusal = unauthenticated(&unknown_user_reason(&caller.credential));
         reject_and_close(shared, &caller.origin, attempt, &refusal);

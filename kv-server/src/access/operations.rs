@@ -68,12 +68,16 @@ impl<'a> Admission<'a> {
         self.user.as_ref().map_or(UserId::NOBODY, |user| user.id)
     }
 
-    /// Admits an operation and binds its session to its user. `said` is the user id claimed by the sender, which is
+    /// Admits an operation and binds its session to its user. `claimed_user` is the user id claimed by the sender, which is
     /// trusted only if the sender is a cluster member. Any returned charge must be settled with the operation's result.
-    pub(crate) fn admit(&self, operation: &mut Operation, said: UserId) -> Result<Option<Box<PendingCharge>>, Error> {
+    pub(crate) fn admit(
+        &self,
+        operation: &mut Operation,
+        claimed_user: UserId,
+    ) -> Result<Option<Box<PendingCharge>>, Error> {
         if self.caller.is_forwarded() {
-            let credential = Credential::Forwarded(said);
-            operation.set_user(said);
+            let credential = Credential::Forwarded(claimed_user);
+            operation.set_user(claimed_user);
             let user = self.users.as_ref().and_then(|users| users.identify(&credential, 0));
             return self
                 .check_permission(user, &credential, operation.required_permission(), || {
@@ -146,14 +150,14 @@ impl<'a> Admission<'a> {
         self.check_permission(user, &self.caller.credential, Need::ReadRange(range), || {
             self.range_line(user, what, range)
         })?;
-        self.rate_limiter.iter().for_each(|meter| meter.charge_bytes(bytes));
+        self.rate_limiter.iter().for_each(|rate_limiter| rate_limiter.charge_bytes(bytes));
         Ok(())
     }
 
     /// Charges an operation to the caller's rate limit, then checks the caller's permission.
     fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
-        if let Some(meter) = &self.rate_limiter {
-            meter
+        if let Some(rate_limiter) = &self.rate_limiter {
+            rate_limiter
                 .take(bytes)
                 .inspect_err(|error| self.security.audit.record_refusal(&line, "limited", error.message()))?;
         }
@@ -186,13 +190,13 @@ impl<'a> Admission<'a> {
             Need::ReadRange(range) => return self.range_line(user, what, range),
             Need::Read(key) | Need::Write(key) => Some(key),
             Need::Transact(transaction) => {
-                let lacks = |need| user.is_some_and(|user| !user.rights.allow(need));
+                let is_missing = |need| user.is_some_and(|user| !user.rights.allow(need));
                 let mut written = transaction.written_keys().map(|key| &key.as_bytes()[..]);
                 let mut keys = transaction.keys().map(|key| &key.as_bytes()[..]);
                 let first = keys.clone().next();
                 written
-                    .find(|key| lacks(Need::Write(key)))
-                    .or_else(|| keys.find(|key| lacks(Need::Read(key))))
+                    .find(|key| is_missing(Need::Write(key)))
+                    .or_else(|| keys.find(|key| is_missing(Need::Read(key))))
                     .or(first)
             }
             Need::Any | Need::Monitor | Need::Admin | Need::Backup | Need::Restore => None,

@@ -75,12 +75,12 @@ pub struct Reading<'a> {
 
 impl LeftCluster {
     /// Reads the surviving data directories, including those of any additional members they host, and plans the
-    /// recovery. Reports progress to `told`. Nothing on disk is changed.
+    /// recovery. Reports progress to `on_progress`. Nothing on disk is changed.
     ///
     /// # Errors
     /// Fails if a directory is unusable, or if two directories belong to different clusters or to the same node.
-    pub fn read(paths: &[PathBuf], told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
-        let cluster = Self::read_despite_lost_logs(paths, told)?;
+    pub fn read(paths: &[PathBuf], on_progress: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
+        let cluster = Self::read_despite_lost_logs(paths, on_progress)?;
         cluster.check_logs()?;
         Ok(cluster)
     }
@@ -91,18 +91,21 @@ impl LeftCluster {
     /// # Errors
     /// Fails if a directory is unusable for another reason, or if two directories belong to different clusters or to
     /// the same node.
-    pub fn read_despite_lost_logs(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
+    pub fn read_despite_lost_logs(
+        paths: &[PathBuf],
+        mut on_progress: impl FnMut(Reading<'_>),
+    ) -> Result<Self, Failure> {
         let mut directories = Vec::<(PathBuf, OfflineDirectory)>::new();
-        let mut further = Vec::new();
+        let mut extra_members = Vec::new();
         for path in paths {
-            further.extend(stored_members(path)?.into_iter().map(|number| member_directory(path, number)));
+            extra_members.extend(stored_members(path)?.into_iter().map(|number| member_directory(path, number)));
         }
-        further.retain(|path| !paths.contains(path));
+        extra_members.retain(|path| !paths.contains(path));
 
-        for path in paths.iter().chain(&further) {
+        for path in paths.iter().chain(&extra_members) {
             let directory = OfflineDirectory::open(path).map_err(|error| match error {
                 DirectoryError::Damaged(message) => corrupt_directory_failure(&message),
-                DirectoryError::Foreign(message) if further.contains(path) => {
+                DirectoryError::Foreign(message) if extra_members.contains(path) => {
                     DirectoryError::Foreign(format!("{message}. Move it out of its host to continue without it")).into()
                 }
                 other => other.into(),
@@ -135,7 +138,7 @@ impl LeftCluster {
             let mut reading = Reading { path, done: 0, all: directory.bytes };
             let mut count = |bytes: usize| {
                 reading.done += bytes as u64;
-                told(reading);
+                on_progress(reading);
             };
             let mut read = read_surviving_node(&mut directory.disks, &LogSettings::default(), &mut count);
             if let Err(RecoveryError::Log(error @ LogError::Corrupt { .. })) = &read {
@@ -154,9 +157,9 @@ impl LeftCluster {
             }
         }
 
-        let leap = revision_bump()?;
-        let recovery = Recovery::plan(&record, map, &survivors).at(leap);
-        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, revision_bump: leap })
+        let bump = revision_bump()?;
+        let recovery = Recovery::plan(&record, map, &survivors).at(bump);
+        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, revision_bump: bump })
     }
 
     /// Checks that every surviving data directory has an intact WAL.
@@ -218,8 +221,8 @@ impl LeftCluster {
         // The Raft log of a discarded replica may contain writes that no other replica has.
         let drops_writes = self.recovery.shards.iter().any(|kept| {
             let Some(own) = left.recovered.shards.get(&kept.shard) else { return false };
-            let is_given_up = left.skipped.contains_key(&own.replica) && own.replica != kept.place.replica;
-            is_given_up && !own.entries.is_empty() && !matches!(kept.left, Left::Everything { .. })
+            let is_discarded = left.skipped.contains_key(&own.replica) && own.replica != kept.place.replica;
+            is_discarded && !own.entries.is_empty() && !matches!(kept.left, Left::Everything { .. })
         });
         parts.extend(drops_writes.then(|| "log".into()));
         parts
@@ -317,8 +320,8 @@ impl LeftCluster {
             }
         }
 
-        let lives = self.survivors.iter().map(|left| left.starts.cluster_incarnation().number);
-        let number = lives.max().unwrap_or_default().saturating_add(1);
+        let incarnation_numbers = self.survivors.iter().map(|left| left.starts.cluster_incarnation().number);
+        let number = incarnation_numbers.max().unwrap_or_default().saturating_add(1);
         let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();

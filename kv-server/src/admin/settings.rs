@@ -58,8 +58,8 @@ fn zones(map: &ShardMap) -> impl Iterator<Item = &str> {
 
 fn normalize(text: &str) -> String {
     let mut letters = text.trim().chars();
-    let kept: String = letters.by_ref().take(TEXT_CHARS_MAX).collect();
-    kept.to_lowercase() + letters.next().map_or("", |_| "...")
+    let truncated: String = letters.by_ref().take(TEXT_CHARS_MAX).collect();
+    truncated.to_lowercase() + letters.next().map_or("", |_| "...")
 }
 
 /// Returns the index of `text` in `words`, or the most similar word as the error.

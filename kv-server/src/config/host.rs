@@ -41,10 +41,10 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
         return Err(config_error(format!("the number of members is {count}; it must be 1 to {HOST_MEMBERS_MAX}")));
     }
     let stored = stored_members(&host.data)?;
-    let further: Vec<_> = (2..=count).chain(stored.into_iter().filter(|number| *number > count)).collect();
-    let first = divide_memory(host, 1 + further.len())?;
+    let extra_members: Vec<_> = (2..=count).chain(stored.into_iter().filter(|number| *number > count)).collect();
+    let first = divide_memory(host, 1 + extra_members.len())?;
     let mut members = vec![BoundMember::new(1, first)?];
-    for number in further {
+    for number in extra_members {
         let bound = BoundMember::new(number, extra_member_config(&members[0].config, number)?);
         members.push(bound.map_err(|failure| Failure {
             message: format!("member {number} uses the first member's ports plus {}: {failure}", number - 1),

@@ -491,12 +491,12 @@ mod tests {
 
     #[test]
     fn only_a_name_that_hides_a_loopback_address_is_a_surprise() {
-        let is_surprise = |address, local: &str| is_unexpected_loopback(address, local.parse().unwrap());
-        assert!(is_surprise("host1:1", "127.0.1.1:1"));
-        assert!(is_surprise("host1.example.com:1", "[::1]:1"));
-        assert!(!is_surprise("host1:1", "10.0.0.1:1"));
-        for meant in ["127.0.1.1:1", "[::1]:1", "LocalHost:1", "a.localhost:1"] {
-            assert!(!is_surprise(meant, "127.0.1.1:1"), "{meant}");
+        let is_unexpected = |address, local: &str| is_unexpected_loopback(address, local.parse().unwrap());
+        assert!(is_unexpected("host1:1", "127.0.1.1:1"));
+        assert!(is_unexpected("host1.example.com:1", "[::1]:1"));
+        assert!(!is_unexpected("host1:1", "10.0.0.1:1"));
+        for intentional in ["127.0.1.1:1", "[::1]:1", "LocalHost:1", "a.localhost:1"] {
+            assert!(!is_unexpected(intentional, "127.0.1.1:1"), "{intentional}");
         }
     }
 

@@ -30,8 +30,8 @@ const DETAIL_MESSAGE_BYTES_MAX: usize = 1_400;
 /// Encodes an error as the gRPC status of a single call, with the error detail in `grpc-status-details-bin`.
 pub(crate) fn error_to_status(error: &Error) -> Status {
     let mut status = bounded_status(code(error), &error.to_string(), error_to_wire(error));
-    if let Some(pause_ms) = pushback_ms(error) {
-        status.metadata_mut().insert(PUSHBACK, pause_ms.into());
+    if let Some(delay_ms) = pushback_ms(error) {
+        status.metadata_mut().insert(PUSHBACK, delay_ms.into());
     }
     status
 }
@@ -104,7 +104,7 @@ pub(crate) fn error_from_status(status: &Status) -> Error {
 fn pushback_ms(error: &Error) -> Option<i32> {
     match error.outcome() {
         Outcome::Unknown => Some(-1),
-        Outcome::NotApplied => error.retry_after_ms().map(|pause_ms| i32::try_from(pause_ms).unwrap_or(i32::MAX)),
+        Outcome::NotApplied => error.retry_after_ms().map(|delay_ms| i32::try_from(delay_ms).unwrap_or(i32::MAX)),
     }
 }
 
@@ -136,9 +136,9 @@ mod tests {
     /// Returns an error for every combination of kind and outcome, with and without a retry delay.
     fn errors() -> impl Iterator<Item = Error> {
         ErrorKind::ALL.into_iter().flat_map(|kind| {
-            [None, Some(0), Some(30), Some(u64::MAX)].into_iter().flat_map(move |pause_ms| {
+            [None, Some(0), Some(30), Some(u64::MAX)].into_iter().flat_map(move |delay_ms| {
                 [Error::not_applied(kind, "so"), Error::unknown(kind, "so")]
-                    .map(|error| error.with(|detail| detail.retry_after_ms = pause_ms))
+                    .map(|error| error.with(|detail| detail.retry_after_ms = delay_ms))
             })
         })
     }
@@ -149,9 +149,10 @@ mod tests {
 
     #[test]
     fn an_operation_that_may_have_taken_effect_is_never_retried_automatically() {
-        let told: BTreeSet<i32> = ErrorKind::ALL.map(|kind| error_to_wire(&Error::unknown(kind, "so")).kind).into();
+        let wire_kinds: BTreeSet<i32> =
+            ErrorKind::ALL.map(|kind| error_to_wire(&Error::unknown(kind, "so")).kind).into();
         let on_the_wire = (1..).map_while(|number| v1::ErrorKind::try_from(number).ok()).map(i32::from);
-        assert_eq!(told, on_the_wire.collect(), "a kind is missing here");
+        assert_eq!(wire_kinds, on_the_wire.collect(), "a kind is missing here");
         for error in errors().filter(|error| error.outcome() == Outcome::Unknown) {
             let status = error_to_status(&error);
             let expected = if error.kind() == ErrorKind::Timeout { Code::DeadlineExceeded } else { Code::Unknown };
@@ -175,8 +176,8 @@ mod tests {
                 _ => Code::Internal,
             };
             assert_eq!(status.code(), expected, "{error:?}");
-            let pause_ms = error.retry_after_ms().map(|pause_ms| pause_ms.min(i32::MAX as u64) as i32);
-            assert_eq!(pushback(&status), pause_ms, "{error:?}");
+            let delay_ms = error.retry_after_ms().map(|delay_ms| delay_ms.min(i32::MAX as u64) as i32);
+            assert_eq!(pushback(&status), delay_ms, "{error:?}");
         }
     }
 
@@ -185,9 +186,9 @@ mod tests {
         for error in errors() {
             let status = error_to_status(&error);
             assert_eq!(status::from_details(status.details()), Some(error_to_wire(&error)));
-            let again = error_from_status(&status);
-            assert_eq!((again.kind(), again.outcome()), (error.kind(), error.outcome()));
-            assert_eq!((again.message(), again.retry_after_ms()), (error.message(), error.retry_after_ms()));
+            let decoded = error_from_status(&status);
+            assert_eq!((decoded.kind(), decoded.outcome()), (error.kind(), error.outcome()));
+            assert_eq!((decoded.message(), decoded.retry_after_ms()), (error.message(), error.retry_after_ms()));
             let rpc = <status::RpcStatus as prost::Message>::decode(status.details()).unwrap();
             assert_eq!((rpc.code, rpc.message.as_str()), (status.code().into(), status.message()));
         }

@@ -175,7 +175,11 @@ impl DataDirectory {
         Self::open_as(path, node, |file| (joins || file.node != node) && is_uncommitted_to_bootstrap(file))
     }
 
-    fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
+    fn open_as(
+        path: &Path,
+        node: NodeId,
+        should_discard: impl Fn(&IdentityFile) -> bool,
+    ) -> Result<Self, DirectoryError> {
         // Lock the directory before reading anything, so that no other process can change the files concurrently.
         create_synced(path)?;
         let root = DataPath::hold(path).map_err(|error| disk_error("open", path, &error))?;
@@ -183,7 +187,8 @@ impl DataDirectory {
         let mut files = RealFiles::at(root.clone());
 
         let stored = StoredIdentity::load(&mut files).map_err(|error| identity_error(path, error))?;
-        let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::InitialMember(file) if is_void(file)));
+        let stored =
+            stored.filter(|stored| !matches!(stored, StoredIdentity::InitialMember(file) if should_discard(file)));
         let owner = stored.as_ref().and_then(StoredIdentity::node);
         if let Some(owner) = owner.filter(|owner| node != NodeId(0) && *owner != node) {
             return Err(identity_error(path, IdentityError::OtherNode { owner }));
@@ -352,9 +357,9 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
 /// since the process can't have created it. Directories on file systems that don't support fsync are skipped.
 pub(super) fn create_synced(path: &Path) -> Result<(), DiskError> {
     // Make a new directory accessible only to the node's user. An existing directory keeps its mode.
-    let made = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let made = made.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
-    made.map_err(|error| disk_error("make", path, &error))?;
+    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let created = created.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
+    created.map_err(|error| disk_error("make", path, &error))?;
     let whole = path.canonicalize().map_err(|error| disk_error("look at", path, &error))?;
     for directory in whole.ancestors().skip(1) {
         let opened = match File::open(directory) {
@@ -504,8 +509,8 @@ mod tests {
         starts.mark_as_copy(NodeId(1));
         starts.store(&mut files).unwrap();
         let error = DataDirectory::open(path.path(), NODE).unwrap_err();
-        let says = "node 1 has refused it";
-        assert!(matches!(&error, DirectoryError::Foreign(message) if message.contains(says)), "{error}");
+        let expected_text = "node 1 has refused it";
+        assert!(matches!(&error, DirectoryError::Foreign(message) if message.contains(expected_text)), "{error}");
         fs::write(path.path().join(STARTS_PATH), right).unwrap();
         assert!(DataDirectory::open(path.path(), NODE).is_ok());
     }

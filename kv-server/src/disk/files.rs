@@ -145,22 +145,22 @@ impl FileDisk for RealFiles {
 
     fn create_directory(&mut self, directory: &str) -> Result<(), DiskError> {
         self.path(directory)?;
-        let mut made = self.root.clone();
+        let mut created = self.root.clone();
         for name in Path::new(directory) {
-            made = made.join(name);
-            match made.create_directory() {
+            created = created.join(name);
+            match created.create_directory() {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     // The directory may have been created by a process that exited before syncing it, so sync it once
                     // anyway.
-                    if self.durable.contains(made.relative()) {
+                    if self.durable.contains(created.relative()) {
                         continue;
                     }
                 }
-                Err(error) => return Err(made.error("make", &error)),
+                Err(error) => return Err(created.error("make", &error)),
             }
-            sync_directory(&made.parent())?;
-            self.durable.insert(made.relative().to_owned());
+            sync_directory(&created.parent())?;
+            self.durable.insert(created.relative().to_owned());
         }
         Ok(())
     }
@@ -294,8 +294,8 @@ mod tests {
     /// report it.
     #[cfg(target_os = "linux")]
     fn bytes_from_devices() -> Option<u64> {
-        let told = std::fs::read_to_string("/proc/self/io").ok()?;
-        told.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
+        let io_stats = std::fs::read_to_string("/proc/self/io").ok()?;
+        io_stats.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
     }
 
     #[test]

@@ -158,10 +158,10 @@ mod tests {
 
     #[test]
     fn disk_errors_say_what_to_do() {
-        let said = |error: io::Error| disk_error("open", Path::new("data/1/lock"), &error).message;
-        assert!(said(io::ErrorKind::PermissionDenied.into()).contains("must be allowed"));
-        assert!(said(io::ErrorKind::ReadOnlyFilesystem.into()).contains("is read-only"));
-        assert!(said(io::Error::from_raw_os_error(EIO)).contains("the system log"));
-        assert!(said(io::ErrorKind::NotFound.into()).starts_with("could not open data/1/lock: "));
+        let message_of = |error: io::Error| disk_error("open", Path::new("data/1/lock"), &error).message;
+        assert!(message_of(io::ErrorKind::PermissionDenied.into()).contains("must be allowed"));
+        assert!(message_of(io::ErrorKind::ReadOnlyFilesystem.into()).contains("is read-only"));
+        assert!(message_of(io::Error::from_raw_os_error(EIO)).contains("the system log"));
+        assert!(message_of(io::ErrorKind::NotFound.into()).starts_with("could not open data/1/lock: "));
     }
 }

@@ -166,8 +166,8 @@ impl NextSegment {
             return;
         }
         let State::Allocating { thread, .. } = std::mem::replace(&mut self.state, State::None) else { return };
-        let made = thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that creates it panicked")));
-        self.state = match made {
+        let result = thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that creates it panicked")));
+        self.state = match result {
             Ok(file) => State::Ready(file),
             Err(error) => State::Failed { error: self.failure(&error), at: Instant::now() },
         };
@@ -197,9 +197,9 @@ impl Drop for NextSegment {
 
 impl SegmentAllocator {
     /// Creates the segment file, fills it with zeros and syncs it. On failure, the incomplete file is removed.
-    fn allocate(&self, bytes: u64, demand: &AllocationControl) -> io::Result<File> {
+    fn allocate(&self, bytes: u64, control: &AllocationControl) -> io::Result<File> {
         let file = (self.create)(&self.path)?;
-        write_zeros(&file, bytes, demand).inspect_err(|_| self.remove(&file))?;
+        write_zeros(&file, bytes, control).inspect_err(|_| self.remove(&file))?;
         Ok(file)
     }
 
@@ -210,18 +210,18 @@ impl SegmentAllocator {
     }
 }
 
-fn write_zeros(file: &File, bytes: u64, demand: &AllocationControl) -> io::Result<()> {
+fn write_zeros(file: &File, bytes: u64, control: &AllocationControl) -> io::Result<()> {
     let zeros = vec![0; CHUNK_BYTES as usize];
     let mut offset = 0;
     while offset < bytes {
-        if demand.is_cancelled.load(Relaxed) {
+        if control.is_cancelled.load(Relaxed) {
             return Err(io::Error::other("it is not needed any more"));
         }
         let count = (bytes - offset).min(CHUNK_BYTES);
         let piece = &zeros[..usize::try_from(count).expect("at most a piece")];
         with_freed_space(|| file.write_all_at(piece, offset))?;
         offset += count;
-        if demand.should_sync(offset) {
+        if control.should_sync(offset) {
             file.sync_data()?;
         }
     }

@@ -26,12 +26,12 @@ pub(super) fn set_aside(root: &DataPath, path: &DataPath) -> io::Result<DataPath
 fn move_into(path: &DataPath, directory: &DataPath, name: &str) -> io::Result<DataPath> {
     directory.create_directories()?;
 
-    let mut kept = directory.join(name);
+    let mut destination = directory.join(name);
     for number in 2.. {
-        match path.rename(&kept) {
+        match path.rename(&destination) {
             Ok(()) => break,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                kept = directory.join(format!("{name}.{number}"))
+                destination = directory.join(format!("{name}.{number}"))
             }
             Err(error) => return Err(error),
         }
@@ -39,5 +39,5 @@ fn move_into(path: &DataPath, directory: &DataPath, name: &str) -> io::Result<Da
 
     directory.sync()?;
     path.parent().sync()?;
-    Ok(kept)
+    Ok(destination)
 }

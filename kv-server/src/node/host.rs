@@ -57,8 +57,8 @@ impl Host {
 
     /// Returns the host's members, excluding any additional members that were removed from the cluster.
     pub fn members(&self) -> impl Iterator<Item = &Server> {
-        let further = self.members[1..].iter().filter(|member| !member.shared().stop.is_retired());
-        std::iter::once(self.first()).chain(further)
+        let extra_members = self.members[1..].iter().filter(|member| !member.shared().stop.is_retired());
+        std::iter::once(self.first()).chain(extra_members)
     }
 
     /// Waits until all members have stopped, and returns the reason. As soon as one member stops, the others are shut

@@ -48,7 +48,7 @@ impl LoopThread {
                 Ok(node) => node,
                 Err(failure) => return drop(opened.send(Err(failure))),
             };
-            let _told = opened.send(Ok(()));
+            let _sent = opened.send(Ok(()));
             if let Ok(start) = started.recv() {
                 run(start, node);
             }

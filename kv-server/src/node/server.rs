@@ -196,7 +196,7 @@ impl Server {
             guard.stop_waiting();
             for worker in workers {
                 // Any panic in these threads was already caught and reported.
-                let _told = worker.join();
+                let _joined = worker.join();
             }
             store.close();
             drop(audit);
@@ -305,7 +305,7 @@ impl Server {
         let thread = lock(&self.thread).take();
         if let Some(thread) = thread {
             // Any panic in the event loop was already reported.
-            let _told = thread.join();
+            let _joined = thread.join();
         }
     }
 

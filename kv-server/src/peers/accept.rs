@@ -139,13 +139,13 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     if !supports_frames(&shared) || access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
         return;
     }
-    let greeted = timeout(HANDSHAKE_TIMEOUT, async {
+    let first_message = timeout(HANDSHAKE_TIMEOUT, async {
         let mut receiving = InboundConnection::open(connection, Arc::clone(&state)).await?;
         let first = receiving.next().await?.and_then(|first| first.content);
         Ok::<_, Status>((receiving, first))
     });
 
-    let (mut receiving, hello) = match greeted.await {
+    let (mut receiving, hello) = match first_message.await {
         Ok(Ok((receiving, Some(Content::Hello(hello))))) => (receiving, hello),
         Ok(Err(status)) if !is_refusal(&status) => return,
         Ok(_) => return shared.metrics.peer_refused(v1::RefusalReason::Protocol.as_str_name()),
@@ -269,7 +269,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
 
     let own = shared.identity.cluster();
     let map = shared.view.map();
-    let standing = match own {
+    let local_state = match own {
         None => LocalNodeState::Unbootstrapped(shared.identity.node()),
         Some(own) => {
             let node = shared.identity.node();
@@ -283,28 +283,28 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
         }
     };
 
-    let admission = check_handshake(standing, hello)?;
+    let admission = check_handshake(local_state, hello)?;
     // Check the peer's permission before storing its start, so that an unauthorized peer can't cause disk writes.
     access::check(shared, origin, Attempt::Handshake(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
-    let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());
+    let to_refusal = |refused: Refusal| refusal(reason(&refused), refused.to_string());
 
     // A stale copy of a member's directory is missing votes that the member cast. Check the peer's start before reading
     // any of its messages.
-    let met = starts::introduction(hello.start, hello.run, &hello.earlier);
+    let introduction = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {
-        shared.peering.starts.check_peer(node, &met, &shared.view, &shared.stop).await.map_err(say)?;
+        shared.peering.starts.check_peer(node, &introduction, &shared.view, &shared.stop).await.map_err(to_refusal)?;
     }
 
     let level = level_from_wire(hello.level);
-    identity::check_level(node, level, shared.peering.level_needed()).map_err(say)?;
+    identity::check_level(node, level, shared.peering.level_needed()).map_err(to_refusal)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
     Ok(AcceptedPeer {
         node,
         admission,
         was_bootstrapped: own.is_some(),
         held_level: shared.peering.hold.holds(),
-        start: met.start,
+        start: introduction.start,
         incarnation,
         level,
     })
@@ -313,7 +313,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
 /// Validates a peer's handshake against the local node's state, and returns which kinds of messages to accept from the
 /// peer.
 pub(crate) fn check_handshake(
-    standing: LocalNodeState<'_>,
+    local_state: LocalNodeState<'_>,
     hello: &v1::PeerHello,
 ) -> Result<Admission, v1::PeerRefusal> {
     let (cluster, incarnation) = match read_ids(hello) {
@@ -328,9 +328,9 @@ pub(crate) fn check_handshake(
     let cluster_incarnation = ClusterIncarnation { number: hello.life, run: hello.life_run };
     let handshake_message =
         Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, cluster_incarnation };
-    let listed = if hello.listed { identity::check_listed(standing, &handshake_message) } else { Ok(()) };
+    let listed = if hello.listed { identity::check_listed(local_state, &handshake_message) } else { Ok(()) };
     listed
-        .and_then(|()| identity::check_handshake(standing, NodeId(hello.to), &handshake_message))
+        .and_then(|()| identity::check_handshake(local_state, NodeId(hello.to), &handshake_message))
         .map_err(|refused| refusal(reason(&refused), refused.to_string()))
 }
 
@@ -445,8 +445,8 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
 fn record_start_number(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        let met = Introduction { start: Start { number, ..peer.start }, earlier: Vec::new() };
+        let introduction = Introduction { start: Start { number, ..peer.start }, earlier: Vec::new() };
         // An error means that another start of the peer was seen in the meantime, whose connections replace this one.
-        let _over = shared.peering.starts.check_peer(peer.node, &met, &shared.view, &shared.stop).await;
+        let _over = shared.peering.starts.check_peer(peer.node, &introduction, &shared.view, &shared.stop).await;
     });
 }

@@ -315,14 +315,14 @@ impl LaneTask {
         if own.is_none_or(|own| own != welcome.cluster) {
             return Ok(None);
         }
-        let met = starts::introduction(welcome.start, welcome.run, &welcome.earlier);
+        let introduction = starts::introduction(welcome.start, welcome.run, &welcome.earlier);
         self.shared
             .peering
             .starts
-            .check_peer(self.to, &met, &self.shared.view, &self.shared.stop)
+            .check_peer(self.to, &introduction, &self.shared.view, &self.shared.stop)
             .await
             .map_err(|refused| refused.to_string())?;
-        Ok(Some(met.start))
+        Ok(Some(introduction.start))
     }
 
     /// Sends queued messages until the connection closes. Messages that were already dequeued at that point may be

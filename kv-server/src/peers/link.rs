@@ -69,10 +69,10 @@ impl Link {
             Self::Grpc { envelopes, mut inbound } => {
                 let send = async {
                     // Reserve channel capacity first, so that anything taken from the queue is sent immediately.
-                    while let Ok(room) = envelopes.reserve().await
+                    while let Ok(permit) = envelopes.reserve().await
                         && let Some(envelope) = outgoing.next().await
                     {
-                        room.send(envelope);
+                        permit.send(envelope);
                     }
                 };
                 tokio::select! {

@@ -53,14 +53,14 @@ impl HandshakeRefusals {
 
         // A peer with an older map doesn't know yet that this node joined, so its rejection must not stop the node.
         let admitted = shared.identity.cluster().and_then(|cluster| cluster.admitted);
-        let told_kind = kind;
+        let reported_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
-        if kind != told_kind {
+        if kind != reported_kind {
             return NOT_HEARD_OF.to_owned();
         }
 
-        let mut told = lock(&self.received);
-        match told.record_refusal(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
+        let mut tracker = lock(&self.received);
+        match tracker.record_refusal(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
             Some(expelled) => {
                 if expelled.is_copy {
                     shared.peering.starts.mark_as_copy(by);

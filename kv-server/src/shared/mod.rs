@@ -126,12 +126,12 @@ impl Shared {
     /// Returns the reason some node in this process is not ready, or `None` if all are ready. Must be called on the
     /// process's first node.
     pub(crate) fn host_unready(&self) -> Option<String> {
-        let of_further = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready_for_host()?) {
+        let extra_member_reason = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready_for_host()?) {
             (NodeId(0), reason) => Some(format!("a new member: {reason}")),
             (member, reason) => Some(format!("member {member}: {reason}")),
         };
         let starts = || (!self.host.has_started()).then(|| "additional members are starting".to_owned());
-        self.lifecycle.unready().or_else(starts).or_else(|| self.extra_members().find_map(of_further))
+        self.lifecycle.unready().or_else(starts).or_else(|| self.extra_members().find_map(extra_member_reason))
     }
 
     /// Returns whether `node` runs in this process. Connections to such a node say nothing about the health of the

@@ -84,16 +84,16 @@ impl SocketServer {
     /// # Errors
     /// Fails if a setting is invalid or an address can't be bound.
     pub fn bind(settings: Settings) -> Result<Self, Failure> {
-        let mistake = |message: String| Failure::new(Trouble::Configuration, message);
+        let config_error = |message: String| Failure::new(Trouble::Configuration, message);
         let builder = settings.token.map_or_else(Client::builder, |token| Client::builder().token(token));
-        let unusable = |error: kv_client::Error| mistake(format!("--endpoints can't be used: {error}"));
+        let unusable = |error: kv_client::Error| config_error(format!("--endpoints can't be used: {error}"));
         let builder = builder.url(&settings.endpoints).map_err(unusable)?;
         let client = builder.clone().connect_lazy().map_err(unusable)?;
-        let origins = Origins::new(&settings.origins).map_err(mistake)?;
+        let origins = Origins::new(&settings.origins).map_err(config_error)?;
         let tls =
-            settings.tls.map(|(certificate, key)| SiteTls::open(certificate, key)).transpose().map_err(mistake)?;
+            settings.tls.map(|(certificate, key)| SiteTls::open(certificate, key)).transpose().map_err(config_error)?;
         if settings.drain > DRAIN_MAX {
-            return Err(mistake("--drain must be at most 1h".to_owned()));
+            return Err(config_error("--drain must be at most 1h".to_owned()));
         }
 
         let may_be_public = settings.insecure || tls.is_some();

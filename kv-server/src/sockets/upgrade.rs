@@ -28,10 +28,10 @@ impl Origins {
     pub(super) fn new(typed: &[String]) -> Result<Self, String> {
         let mut origins = Vec::new();
         for text in typed.iter().map(|text| pasted::text(text)).filter(|text| !text.is_empty()) {
-            let mistake = || {
+            let invalid_origin = || {
                 format!("{text:?} in --origins is not like https://app.example.com, with a scheme and no path or `*`")
             };
-            let origin = origin(&text).ok_or_else(mistake)?;
+            let origin = origin(&text).ok_or_else(invalid_origin)?;
             if origin.contains('.') && !origin.starts_with("http://") && !origin.starts_with("https://") {
                 tracing::warn!("only an app can have the origin {text:?}; for a web page, check its scheme");
             }

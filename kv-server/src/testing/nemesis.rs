@@ -99,46 +99,46 @@ impl TestCluster {
         lasts_max: Duration,
     ) -> Result<Vec<Fault>, Failure> {
         let mut random = fastrand::Rng::with_seed(seed);
-        let mut made = Vec::new();
+        let mut injected = Vec::new();
         for _ in 0..faults {
             let nemesis = kinds[random.usize(0..kinds.len())];
             let lasted = lasts_max.mul_f64(random.f64());
             let nodes = self.inject(nemesis, lasted, &mut random).await?;
-            made.push(Fault { nemesis, nodes, lasted });
+            injected.push(Fault { nemesis, nodes, lasted });
             sleep(lasts_max.mul_f64(random.f64())).await;
         }
-        Ok(made)
+        Ok(injected)
     }
 
-    /// Injects one fault for the duration `lasts`, recovers from it, and returns the affected nodes.
+    /// Injects one fault for the duration `duration`, recovers from it, and returns the affected nodes.
     async fn inject(
         &mut self,
         nemesis: Nemesis,
-        lasts: Duration,
+        duration: Duration,
         random: &mut fastrand::Rng,
     ) -> Result<Vec<u64>, Failure> {
         let mut nodes: Vec<u64> = self.nodes().collect();
         random.shuffle(&mut nodes);
         let (one, others) = nodes.split_first().map(|(one, others)| (*one, others.to_vec())).unwrap_or_default();
-        let mut struck = vec![one];
+        let mut affected = vec![one];
 
         match nemesis {
             Nemesis::Kill => self.kill(one)?,
             Nemesis::KillAll => {
                 nodes.iter().try_for_each(|node| self.kill(*node))?;
-                struck = nodes;
+                affected = nodes;
             }
             Nemesis::Pause => self.with_faults(one, |faults| faults.pause()),
 
             Nemesis::Partition => {
                 let side = &nodes[..random.usize(1..nodes.len().max(2))];
                 self.partition(side, &nodes[side.len()..])?;
-                struck = side.to_vec();
+                affected = side.to_vec();
             }
             Nemesis::OneWay => {
-                let hears = random.bool();
+                let can_receive = random.bool();
                 for other in &others {
-                    if hears { self.cut_one_way(one, *other)? } else { self.cut_one_way(*other, one)? }
+                    if can_receive { self.cut_one_way(one, *other)? } else { self.cut_one_way(*other, one)? }
                 }
             }
             Nemesis::Bridge => {
@@ -147,13 +147,13 @@ impl TestCluster {
             }
             Nemesis::Flap => {
                 let period = Duration::from_millis(random.u64(50..300));
-                for _ in 0..(lasts.as_millis() / period.as_millis() / 2) {
+                for _ in 0..(duration.as_millis() / period.as_millis() / 2) {
                     self.partition(&[one], &others)?;
                     sleep(period).await;
                     self.heal();
                     sleep(period).await;
                 }
-                return Ok(struck);
+                return Ok(affected);
             }
 
             Nemesis::SlowLog => {
@@ -165,13 +165,13 @@ impl TestCluster {
             Nemesis::FullDisk => self.with_faults(one, |faults| faults.fill_disk(true)),
         }
 
-        sleep(lasts).await;
+        sleep(duration).await;
         // Always stop the node, even if no sync occurred during the fault.
         if nemesis == Nemesis::FailedSync {
             self.kill(one)?;
         }
         self.relieve()?;
-        Ok(struck)
+        Ok(affected)
     }
 
     /// Clears every kind of [`Nemesis`] fault: restores links and disks, resumes stalled nodes, and restarts stopped

@@ -40,8 +40,8 @@ async fn a_stream_answers_every_operation_and_requires_a_greeting() {
         operation: Some(v1::op::Operation::Get(v1::GetRequest { key: key.into(), ..Default::default() })),
     };
 
-    let no_greeting = tokio_stream::iter([batch(vec![op(1, 1, 1, "a")])]);
-    let mut answers = unary.batch(no_greeting).await.unwrap().into_inner();
+    let no_handshake = tokio_stream::iter([batch(vec![op(1, 1, 1, "a")])]);
+    let mut answers = unary.batch(no_handshake).await.unwrap().into_inner();
     assert_eq!(answers.message().await.unwrap_err().code(), Code::InvalidArgument);
 
     let nothing = v1::Op { operation: None, ..op(4, 1, 1, "") };
@@ -168,7 +168,7 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
     client.put("key", "1").if_absent().await.unwrap();
     let address = format!("http://{}", cluster.addresses(2).unwrap().client);
     let mut admin = v1::cluster_client::ClusterClient::connect(address).await.unwrap();
-    let trouble = loop {
+    let quarantine_reason = loop {
         let status = admin.status(v1::StatusRequest {}).await.unwrap().into_inner();
         let out = status.shards.into_iter().find(|shard| shard.role() == v1::ReplicaRole::Quarantined);
         if let Some(shard) = out {
@@ -176,8 +176,8 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    assert!(trouble.contains("out of service"), "{trouble}");
-    assert!(trouble.contains("by request"), "{trouble}");
+    assert!(quarantine_reason.contains("out of service"), "{quarantine_reason}");
+    assert!(quarantine_reason.contains("by request"), "{quarantine_reason}");
     let mut unary = unary(&cluster, 2).await;
     let get = v1::GetRequest { key: "key".into(), ..Default::default() };
     assert_eq!(unary.get(get).await.unwrap().into_inner().entry.unwrap().value, "1");

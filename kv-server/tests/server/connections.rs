@@ -145,8 +145,8 @@ async fn resets_during_a_stall_do_not_cost_the_connection() {
 #[tokio::test]
 async fn a_flood_of_resets_is_slowed_down_and_keeps_its_connection() {
     let (cluster, address) = cluster().await;
-    let mut hasty = RawH2Client::connect(address).await;
-    hasty.send(&[reset_calls(1, 6_000), get(12_001)].concat()).await;
-    assert_eq!(hasty.wait_for_response(12_001).await, Ok(()));
+    let mut flooder = RawH2Client::connect(address).await;
+    flooder.send(&[reset_calls(1, 6_000), get(12_001)].concat()).await;
+    assert_eq!(flooder.wait_for_response(12_001).await, Ok(()));
     until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |pauses| pauses > 0).await;
 }

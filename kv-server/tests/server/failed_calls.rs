@@ -175,8 +175,8 @@ async fn a_deadline_is_answered_by_the_node() {
     for method in ["Put", "Get"] {
         for timeout in ["300m", "20m", "1n"] {
             let status = call(&cluster, &format!("kv.v1.Kv/{method}"), ("grpc-timeout", timeout), put(1)).await;
-            let told = kv_proto::status::from_details(status.details());
-            let detail = told.unwrap_or_else(|| panic!("{method} within {timeout}: no detail in {status:?}"));
+            let decoded = kv_proto::status::from_details(status.details());
+            let detail = decoded.unwrap_or_else(|| panic!("{method} within {timeout}: no detail in {status:?}"));
             assert!(
                 method == "Put" || detail.outcome() == v1::Outcome::NotApplied,
                 "{method} within {timeout}: {status}"

@@ -265,10 +265,10 @@ async fn a_removed_node_never_comes_back() {
     // The removed node's address is free for a new node, which gets a new id.
     fs::remove_dir_all(&config.data).unwrap();
     let peers = vec![cluster.addresses(1).unwrap().peer.to_string()];
-    let anew =
+    let rejoined =
         kv_server::Server::start(Config::joining(peers, config.members[&NodeId(2)].clone(), &config.data)).unwrap();
-    timeout(TIMEOUT, anew.ready()).await.unwrap();
-    assert_eq!((anew.node(), anew.ending()), (Some(NodeId(5)), None));
+    timeout(TIMEOUT, rejoined.ready()).await.unwrap();
+    assert_eq!((rejoined.node(), rejoined.ending()), (Some(NodeId(5)), None));
 
     // A running node exits when it is removed.
     admin(&cluster, 1).await.change_node(change(3, v1::Standing::Leaving)).await.unwrap();
@@ -372,11 +372,11 @@ async fn directories_and_ways_to_start_that_do_not_go_together_are_refused() {
     drop(waiting);
 
     let members = [(NodeId(1), "127.0.0.1:1".to_owned())];
-    let founding = Config {
+    let bootstrap_config = Config {
         peer_listen: Some("127.0.0.1:0".to_owned()),
         ..Config::new(NodeId(1), members.into(), directory.path().join("waiting"))
     };
-    let (code, message) = refused(founding);
+    let (code, message) = refused(bootstrap_config);
     assert_eq!(code, 3, "{message}");
     assert!(message.contains("has asked to join"), "{message}");
 

@@ -29,9 +29,9 @@ pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
 /// Asserts that a command exited with `code`, and that its stdout and stderr contain every string in `all`.
 #[track_caller]
 pub(crate) fn assert_output(ran: &Output, code: i32, all: &[&str]) {
-    let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
-    assert_eq!(ran.status.code(), Some(code), "{said}");
-    all.iter().for_each(|part| assert!(said.contains(part), "`{part}` is not in: {said}"));
+    let output = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
+    assert_eq!(ran.status.code(), Some(code), "{output}");
+    all.iter().for_each(|part| assert!(output.contains(part), "`{part}` is not in: {output}"));
 }
 
 /// Stops the cluster's only node, copies `directory`, and restarts the node. Returns a closure that stops the node

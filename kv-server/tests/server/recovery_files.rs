@@ -106,9 +106,9 @@ async fn each_kind_of_damage_is_named_with_a_log_and_without() {
     fs::remove_file(&newest).unwrap();
     are_named(&[name(&newest), "is missing"]);
 
-    let mut rotten = fs::read(&middle).unwrap();
-    rotten[10_000] ^= 1;
-    fs::write(&middle, &rotten).unwrap();
+    let mut corrupt = fs::read(&middle).unwrap();
+    corrupt[10_000] ^= 1;
+    fs::write(&middle, &corrupt).unwrap();
     are_named(&[&format!("{} can't be used", name(&middle))]);
 
     fs::write(&first, "no footer").unwrap();
@@ -124,7 +124,7 @@ async fn each_kind_of_damage_is_named_with_a_log_and_without() {
     fs::remove_dir_all(data.join("log")).unwrap();
     assert_output(&run_suggested_command(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["lost everything"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 0);
-    assert!(is_set_aside(&data, &rotten));
+    assert!(is_set_aside(&data, &corrupt));
 }
 
 #[tokio::test]

@@ -26,8 +26,9 @@ pub(super) const CHECKS: &[Check] =
 fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let unserved: Vec<_> = layout.shards.iter().filter(|shard| !layout.is_served(shard)).collect();
     let lacks_quorum = |shard: &&Shard| {
-        let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
-        2 * silent.count() >= shard.replicas.len()
+        let unresponsive =
+            shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
+        2 * unresponsive.count() >= shard.replicas.len()
     };
     let advice = if unserved.iter().any(lacks_quorum) {
         "Bring the unresponsive nodes back. Only if they are permanently lost, stop the others and run `kv-server \
@@ -78,13 +79,15 @@ fn links(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
-    let troubled = |node: &Node| {
+    let failed_replicas = |node: &Node| {
         let replicas = evidence.answers.get(&node.node).copied().into_iter().flat_map(|answer| &answer.status.shards);
         replicas.filter(|replica| !replica.trouble.is_empty())
     };
-    let (nodes, trouble) = evidence.nodes_with(|node| troubled(node).next().map(|it| shown(it.trouble.as_bytes())))?;
-    let shards: BTreeSet<_> = evidence.layout.nodes.iter().flat_map(troubled).map(|it| ShardId(it.shard)).collect();
-    let what = format!("Corruption in {} on {nodes}: {trouble}", shard_names(&Vec::from_iter(shards)));
+    let (nodes, problem) =
+        evidence.nodes_with(|node| failed_replicas(node).next().map(|it| shown(it.trouble.as_bytes())))?;
+    let shards: BTreeSet<_> =
+        evidence.layout.nodes.iter().flat_map(failed_replicas).map(|it| ShardId(it.shard)).collect();
+    let what = format!("Corruption in {} on {nodes}: {problem}", shard_names(&Vec::from_iter(shards)));
     let advice = "Read the node's log, check its disk and memory, and restart it. A restart does not help if all \
                   replicas of a shard have lost their state. In that case, `kv restore` recovers its keys from a \
                   backup.";
@@ -92,9 +95,9 @@ fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
-    let takers = layout.active_hosts();
+    let active_hosts = layout.active_hosts();
     let wanted = layout.replication.unwrap_or(3);
-    let advice = match wanted.max(3).saturating_sub(takers) {
+    let advice = match wanted.max(3).saturating_sub(active_hosts) {
         lacking @ 1.. => format!("Add {} with {}.", count(lacking as u64, "node"), layout.command_to_add_node()),
         _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
         _ => "Don't stop any node until all replicas are available. `kv status` shows what they are waiting for."

@@ -65,16 +65,16 @@ impl Capacity {
     /// ring.
     fn forecast(bytes_per_day: Option<f64>, nodes: impl Iterator<Item = (NodeId, u64, u64, f64)>) -> Self {
         let mut disks = Vec::new();
-        let mut lacking = 0.0;
+        let mut shortfall = 0.0;
         let mut all = 0.0;
         for (node, data_bytes, room_bytes, part) in nodes {
             let growth = bytes_per_day.unwrap_or(0.0) * part;
             let available = room_bytes as f64;
             disks.push(Disk { node, data_bytes, room_bytes, days_left: (growth >= 1.0).then(|| available / growth) });
-            lacking += growth * HORIZON_DAYS - available;
+            shortfall += growth * HORIZON_DAYS - available;
             all += data_bytes as f64 + available;
         }
-        let nodes_to_add = (lacking * disks.len() as f64 / all.max(1.0)).ceil() as u64;
+        let nodes_to_add = (shortfall * disks.len() as f64 / all.max(1.0)).ceil() as u64;
         Self { bytes_per_day, measured_seconds: 0, disks, nodes_to_add }
     }
 
@@ -85,8 +85,9 @@ impl Capacity {
     }
 
     pub(super) fn finding(&self) -> Option<Finding> {
-        let nodes =
-            |is_such: fn(&&Disk) -> bool| self.disks.iter().filter(is_such).map(|disk| disk.node).collect::<Vec<_>>();
+        let nodes = |predicate: fn(&&Disk) -> bool| {
+            self.disks.iter().filter(predicate).map(|disk| disk.node).collect::<Vec<_>>()
+        };
         let Some((days, growth)) = self.days_left().filter(|days| *days < DAYS_MIN).zip(self.bytes_per_day) else {
             let tight = nodes(|disk| (1..disk.data_bytes / 10).contains(&disk.room_bytes));
             let what = format!("The data can grow by less than 10 % on {}", node_names(&tight));

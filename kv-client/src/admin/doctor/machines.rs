@@ -105,8 +105,8 @@ fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
 
 /// Returns lower and upper bounds on how far a node's clock is ahead of the local clock, in seconds.
 fn clock_offset(answer: &NodeResponse) -> Option<(f64, f64)> {
-    let told = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
-    let ahead_of = |time: SystemTime| Some(told - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
+    let node_clock = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
+    let ahead_of = |time: SystemTime| Some(node_clock - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
     ahead_of(answer.request_span.end).zip(ahead_of(answer.request_span.start))
 }
 

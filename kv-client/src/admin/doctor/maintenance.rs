@@ -131,8 +131,8 @@ fn busy_leader(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn indivisible_shards(evidence: &Evidence<'_>) -> Option<Finding> {
-    let told = evidence.vitals().flat_map(|(_, vitals)| &vitals.indivisible_shards);
-    let shards: Vec<_> = told.copied().map(ShardId).collect::<BTreeSet<_>>().into_iter().collect();
+    let reported = evidence.vitals().flat_map(|(_, vitals)| &vitals.indivisible_shards);
+    let shards: Vec<_> = reported.copied().map(ShardId).collect::<BTreeSet<_>>().into_iter().collect();
 
     let what = format!(
         "Nearly all data of {} is in one sixteenth of its hash range, so it is not split by size",

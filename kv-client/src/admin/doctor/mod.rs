@@ -66,17 +66,17 @@ impl Admin {
     /// Same as [`Client::status`](crate::Client::status).
     pub async fn checkup(&self) -> Result<Checkup> {
         let cluster = self.backend.cluster(self.backend.call_deadline(None)).await?;
-        let look = || async {
+        let run_checks = || async {
             query_all_nodes(cluster)
                 .await
                 .map(|(map, responses)| Checkup::new(cluster.routing.cluster(), &map, &responses))
         };
-        let first = look().await?;
+        let first = run_checks().await?;
         if first.findings.iter().all(|finding| finding.id != "no-leader") {
             return Ok(first);
         }
         tokio::time::sleep(ELECTION_WAIT).await;
-        look().await
+        run_checks().await
     }
 }
 

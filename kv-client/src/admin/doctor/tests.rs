@@ -82,10 +82,10 @@ fn indivisible_shard(shards: [Vec<u64>; 3]) -> Option<Finding> {
     finding_with_id("indivisible-shard", vitals, false)
 }
 
-fn compaction_headroom(lacks: [bool; 3]) -> Option<Finding> {
+fn compaction_headroom(is_low: [bool; 3]) -> Option<Finding> {
     finding_with_id(
         "merge-room",
-        lacks.map(|lacks_merge_room| v1::Vitals { lacks_merge_room, ..Default::default() }),
+        is_low.map(|lacks_merge_room| v1::Vitals { lacks_merge_room, ..Default::default() }),
         false,
     )
 }
@@ -206,9 +206,9 @@ fn a_node_that_tells_no_limit_of_its_indexes_is_not_named() {
 fn any_report_gives_findings_in_plain_text() {
     let map = map_of_three();
     let healthy = |node| status_of(node, v1::Vitals::default(), false);
-    let mut troubled = v1::StatusResponse { version: "0.1\u{1b}[2J".to_owned(), ..healthy(2) };
-    troubled.shards[1].trouble = "damaged\u{1b}[2J".to_owned();
-    let seeds = vec![with_mode(1, &healthy(1).encode_to_vec()), with_mode(2, &troubled.encode_to_vec())];
+    let mut unhealthy = v1::StatusResponse { version: "0.1\u{1b}[2J".to_owned(), ..healthy(2) };
+    unhealthy.shards[1].trouble = "damaged\u{1b}[2J".to_owned();
+    let seeds = vec![with_mode(1, &healthy(1).encode_to_vec()), with_mode(2, &unhealthy.encode_to_vec())];
 
     Target { name: "status", runs: 1_000, bytes_max: 1_024, seeds }.run(|input| {
         let (chosen, forged) = mode(input);

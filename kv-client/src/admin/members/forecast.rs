@@ -175,7 +175,7 @@ impl fmt::Display for Forecast {
             let names = shard_names(&shards);
             let now = failures_tolerated(replicas);
             let then = failures_tolerated(left);
-            let (keeps, it_survives, has) =
+            let (keeps, survives, has) =
                 if shards.len() == 1 { ("keeps", "it survives", "has") } else { ("keep", "they survive", "have") };
             write!(f, "\n{names} {keeps} {left} of {replicas} replicas, because no other node can take one")?;
             if left == 1 {
@@ -183,7 +183,7 @@ impl fmt::Display for Forecast {
             }
             if then < now {
                 let failures = if then == 1 { "failure of a node" } else { "failures of nodes" };
-                write!(f, "; then {it_survives} {then} {failures} instead of {now}")?;
+                write!(f, "; then {survives} {then} {failures} instead of {now}")?;
             }
         }
 

@@ -122,10 +122,10 @@ impl Submitter<'_> {
     }
 
     async fn cancel_drain(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
-        let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
+        let was_leaving = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
         self.set_member_state(node, Wanted::Active).await?;
         // At level 3 and higher, the cluster withdraws these plans itself, in the same Raft entry.
-        if was_to_go && layout.level < Level::PLAN_WITHDRAWAL.0 {
+        if was_leaving && layout.level < Level::PLAN_WITHDRAWAL.0 {
             let layout = fetch_cluster_detail(self.cluster).await?.layout;
             let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
             for shard in layout.shards.iter().filter(|shard| drops(shard)) {
@@ -237,12 +237,12 @@ impl Submitter<'_> {
     /// leader.
     async fn transfer_leadership(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
         let known = layout.known_shard(shard)?;
-        let standing = layout.member(to)?.standing;
+        let member_state = layout.member(to)?.standing;
         if !known.nodes().contains(&to) || !known.planned_nodes().contains(&to) {
             return Err(no_replica_error(known, to));
         }
-        if !standing.takes_replicas() {
-            return Err(invalid(format!("node {to} is {}, so it can't become a leader", standing.name())));
+        if !member_state.takes_replicas() {
+            return Err(invalid(format!("node {to} is {}, so it can't become a leader", member_state.name())));
         }
         if layout.supports_membership_changes() {
             let to_first = |shard: &Shard| {
@@ -301,7 +301,7 @@ fn check_accepts_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Resul
         )));
     }
     match member.standing {
-        standing if standing.takes_replicas() => Ok(()),
+        member_state if member_state.takes_replicas() => Ok(()),
         other => Err(invalid(format!("node {node} is {}, so it can't take replicas", other.name()))),
     }
 }

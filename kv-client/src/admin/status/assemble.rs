@@ -123,15 +123,15 @@ impl Layout {
     /// Computes the cluster's current fault tolerance. A replica counts as live if its node is responsive, reachable
     /// and has a working disk with all its files, and doesn't report an error for that replica.
     fn current_tolerance(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Tolerance {
-        let troubled = answers.iter().flat_map(|(node, answer)| {
+        let failed_replicas = answers.iter().flat_map(|(node, answer)| {
             let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
             shards.map(|shard| (ShardId(shard.shard), *node))
         });
-        let troubled: BTreeSet<_> = troubled.collect();
+        let failed_replicas: BTreeSet<_> = failed_replicas.collect();
         Tolerance::new(map, self.replication.unwrap_or(0), |shard, node| {
             self.node(node)
                 .is_some_and(|node| !node.is_silent() && !node.is_unreachable && !node.is_stalled && !node.lacks_files)
-                && !troubled.contains(&(shard, node))
+                && !failed_replicas.contains(&(shard, node))
         })
     }
 }

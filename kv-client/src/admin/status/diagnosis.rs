@@ -57,8 +57,8 @@ impl<'a> RaftGroupStatus<'a> {
     /// change is due.
     pub(crate) fn reason(&self, shard: &Shard, layout: &Layout) -> Option<Reason> {
         let planned = shard.planned_nodes();
-        let has_to_go = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
-        if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(has_to_go) {
+        let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
+        if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(is_leaving) {
             let set =
                 layout.replication.filter(|_| shard.shard != META_SHARD && layout.setting("replication").is_some());
             return match set {
@@ -102,22 +102,22 @@ fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     let staying: Vec<_> = nodes.iter().copied().filter(stays).collect();
     let others =
         layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !layout.shares_host(node, &staying));
-    let (silent, takers): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
+    let (silent, candidates): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
     let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
 
     // The meta shard's leader only places replicas on nodes that it can reach.
     let planner = layout.shard(META_SHARD).and_then(|meta| meta.leader);
     let reached: Vec<_> =
-        takers.iter().copied().filter(|node| unreachable_reason(layout, planner, &[node.node]).is_none()).collect();
+        candidates.iter().copied().filter(|node| unreachable_reason(layout, planner, &[node.node]).is_none()).collect();
 
     let is_dead = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Dead);
     let can_shrink = shard.shard == META_SHARD && nodes.len() > 3 && layout.replication.is_some_and(|most| most <= 3);
     if reached.iter().any(|node| node.has_free_space_for(shard)) {
         Reason::Queued
-    } else if let Some(reason) = unreachable_reason(layout, planner, &ids(&takers)) {
+    } else if let Some(reason) = unreachable_reason(layout, planner, &ids(&candidates)) {
         reason
-    } else if !takers.is_empty() {
-        Reason::DisksFull { nodes: ids(&takers) }
+    } else if !candidates.is_empty() {
+        Reason::DisksFull { nodes: ids(&candidates) }
     } else if !silent.is_empty() {
         Reason::Silent { nodes: ids(&silent) }
     } else if can_shrink && !nodes.iter().any(is_dead) {

@@ -52,9 +52,9 @@ impl Layout {
         if node.standing != Standing::Filling {
             return None;
         }
-        let lacking: Vec<_> =
+        let short_of_space: Vec<_> =
             self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.involves(node.node)).collect();
-        let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_free_space_for(shard));
+        let is_full = !short_of_space.is_empty() && !short_of_space.iter().any(|shard| node.has_free_space_for(shard));
         is_full.then(|| format!("node {} waits: too little free disk space for another replica", node.node))
     }
 

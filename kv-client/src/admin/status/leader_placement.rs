@@ -71,7 +71,7 @@ mod tests {
         let replicas = vec![ReplicaPlace { replica: ReplicaId(1), node: NodeId(1) }];
         map.shards.push(ShardRow { shard: META_SHARD, arc: None, epoch: Epoch(1), replicas });
 
-        let mut told = BTreeMap::new();
+        let mut responses = BTreeMap::new();
         for (node, status) in [(NodeId(1), first), (NodeId(2), Some(status()))] {
             map.nodes.push(NodeDescription {
                 node,
@@ -83,9 +83,9 @@ mod tests {
             });
             let answer = status.map(|status| NodeResponse { status, map: None, request_span: UNIX_EPOCH..UNIX_EPOCH });
             let answer = answer.ok_or_else(|| "it is silent".to_owned());
-            told.insert(node, NodeQueryResult { address: String::new(), answer, is_denied: false });
+            responses.insert(node, NodeQueryResult { address: String::new(), answer, is_denied: false });
         }
-        Layout::new(&map, &told)
+        Layout::new(&map, &responses)
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl ClusterDetail {
                 && self.layout.node(other).is_some_and(|other| other.can_commit())
                 && self.nodes.get(&other).is_some_and(|detail| detail.caught_up != Some(false))
         };
-        let is_sound = |replica: &&ReplicaStatus| {
+        let is_healthy = |replica: &&ReplicaStatus| {
             let follows = replica.followed.is_some_and(|followed| followed.active && !followed.snapshot);
             let serves =
                 |own: &ReplicaReport| own.verified && own.trouble.is_empty() && (follows || own.role == Role::Leader);
@@ -84,14 +84,14 @@ impl ClusterDetail {
         // A node with missing data files can't restart, so all its replicas would be lost.
         let is_lost = |other: NodeId| stops(other) && self.layout.node(other).is_some_and(|other| other.lacks_files);
         let needs_it = |shard: &&ShardStatus| {
-            let sound: Vec<_> = shard.replicas.iter().filter(is_sound).map(|replica| replica.node).collect();
+            let healthy: Vec<_> = shard.replicas.iter().filter(is_healthy).map(|replica| replica.node).collect();
             let plan = self.layout.shard(shard.shard).and_then(|shard| shard.plan.as_ref());
-            2 * sound.len() <= shard.replicas.len()
+            2 * healthy.len() <= shard.replicas.len()
                 || shard.replicas.iter().any(|replica| is_lost(replica.node))
                 || plan.is_some_and(|plan| {
                     let planned = || plan.replicas.iter().map(|replica| replica.node);
                     planned().any(stops)
-                        && 2 * planned().filter(|planned| sound.contains(planned)).count() <= plan.replicas.len()
+                        && 2 * planned().filter(|planned| healthy.contains(planned)).count() <= plan.replicas.len()
                 })
         };
         self.status.shards.iter().filter(needs_it).map(|shard| shard.shard).collect()
@@ -212,22 +212,27 @@ pub(super) fn detail(
 }
 
 fn shard(shard: ShardId, places: &[NodeId], replicas: &BTreeMap<(ShardId, NodeId), &v1::ShardStatus>) -> ShardStatus {
-    let said: Vec<_> = places.iter().map(|node| (*node, replicas.get(&(shard, *node)).copied())).collect();
-    let newest = said.iter().filter_map(|(_, said)| *said).max_by_key(|said| (said.term, said.leader));
-    let commit = said.iter().filter_map(|(_, said)| *said).map(|said| said.commit).max().unwrap_or(0);
-    let leader_status = said.iter().filter_map(|(_, said)| *said).filter(|said| said.role() == v1::ReplicaRole::Leader);
-    let leader_status = leader_status.max_by_key(|said| said.term);
+    let reported: Vec<_> = places.iter().map(|node| (*node, replicas.get(&(shard, *node)).copied())).collect();
+    let newest =
+        reported.iter().filter_map(|(_, reported)| *reported).max_by_key(|reported| (reported.term, reported.leader));
+    let commit =
+        reported.iter().filter_map(|(_, reported)| *reported).map(|reported| reported.commit).max().unwrap_or(0);
+    let leader_status = reported
+        .iter()
+        .filter_map(|(_, reported)| *reported)
+        .filter(|reported| reported.role() == v1::ReplicaRole::Leader);
+    let leader_status = leader_status.max_by_key(|reported| reported.term);
     ShardStatus {
         shard,
         owner: places.first().copied(),
-        leader: newest.filter(|said| said.leader != 0).map(|said| NodeId(said.leader)),
-        term: newest.map_or(0, |said| said.term),
+        leader: newest.filter(|reported| reported.leader != 0).map(|reported| NodeId(reported.leader)),
+        term: newest.map_or(0, |reported| reported.term),
         commit,
-        replicas: said
+        replicas: reported
             .into_iter()
-            .map(|(node, said)| ReplicaStatus {
+            .map(|(node, reported)| ReplicaStatus {
                 node,
-                report: said.map(|said| replica(said, commit)),
+                report: reported.map(|reported| replica(reported, commit)),
                 followed: leader_status.and_then(|leader_status| follower_progress(leader_status, node)),
             })
             .collect(),
@@ -239,8 +244,8 @@ fn follower_progress(leader_status: &v1::ShardStatus, node: NodeId) -> Option<Fo
     Some(Followed { matched: follower.matched, active: follower.active, snapshot: follower.snapshot })
 }
 
-fn replica(said: &v1::ShardStatus, commit: u64) -> ReplicaReport {
-    let role = match said.role() {
+fn replica(reported: &v1::ShardStatus, commit: u64) -> ReplicaReport {
+    let role = match reported.role() {
         v1::ReplicaRole::Leader => Role::Leader,
         v1::ReplicaRole::Follower => Role::Follower,
         v1::ReplicaRole::Learner => Role::Learner,
@@ -250,11 +255,11 @@ fn replica(said: &v1::ShardStatus, commit: u64) -> ReplicaReport {
     };
     ReplicaReport {
         role,
-        applied: said.applied,
-        lag: commit.saturating_sub(said.applied),
-        revision: Revision(said.revision),
-        verified: said.verified,
-        trouble: said.trouble.clone(),
+        applied: reported.applied,
+        lag: commit.saturating_sub(reported.applied),
+        revision: Revision(reported.revision),
+        verified: reported.verified,
+        trouble: reported.trouble.clone(),
     }
 }
 
@@ -262,7 +267,7 @@ async fn query_node(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotC
     if address.is_empty() {
         return Err(NotConnected::Unreachable("it has not announced an address for clients".to_owned()));
     }
-    let question = async {
+    let query = async {
         let channel = dialer.channel(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut other = client.clone();
@@ -277,5 +282,5 @@ async fn query_node(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotC
         let map = topology.ok().and_then(|topology| topology.into_inner().map);
         Ok(NodeResponse { status, map, request_span: began..SystemTime::now() })
     };
-    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.timeout_error()))
+    timeout(dialer.timeout, query).await.unwrap_or_else(|_| Err(dialer.timeout_error()))
 }

@@ -45,22 +45,22 @@ pub enum RepairHold {
 }
 
 impl Outlook {
-    pub(crate) fn new(told: &v1::Outlook) -> Self {
+    pub(crate) fn new(reported: &v1::Outlook) -> Self {
         Self {
-            silent: told.silent.iter().map(|silent| (NodeId(silent.node), silent.minutes)).collect(),
-            hold: match told.hold() {
+            silent: reported.silent.iter().map(|silent| (NodeId(silent.node), silent.minutes)).collect(),
+            hold: match reported.hold() {
                 v1::RepairHold::Unspecified => None,
                 v1::RepairHold::Replacing => Some(RepairHold::Replacing),
                 v1::RepairHold::ZoneSilent => Some(RepairHold::ZoneSilent),
                 v1::RepairHold::ManySilent => Some(RepairHold::ManySilent),
                 v1::RepairHold::Paused => Some(RepairHold::Paused),
             },
-            split_bytes: Some(told.split_bytes).filter(|bytes| *bytes > 0),
-            oversized: told.oversized.iter().copied().map(ShardId).collect(),
-            repair_minutes: if told.repair_minutes == 0 { REPAIR_MINUTES_DEFAULT } else { told.repair_minutes },
-            shards_min: told.shards_min,
-            gathers_leaders: told.gathers_leaders,
-            is_reordering: told.is_reordering,
+            split_bytes: Some(reported.split_bytes).filter(|bytes| *bytes > 0),
+            oversized: reported.oversized.iter().copied().map(ShardId).collect(),
+            repair_minutes: if reported.repair_minutes == 0 { REPAIR_MINUTES_DEFAULT } else { reported.repair_minutes },
+            shards_min: reported.shards_min,
+            gathers_leaders: reported.gathers_leaders,
+            is_reordering: reported.is_reordering,
         }
     }
 
@@ -68,7 +68,7 @@ impl Outlook {
     /// not listed as unresponsive.
     pub(super) fn describe_unresponsive(&self, node: NodeId, takes_replicas: bool) -> Option<String> {
         let minutes = self.silent.get(&node)?;
-        let fate = match self.hold {
+        let consequence = match self.hold {
             _ if !takes_replicas => "",
             None => &format!("; at {} its replicas are rebuilt where other nodes can take them", self.repair_minutes),
             Some(RepairHold::Paused) => "; repairs wait for `kv config unset repair-paused`",
@@ -76,6 +76,6 @@ impl Outlook {
             Some(RepairHold::ZoneSilent) => "; a whole zone is silent, so only `kv node remove` replaces it",
             Some(RepairHold::ManySilent) => "; many nodes are silent, so only `kv node remove` replaces it",
         };
-        Some(format!("node {node} has been silent for {minutes} of the last 60 minutes{fate}"))
+        Some(format!("node {node} has been silent for {minutes} of the last 60 minutes{consequence}"))
     }
 }

@@ -17,11 +17,11 @@ impl Layout {
     #[must_use]
     pub fn can_spare(&self, node: NodeId) -> bool {
         let is_ready = |other: &NodeId| *other != node && self.node(*other).is_some_and(Node::can_commit);
-        let bears_it = |voters: Vec<NodeId>| {
+        let keeps_quorum = |voters: Vec<NodeId>| {
             !voters.contains(&node) || voters.iter().copied().filter(is_ready).count() > voters.len() / 2 + 1
         };
         self.node(node).is_some_and(|node| !node.standing.takes_replicas())
-            && self.shards.iter().map(Shard::nodes).all(bears_it)
+            && self.shards.iter().map(Shard::nodes).all(keeps_quorum)
     }
 
     /// Returns the largest number of the given nodes that are in the same zone. A shard survives the loss of any one
@@ -76,10 +76,10 @@ impl Layout {
         if self.level < Level::ZONE_PLACEMENT.0 || self.crowding(&voters) <= 1 {
             return false;
         }
-        let is_fit = |node: &&Node| {
+        let is_eligible = |node: &&Node| {
             self.can_place_replica(node, &[]) && (voters.contains(&node.node) || node.has_free_space_for(shard))
         };
-        let nodes: Vec<_> = self.nodes.iter().filter(is_fit).map(|node| node.node).collect();
+        let nodes: Vec<_> = self.nodes.iter().filter(is_eligible).map(|node| node.node).collect();
         let hosts = Vec::from_iter(nodes.iter().map(|node| self.host_of(*node)).collect::<BTreeSet<_>>());
         voters.iter().all(|voter| nodes.contains(voter))
             && self.zones().next_improvement(shard.shard, &voters, &hosts).is_some()

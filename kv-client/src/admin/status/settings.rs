@@ -23,8 +23,8 @@ pub struct Setting {
 impl Setting {
     /// Returns all settings, taking the cluster-wide values from the node with the newest settings version.
     pub(super) fn all(answers: &BTreeMap<NodeId, &NodeResponse>) -> Vec<Self> {
-        let told = answers.values().map(|answer| &answer.status);
-        let newest = told.max_by_key(|status| (status.settings_version, status.settings.len()));
+        let statuses = answers.values().map(|answer| &answer.status);
+        let newest = statuses.max_by_key(|status| (status.settings_version, status.settings.len()));
         let settings = newest.into_iter().flat_map(|status| &status.settings).map(|setting| {
             let mut in_force = BTreeMap::<_, Vec<_>>::new();
             for (node, answer) in answers {

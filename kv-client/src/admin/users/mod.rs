@@ -207,11 +207,11 @@ impl Admin {
     /// Applies a change to the user `name`. The returned token is empty if the change doesn't issue one.
     pub(crate) async fn change(&self, name: &str, change: Change) -> Result<NewToken> {
         let message = v1::ChangeUserRequest { name: name.to_owned(), change: Some(change) };
-        let made = self
+        let response = self
             .call_with_failover(message, true, |mut node, request| async move { node.change_user(request).await })
             .await?;
-        let unconfirmed = made.unconfirmed.into_iter().map(NodeId).collect();
-        Ok(NewToken { token: Secret(made.token), changed: Changed { unconfirmed, is_enabled: made.enabled } })
+        let unconfirmed = response.unconfirmed.into_iter().map(NodeId).collect();
+        Ok(NewToken { token: Secret(response.token), changed: Changed { unconfirmed, is_enabled: response.enabled } })
     }
 
     /// Sends a request to each node in turn, until it succeeds, fails with a non-retryable error, or the deadline
@@ -222,8 +222,8 @@ impl Admin {
         changes: bool,
         call: impl Fn(AccessClient<Channel>, Request<M>) -> F,
     ) -> Result<A> {
-        let patience = self.backend.deadline().min(TIMEOUT_MAX);
-        let cluster = self.backend.cluster(Instant::now() + patience).await?;
+        let timeout = self.backend.deadline().min(TIMEOUT_MAX);
+        let cluster = self.backend.cluster(Instant::now() + timeout).await?;
         let nodes = match fetch_cluster_detail(cluster).await {
             Ok(detail) => nodes_to_ask(&detail.status),
             // The status query may have been denied. Send the request anyway: if it is denied too, that error names the
@@ -231,7 +231,7 @@ impl Admin {
             Err(_) => cluster.routing.members().into_iter().collect(),
         };
 
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut last = Error::not_applied(ErrorKind::Unavailable, "no node answers");
         for node in nodes.iter().cycle().take_while(|_| Instant::now() < deadline) {
             let address = cluster.routing.address(*node).unwrap_or_default();

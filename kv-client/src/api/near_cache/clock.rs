@@ -27,11 +27,12 @@ impl Clock {
         self.advance(Instant::now(), SystemTime::now())
     }
 
-    fn advance(&mut self, steady: Instant, wall: SystemTime) -> Time {
-        let by_steady = steady.saturating_duration_since(self.last.0);
+    fn advance(&mut self, monotonic: Instant, wall: SystemTime) -> Time {
+        let by_monotonic = monotonic.saturating_duration_since(self.last.0);
         let by_wall = wall.duration_since(self.last.1).unwrap_or_default();
-        self.last = (steady, wall);
-        self.elapsed = self.elapsed.saturating_add(if by_wall > by_steady + JITTER { by_wall } else { by_steady });
+        self.last = (monotonic, wall);
+        self.elapsed =
+            self.elapsed.saturating_add(if by_wall > by_monotonic + JITTER { by_wall } else { by_monotonic });
         Time(u64::try_from(self.elapsed.as_micros()).unwrap_or(u64::MAX))
     }
 }
@@ -44,9 +45,9 @@ mod tests {
     fn a_suspend_counts_and_a_wall_clock_that_is_set_back_does_not() {
         let mut clock = Clock::new();
         let second = Duration::from_secs(1);
-        let (steady, wall) = clock.last;
-        assert_eq!(clock.advance(steady + second, wall - 500 * second), Time(1_000_000));
-        assert_eq!(clock.advance(steady + 2 * second, wall - 440 * second), Time(61_000_000));
-        assert_eq!(clock.advance(steady + 3 * second, wall - 439 * second + JITTER), Time(62_000_000));
+        let (monotonic, wall) = clock.last;
+        assert_eq!(clock.advance(monotonic + second, wall - 500 * second), Time(1_000_000));
+        assert_eq!(clock.advance(monotonic + 2 * second, wall - 440 * second), Time(61_000_000));
+        assert_eq!(clock.advance(monotonic + 3 * second, wall - 439 * second + JITTER), Time(62_000_000));
     }
 }

@@ -72,8 +72,8 @@ mod tests {
 
     #[test]
     fn the_reserve_grows_with_the_slowest_write_up_to_half_of_the_time() {
-        let reserve = |whole, slowest| {
-            let budget = RetryBudget::within(Duration::from_millis(whole));
+        let reserve = |timeout, slowest| {
+            let budget = RetryBudget::within(Duration::from_millis(timeout));
             RetryBudget { slowest_write: Duration::from_millis(slowest), ..budget }.reserve().as_millis()
         };
         assert_eq!(

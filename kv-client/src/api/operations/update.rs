@@ -215,13 +215,13 @@ mod tests {
         let client = MemoryKv::new().client();
         let one_more = |old: Option<&Entry>| (number(old) + 1).to_string();
         let updates = (0..50).map(|_| client.update("counter", one_more).into_future());
-        let mut told: Vec<_> = futures_util::future::join_all(updates)
+        let mut results: Vec<_> = futures_util::future::join_all(updates)
             .await
             .into_iter()
             .map(|entry| number(entry.unwrap().as_ref()))
             .collect();
-        told.sort_unstable();
-        assert_eq!(told, (1..=50).collect::<Vec<_>>(), "each returned the entry that it had written");
+        results.sort_unstable();
+        assert_eq!(results, (1..=50).collect::<Vec<_>>(), "each returned the entry that it had written");
     }
 
     #[tokio::test]
@@ -230,9 +230,9 @@ mod tests {
         let client = kv.client();
         assert_eq!(client.update("a", |_| Next::Keep).await.unwrap(), None);
         assert_eq!(client.update("a", |_| Next::Delete).await.unwrap(), None);
-        let made = client.update("a", |old| if old.is_none() { "1" } else { "2" }).await.unwrap().unwrap();
-        assert_eq!(made.value, "1");
-        assert_eq!(client.update("a", |_| Next::Keep).await.unwrap(), Some(made));
+        let updated = client.update("a", |old| if old.is_none() { "1" } else { "2" }).await.unwrap().unwrap();
+        assert_eq!(updated.value, "1");
+        assert_eq!(client.update("a", |_| Next::Keep).await.unwrap(), Some(updated));
 
         #[derive(Debug, PartialEq)]
         enum Failed {
@@ -261,11 +261,11 @@ mod tests {
         let client = kv.client();
         let mut asked = 0;
         kv.fail(Failure::new(ErrorKind::Conflict).writes().times(2));
-        let made = client.update("a", |_| {
+        let updated = client.update("a", |_| {
             asked += 1;
             "1"
         });
-        assert!(made.await.unwrap().is_some());
+        assert!(updated.await.unwrap().is_some());
         assert_eq!(asked, 3);
 
         kv.fail(Failure::new(ErrorKind::Timeout).writes().after_the_fact());

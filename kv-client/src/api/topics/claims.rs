@@ -238,8 +238,8 @@ impl Claims {
         let releases = self.claimer.group.topic.client().backend.releases();
         let claimed =
             releases.shield(self.claimer.clone().claim(number, count)).await.map_err(|_| runtime_stopped_error())?;
-        let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
-        self.consecutive_empty_claims = if is_futile { self.consecutive_empty_claims + 1 } else { 0 };
+        let is_empty_claim = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
+        self.consecutive_empty_claims = if is_empty_claim { self.consecutive_empty_claims + 1 } else { 0 };
 
         // A failed partition also goes back to waiting, so that a shard without a leader doesn't block the other
         // partitions.

@@ -118,12 +118,12 @@ impl TopicParts {
 
             // An export omits messages that expire while it runs, and those are always the oldest.
             let (count, highest) = self.messages.get(partition).copied().unwrap_or_default();
-            let lacks_newest = head.stored.count_from(if count == 0 { 0 } else { highest.saturating_add(1) }) > 0;
+            let is_newest_missing = head.stored.count_from(if count == 0 { 0 } else { highest.saturating_add(1) }) > 0;
             let extra = self.extra(partition).unwrap_or_default();
-            let lacks_others = head.limits.age_max.is_none() && count < head.stored.count() + extra.parked.count;
+            let are_others_missing = head.limits.age_max.is_none() && count < head.stored.count() + extra.parked.count;
             let index = Index::of_topic(id, self.indexes.get(partition).and_then(entry_of)).unwrap_or_default();
-            let lacks_pages = self.pages.get(partition).copied().unwrap_or(0) != index.pages.len();
-            if counts_messages && (lacks_newest || lacks_others || lacks_pages) {
+            let are_pages_missing = self.pages.get(partition).copied().unwrap_or(0) != index.pages.len();
+            if counts_messages && (is_newest_missing || are_others_missing || are_pages_missing) {
                 return Some(format!("messages of its partition {number}"));
             }
 
@@ -283,7 +283,7 @@ impl TopicImport {
     pub(crate) async fn finish(&self) -> Result<TopicImportOutcome> {
         let parts = lock(&self.parts).clone();
         let end = match parts.missing_part(&self.name, self.counts_messages) {
-            Some(lack) => TopicImportOutcome::Incomplete(lack),
+            Some(missing) => TopicImportOutcome::Incomplete(missing),
             None if self.create(&parts).await? => {
                 self.start_delays().await?;
                 return Ok(TopicImportOutcome::Written(parts.keys));

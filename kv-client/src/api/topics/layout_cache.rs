@@ -57,8 +57,8 @@ impl LayoutCache {
             return publish.await;
         }
 
-        let kept = lock(&self.0).get(topic.name()).copied();
-        if let Some(CachedLayout { id, partitions, revision }) = kept {
+        let cached = lock(&self.0).get(topic.name()).copied();
+        if let Some(CachedLayout { id, partitions, revision }) = cached {
             let partitions = partitions_of(&name_of(topic.name())?, partitions)?;
             *lock(&topic.0.layout) = Some(Arc::new(Layout { id, partitions, revision }));
         }
@@ -68,9 +68,9 @@ impl LayoutCache {
 
         // A node only waits out an overload for operations after the first one of a request. So retry without the
         // cached layout, which makes the layout read the first operation.
-        let is_put_off =
+        let is_overloaded =
             |error: &Error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
-        if kept.is_some() && published.as_ref().is_err_and(is_put_off) && Instant::now() < end {
+        if cached.is_some() && published.as_ref().is_err_and(is_overloaded) && Instant::now() < end {
             *lock(&topic.0.layout) = None;
             published = publish.deadline(end.saturating_duration_since(Instant::now())).await;
         }
@@ -79,9 +79,9 @@ impl LayoutCache {
         // fails with a known outcome.
         let layout = lock(&topic.0.layout).clone().filter(|_| published.is_ok());
         if let Some(layout) = layout {
-            let kept =
+            let cached =
                 CachedLayout { id: layout.id, partitions: layout.partitions.len() as u32, revision: layout.revision };
-            lock(&self.0).put(topic.name().to_owned(), kept);
+            lock(&self.0).put(topic.name().to_owned(), cached);
         } else {
             lock(&self.0).pop(topic.name());
         }

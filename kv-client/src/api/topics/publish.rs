@@ -214,8 +214,8 @@ impl Publish {
             (None, Some(id)) => Ok(at(ring::position(id).0)),
             (None, None) => {
                 let turn = u64::from(self.topic.0.round_robin.fetch_add(1, Ordering::Relaxed));
-                let mut in_turn = (turn..).take(layout.partitions.len()).map(at);
-                Ok(in_turn.find(|partition| !full.contains(partition)).unwrap_or(at(turn)))
+                let mut round_robin = (turn..).take(layout.partitions.len()).map(at);
+                Ok(round_robin.find(|partition| !full.contains(partition)).unwrap_or(at(turn)))
             }
         }
     }

@@ -140,8 +140,8 @@ impl Directory {
         self.remove_partial_files_in(PROTECTED, |name, _| has_id(name))?;
         self.remove_partial_files_in(ORPHANS, |name, _| name == FIRST_BACKUP_MARKER || has_id(name))?;
         // These objects are written without holding the lock, so only remove stale ones.
-        self.remove_partial_files_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;
-        self.remove_partial_files_in(RUNNING, |name, half| has_id(name) && is_stale(half))
+        self.remove_partial_files_in(DAMAGED, |name, partial_file| is_file_name(name) && is_stale(partial_file))?;
+        self.remove_partial_files_in(RUNNING, |name, partial_file| has_id(name) && is_stale(partial_file))
     }
 
     fn remove_partial_files_in(&self, folder: &str, is_left_over: impl Fn(&str, &DirEntry) -> bool) -> io::Result<()> {
@@ -168,8 +168,9 @@ impl Directory {
     }
 }
 
-fn is_stale(half: &DirEntry) -> bool {
-    let age = half.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
+fn is_stale(partial_file: &DirEntry) -> bool {
+    let age =
+        partial_file.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
     age.is_some_and(|age| age >= STALE_AFTER)
 }
 

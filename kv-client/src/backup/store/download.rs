@@ -67,7 +67,7 @@ impl<'a> Download<'a> {
     pub(crate) fn new(store: &'a Store, shard: &'a Shard, is_wanted: &'a dyn Fn() -> bool) -> Result<Self> {
         let shrink = shard.stored_bytes().div_ceil(RANGES_BYTES).max(1);
         let mut objects = Vec::new();
-        let mut damage = BTreeMap::new();
+        let mut corrupt_files = BTreeMap::new();
 
         for file in &shard.files {
             let path = path(BACKUP_DIRECTORY, &file.name);
@@ -76,12 +76,12 @@ impl<'a> Download<'a> {
                 Some(object) if object.size == file.stored_bytes => None,
                 Some(object) => Some(format!("{path} has {} bytes, not {}", object.size, file.stored_bytes)),
             };
-            damage.extend(what.map(|what| (file.name.as_str(), what)));
+            corrupt_files.extend(what.map(|what| (file.name.as_str(), what)));
 
             let range_bytes = (file.stored_bytes / shrink).clamp(RANGE_BYTES_MIN, RANGE_BYTES_MAX);
             objects.push(Object { file, range_bytes, hashed: RefCell::new((0, Context::new(&SHA256))) });
         }
-        Ok(Self { store, objects, is_wanted, failure: RefCell::default(), corrupt_files: RefCell::new(damage) })
+        Ok(Self { store, objects, is_wanted, failure: RefCell::default(), corrupt_files: RefCell::new(corrupt_files) })
     }
 
     /// Halves the download's buffer sizes, for a job that runs two downloads at the same time.
@@ -120,8 +120,8 @@ impl<'a> Download<'a> {
     /// Reads the remainder of each file and verifies its hash. A `Damaged` error has one line per corrupt file.
     pub(crate) fn check_hashes(&self) -> Result<()> {
         for object in &self.objects {
-            let is_damaged = self.corrupt_files.borrow().contains_key(object.file.name.as_str());
-            match if is_damaged { Ok(()) } else { self.check_hash(object) } {
+            let is_corrupt = self.corrupt_files.borrow().contains_key(object.file.name.as_str());
+            match if is_corrupt { Ok(()) } else { self.check_hash(object) } {
                 Ok(()) | Err(Error::Damaged(_)) => {}
                 Err(failure) => return Err(failure),
             }

@@ -87,8 +87,8 @@ impl Store {
 impl Files {
     /// Returns whether `file` exists with the expected size and isn't marked as corrupt.
     pub(super) fn seems_intact(&self, file: &File) -> bool {
-        let has_its_size = self.files.get(&file.name).is_some_and(|object| object.size == file.stored_bytes);
-        has_its_size && !self.damaged.contains_key(&file.name)
+        let has_expected_size = self.files.get(&file.name).is_some_and(|object| object.size == file.stored_bytes);
+        has_expected_size && !self.damaged.contains_key(&file.name)
     }
 
     /// Returns whether a new backup can reference `file`. The file must seem intact and still have its hash marker,

@@ -48,13 +48,13 @@ impl Store {
 
         let span = humantime::format_duration(end.duration_since(found.time).unwrap_or_default());
         let date = humantime::format_rfc3339_millis(found.time);
-        let doubt = format!("backup {} may have writes from up to {span} after {date}", found.id);
+        let warning = format!("backup {} may have writes from up to {span} after {date}", found.id);
         // The time that `kv backup list` shows for a backup must select that backup.
         if found.time >= time {
-            self.tracker.warn(format!("{doubt}; name an earlier second to rule them out"));
+            self.tracker.warn(format!("{warning}; name an earlier second to rule them out"));
             return Ok(found);
         }
-        self.tracker.warn(format!("{doubt}, so it is passed over"));
+        self.tracker.warn(format!("{warning}, so it is passed over"));
         self.find_among(&all, &At::Time(found.time - Duration::from_secs(1))).await
     }
 

@@ -77,7 +77,7 @@ impl Store {
     /// that affects the result.
     fn last_up_to<'a>(&self, all: &'a [ListedManifest], time: SystemTime) -> Result<Option<&'a ListedManifest>> {
         let mut chosen: Option<&ListedManifest> = None;
-        let mut doubtful = None;
+        let mut ambiguous = None;
         // The latest date seen so far. Future dates are known to be wrong, so they don't cast doubt on other backups.
         let mut reached = UNIX_EPOCH;
 
@@ -94,18 +94,18 @@ impl Store {
             let follows_later_one = !is_up_to(reached, time);
             if !follows_later_one && listed.time + CLOCK_SKEW_MAX >= reached {
                 chosen = Some(listed);
-                doubtful = None;
+                ambiguous = None;
             } else if follows_later_one && chosen.is_some_and(|chosen| listed.time < chosen.time) {
                 // Neither this backup's date nor its position in the order suggests that it is the right one.
                 self.tracker.warn(format!("{}, so it is passed over", listed.out_of_order_message()));
             } else {
-                doubtful = Some(listed);
+                ambiguous = Some(listed);
             }
         }
 
-        let Some(doubtful) = doubtful else { return Ok(chosen) };
+        let Some(ambiguous) = ambiguous else { return Ok(chosen) };
         let advice = "choose one with --at ID; `kv backup list` shows them in the order in which they were taken";
-        Err(Error::Invalid(format!("{}, so a clock was wrong; {advice}", doubtful.out_of_order_message())))
+        Err(Error::Invalid(format!("{}, so a clock was wrong; {advice}", ambiguous.out_of_order_message())))
     }
 
     /// Lists all manifests in the order in which the backups were taken, oldest first.

@@ -191,8 +191,9 @@ impl<'a> StoreLock<'a> {
         let mut state = lock(&self.state);
         // Consecutive unmarked acquisitions continue the same term, or a prune could never finish in a store that stays
         // full. The prune checks for new manifests before it deletes files.
-        let goes_on = state.is_unmarked && !is_marked && state.renewed.is_some_and(DualClockTimestamp::is_recent);
-        state.term.0 += u64::from(!goes_on);
+        let continues_term =
+            state.is_unmarked && !is_marked && state.renewed.is_some_and(DualClockTimestamp::is_recent);
+        state.term.0 += u64::from(!continues_term);
         state.renewed = Some(began);
         state.is_unmarked = !is_marked;
         state.term

@@ -181,13 +181,13 @@ impl Store {
 
         // If the lock lapsed, a prune may have deleted the files while no manifest referenced them.
         if !lock.is_in(term) {
-            let is_whole = match lock.renew().await {
+            let is_complete = match lock.renew().await {
                 Ok(_) => self.has_files_of(&manifest).await,
                 Err(error) => Err(error),
             };
-            if !matches!(is_whole, Ok(true)) {
+            if !matches!(is_complete, Ok(true)) {
                 self.delete(&path(MANIFESTS, &name)).await?;
-                return is_whole.map(|_| None);
+                return is_complete.map(|_| None);
             }
         }
 
@@ -212,9 +212,9 @@ impl ListedManifest {
         }
         let name = &self.object.location;
         let advice = format!("put a copy back, or discard the backup with `kv backup remove URL {}`", self.id);
-        let damaged = || Error::Damaged(format!("the manifest {name} is cut short or altered; {advice}"));
+        let corruption_error = || Error::Damaged(format!("the manifest {name} is cut short or altered; {advice}"));
         let head = serde_json::from_slice::<Head>(bytes).ok().filter(|_| sha256(bytes).starts_with(&self.id));
-        if !(FORMAT_FIRST..=FORMAT_NEWEST).contains(&head.ok_or_else(damaged)?.format) {
+        if !(FORMAT_FIRST..=FORMAT_NEWEST).contains(&head.ok_or_else(corruption_error)?.format) {
             return Err(Error::Invalid(format!("a later version of kv wrote {name}; use that version")));
         }
         let manifest = serde_json::from_slice(bytes).ok().filter(|manifest: &Manifest| {
@@ -222,7 +222,7 @@ impl ListedManifest {
                 && manifest.shards.iter().all(|shard| shard.files.len() <= MANIFEST_FILES_MAX)
                 && manifest.files().all(|file| is_file_name(&file.name))
         });
-        let backup = Backup::new(self.id.clone(), self.time, manifest.ok_or_else(damaged)?, name.clone());
+        let backup = Backup::new(self.id.clone(), self.time, manifest.ok_or_else(corruption_error)?, name.clone());
         Ok(Backup { is_protected: self.is_protected, ..backup })
     }
 }

@@ -80,15 +80,15 @@ impl Store {
         Err(Error::Store(format!("nothing was removed: {}", self.missing_manifests_message())))
     }
 
-    /// Reads the lists of orphaned files. `now` is the time on the store's clock. If `ends_all` is set, all lists are
+    /// Reads the lists of orphaned files. `now` is the time on the store's clock. If `expires_all` is set, all lists are
     /// treated as expired.
-    pub(super) async fn orphans(&self, now: SystemTime, ends_all: bool) -> Result<Orphans> {
+    pub(super) async fn orphans(&self, now: SystemTime, expires_all: bool) -> Result<Orphans> {
         let mut orphans = Orphans::default();
         for (name, list) in self.objects_in(ORPHANS).await? {
             if !is_hex(&name, LIST_NAME_DIGITS) {
                 continue;
             }
-            if ends_all || age(&list, now) >= Duration::from_secs(ORPHAN_DAYS * 24 * 3_600) {
+            if expires_all || age(&list, now) >= Duration::from_secs(ORPHAN_DAYS * 24 * 3_600) {
                 orphans.expired_lists.push(list.location);
             } else if let Some(bytes) = self.read(&list.location, None).await? {
                 orphans.files.extend(String::from_utf8_lossy(&bytes).lines().map(str::to_owned));

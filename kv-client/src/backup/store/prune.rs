@@ -181,18 +181,18 @@ impl Store {
         let lock = StoreLock::to_free_space(self);
         let removing = async {
             let all = self.manifests().await?;
-            let mut doomed = BTreeMap::new();
+            let mut to_remove = BTreeMap::new();
             let mut markers = Vec::new();
             for id in ids {
                 let listed = self.choose(&all, &At::Id(id.clone()))?;
-                doomed.insert(listed.id.clone(), listed.object.location.clone());
+                to_remove.insert(listed.id.clone(), listed.object.location.clone());
                 if listed.is_protected {
                     markers.push(path(PROTECTED, &listed.id));
                 }
             }
 
             let mut pins = self.pins(&lock).await?;
-            pins.retain(|pin| doomed.contains_key(&pin.backup));
+            pins.retain(|pin| to_remove.contains_key(&pin.backup));
             if let Some(Pin { backup, .. }) = pins.iter().find(|pin| pin.is_active && !ends_pins) {
                 let advice = "if that restore has finished or was abandoned, add --force";
                 return Err(Error::Invalid(format!(
@@ -200,13 +200,13 @@ impl Store {
                 )));
             }
             markers.extend(pins.into_iter().map(|pin| pin.object));
-            for object in markers.iter().chain(doomed.values()) {
+            for object in markers.iter().chain(to_remove.values()) {
                 self.delete(object).await?;
             }
 
-            let pruning = PruneOptions { allows_no_manifest: !doomed.is_empty(), ..PruneOptions::default() };
+            let pruning = PruneOptions { allows_no_manifest: !to_remove.is_empty(), ..PruneOptions::default() };
             let pruned = self.prune_with(&pruning, &lock).await?;
-            Ok(Pruned { removed: doomed.into_keys().collect(), ..pruned })
+            Ok(Pruned { removed: to_remove.into_keys().collect(), ..pruned })
         };
         self.with_lock(&lock, Box::pin(removing)).await
     }
@@ -433,6 +433,6 @@ struct Pin {
     is_active: bool,
 }
 
-fn matching_paths(objects: &BTreeMap<String, ObjectMeta>, is_meant: impl Fn(&str) -> bool) -> Vec<Path> {
-    objects.iter().filter(|(name, _)| is_meant(name)).map(|(_, object)| object.location.clone()).collect()
+fn matching_paths(objects: &BTreeMap<String, ObjectMeta>, predicate: impl Fn(&str) -> bool) -> Vec<Path> {
+    objects.iter().filter(|(name, _)| predicate(name)).map(|(_, object)| object.location.clone()).collect()
 }

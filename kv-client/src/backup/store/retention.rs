@@ -52,13 +52,13 @@ pub(super) fn kept_by(retention: &Retention, backups: &[Candidate]) -> BTreeSet<
     if retention.keeps_all() {
         return (0..all.len()).collect();
     }
-    let whole: Vec<_> = all.iter().copied().filter(|(index, _)| backups[*index].is_intact).collect();
+    let intact: Vec<_> = all.iter().copied().filter(|(index, _)| backups[*index].is_intact).collect();
 
     // A corrupt or misdated backup may still be useful, so keep it as long as any other, but in addition to the backup
     // that it would have displaced.
     let mut kept = apply(retention, &all);
-    kept.extend(apply(retention, &whole));
-    kept.extend(apply(&Retention { last: 0, ..*retention }, &with_rising_dates(&whole)));
+    kept.extend(apply(retention, &intact));
+    kept.extend(apply(&Retention { last: 0, ..*retention }, &with_rising_dates(&intact)));
     kept
 }
 

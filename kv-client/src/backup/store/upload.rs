@@ -100,10 +100,10 @@ impl<'a> Uploads<'a> {
     pub(crate) async fn find_earlier(&self, predecessor: Option<&Backup>, search: Search) -> Result<()> {
         let by_source = |file: File| (file.name[..SOURCE_DIGITS].to_owned(), file);
         if search == Search::Predecessor {
-            let damaged = self.store.objects_in(DAMAGED).await?;
+            let corrupt = self.store.objects_in(DAMAGED).await?;
             let files = predecessor.iter().flat_map(|backup| backup.manifest.files());
             *lock(&self.earlier) =
-                files.filter(|file| !damaged.contains_key(&file.name)).cloned().map(by_source).collect();
+                files.filter(|file| !corrupt.contains_key(&file.name)).cloned().map(by_source).collect();
             return Ok(());
         }
 

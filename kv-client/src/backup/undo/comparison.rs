@@ -58,9 +58,9 @@ impl Comparison {
         let is_wanted = || !sender.is_closed();
         let earlier = Download::new(&self.store, earlier_shard, &is_wanted)?.with_half_the_memory();
         let later = Download::new(&self.store, later_shard, &is_wanted)?.with_half_the_memory();
-        let mut give = |difference| {
+        let mut emit = |difference| {
             // If the receiver was dropped, the downloads stop at their next range request.
-            let _unheard = sender.blocking_send(Change::new(difference, &self.selection));
+            let _ignored = sender.blocking_send(Change::new(difference, &self.selection));
         };
 
         // Pass the results out through variables instead of returning them through the downloads. Otherwise corruption
@@ -74,7 +74,7 @@ impl Comparison {
                     &earlier_shard.to_backup_shard(),
                     later_files,
                     &later_shard.to_backup_shard(),
-                    &mut give,
+                    &mut emit,
                 ));
                 Ok(())
             });

@@ -202,12 +202,12 @@ impl Undo {
         store.tracker.begin(doing, bytes.sum());
 
         let report = &Mutex::new(UndoReport::default());
-        let work_and_note = |change: Change| {
+        let work_and_record = |change: Change| {
             let working = work(change.clone());
             async move { working.await.map(|verdict| lock(report).record(change, verdict)) }
         };
         let pairs = stream::iter(0..self.pairs.len()).map(Ok);
-        let all = pairs.try_for_each_concurrent(store.jobs, |at| self.each_of_pair(at, &work_and_note));
+        let all = pairs.try_for_each_concurrent(store.jobs, |at| self.each_of_pair(at, &work_and_record));
         self.comparison.diagnose_failure(store.tracker.run(all).await).await?;
         Ok(std::mem::take(&mut *lock(report)))
     }

@@ -366,7 +366,7 @@ impl Drop for Execution {
     fn drop(&mut self) {
         if self.expects_answer {
             self.last = Some(Failure::NoAnswer);
-            let _nobody_goes_on = self.decide();
+            let _unused_decision = self.decide();
             self.cluster.check_runtime();
         }
     }

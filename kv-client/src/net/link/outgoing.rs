@@ -193,7 +193,7 @@ mod tests {
         let _asked = fill_pipeline(&shared, &mut outgoing).await;
         let _held = ask(&shared, 13);
         assert!(outgoing.next().now_or_never().is_none());
-        let _hurried = put(&shared, 14, true);
+        let _urgent = put(&shared, 14, true);
         assert_eq!(shards(&ops(outgoing.next().now_or_never().unwrap())), [13, 14]);
     }
 

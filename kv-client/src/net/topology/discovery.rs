@@ -56,7 +56,7 @@ pub(crate) async fn discover(
 
     loop {
         let mut awaited = all.clone();
-        let mut foreigners = 0;
+        let mut foreign_nodes = 0;
         let mut asked = FuturesUnordered::new();
         for &endpoint in &all {
             asked.push(async move { (endpoint, request_map(endpoint, 0, dialer).await) });
@@ -66,7 +66,7 @@ pub(crate) async fn discover(
             awaited.remove(endpoint);
             let routing = found.and_then(|found| {
                 if let Some(expected) = expected.filter(|expected| *expected != found.cluster) {
-                    foreigners += 1;
+                    foreign_nodes += 1;
                     return Err(wrong_cluster_error(found.cluster, expected));
                 }
                 let routing = Routing::new(found.cluster);
@@ -83,7 +83,7 @@ pub(crate) async fn discover(
             }
         }
 
-        if foreigners == all.len() {
+        if foreign_nodes == all.len() {
             return Err(Error::not_applied(ErrorKind::WrongCluster, describe_failures(&reasons).join("; ")));
         }
 
@@ -127,8 +127,8 @@ impl<'a> PendingEndpoints<'a> {
         loop {
             // The first response may come from a node of another cluster. Wait longest while nothing corroborates that
             // response and no majority of the addresses agrees with it.
-            let is_vouched_for = self.is_expected || self.are_all_in_the_map(&routing);
-            let grace = match (is_vouched_for, self.is_elsewhere) {
+            let is_confirmed = self.is_expected || self.are_all_in_the_map(&routing);
+            let grace = match (is_confirmed, self.is_elsewhere) {
                 (true, false) => GRACE,
                 (false, _) if agreeing <= endpoints / 2 => connect_timeout,
                 _ => GRACE_ELSEWHERE,
@@ -168,11 +168,11 @@ impl<'a> PendingEndpoints<'a> {
 
 /// Formats connection failures as one line per distinct reason, listing the addresses that it applies to.
 fn describe_failures(reasons: &BTreeMap<&str, NotConnected>) -> Vec<String> {
-    let mut told: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut descriptions: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (endpoint, reason) in reasons {
-        told.entry(reason.to_string()).or_default().push(endpoint);
+        descriptions.entry(reason.to_string()).or_default().push(endpoint);
     }
-    told.iter().map(|(reason, endpoints)| format!("{}: {reason}", endpoints.join(", "))).collect()
+    descriptions.iter().map(|(reason, endpoints)| format!("{}: {reason}", endpoints.join(", "))).collect()
 }
 
 fn is_denial(reason: &NotConnected) -> bool {
@@ -183,17 +183,17 @@ fn is_denial(reason: &NotConnected) -> bool {
 fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
     // Round up to recover the caller's timeout, a little of which elapsed before `discover` started.
     let given = Duration::from_millis(given.as_micros().div_ceil(1_000).max(1).try_into().unwrap_or(u64::MAX));
-    let told = describe_failures(reasons);
-    let silent = endpoints.iter().any(|endpoint| !reasons.contains_key(endpoint.as_str()));
-    if (!silent && reasons.values().all(is_denial))
+    let descriptions = describe_failures(reasons);
+    let has_unresponsive = endpoints.iter().any(|endpoint| !reasons.contains_key(endpoint.as_str()));
+    if (!has_unresponsive && reasons.values().all(is_denial))
         || reasons.values().any(|reason| matches!(reason, NotConnected::Denied(_)))
     {
-        return Error::not_applied(ErrorKind::Denied, told.join("; "));
+        return Error::not_applied(ErrorKind::Denied, descriptions.join("; "));
     }
-    let message = match (silent, told.is_empty()) {
-        (false, _) => format!("no node could be reached: {}", told.join("; ")),
+    let message = match (has_unresponsive, descriptions.is_empty()) {
+        (false, _) => format!("no node could be reached: {}", descriptions.join("; ")),
         (true, true) => format!("no node answered within {given:?}"),
-        (true, false) => format!("no node answered within {given:?}; {}", told.join("; ")),
+        (true, false) => format!("no node answered within {given:?}; {}", descriptions.join("; ")),
     };
     Error::not_applied(ErrorKind::Unavailable, message)
 }

@@ -47,12 +47,12 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, di
 }
 
 async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
-    let mut doubting_rounds = 0;
+    let mut disputed_rounds = 0;
     loop {
         // A restore can only be detected when nodes repeatedly report the same conflicting map, so keep polling for as
         // long as the map is disputed.
-        doubting_rounds = if routing.is_map_disputed() { doubting_rounds + 1 } else { 0 };
-        match doubting_rounds {
+        disputed_rounds = if routing.is_map_disputed() { disputed_rounds + 1 } else { 0 };
+        match disputed_rounds {
             0 => routing.map_wanted.notified().await,
             1..=FAST_REFRESH_ROUNDS => {}
             _ => drop(timeout(BACKOFF_MAX, routing.map_wanted.notified()).await),
@@ -134,9 +134,10 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
             // The cluster may have been restored while the subscription was down.
             routing.want_whole_map();
         }
-        let told = maps.message().await.map_err(|status| describe(&status))?;
-        let map =
-            told.filter(|told| convert::cluster(&told.cluster) == Some(routing.cluster())).and_then(|told| told.map);
+        let response = maps.message().await.map_err(|status| describe(&status))?;
+        let map = response
+            .filter(|response| convert::cluster(&response.cluster) == Some(routing.cluster()))
+            .and_then(|response| response.map);
         let map = map.ok_or_else(|| "the node closed the stream".to_owned());
         map.and_then(|map| routing.apply_map(map)).map_err(NotConnected::Unreachable)?;
         // The stream would deliver a full map for every change. Closing it after one map skips the maps published
@@ -168,7 +169,7 @@ pub(crate) async fn request_map(
     changes_since: u64,
     dialer: &Dialer,
 ) -> Result<MapResponse, NotConnected> {
-    let question = async {
+    let query = async {
         let channel = dialer.unchecked(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let answer = client.topology(dialer.request(TopologyRequest { changes_since })).await;
@@ -180,7 +181,7 @@ pub(crate) async fn request_map(
             )),
         }
     };
-    match timeout(dialer.timeout, question).await {
+    match timeout(dialer.timeout, query).await {
         Ok(answer) => answer,
         Err(_) => Err(NotConnected::Unreachable(explain_timeout(address, dialer.timeout).await)),
     }

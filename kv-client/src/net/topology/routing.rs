@@ -175,8 +175,8 @@ impl Routing {
     /// Returns the map version from which the next fetch should request incremental changes, or 0 if it needs full
     /// maps. Clears any pending request for a full map.
     pub(crate) fn take_changes_since(&self) -> u64 {
-        let is_whole = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.is_map_disputed();
-        if is_whole { 0 } else { self.router().map_version().0 }
+        let needs_full_map = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.is_map_disputed();
+        if needs_full_map { 0 } else { self.router().map_version().0 }
     }
 
     /// Processes a node's response to a shard map request. Even an older map is taken into account, since it may

@@ -177,9 +177,10 @@ impl Resolver {
         if is_due {
             let lookup = Arc::clone(&self.lookup);
             let host = host.to_owned();
-            let tell = answered.clone();
+            let sender = answered.clone();
             // Use a dedicated thread rather than a blocking task, which a runtime would wait for when it shuts down.
-            if let Err(error) = thread::Builder::new().name("resolver".to_owned()).spawn(move || tell(lookup(&host))) {
+            if let Err(error) = thread::Builder::new().name("resolver".to_owned()).spawn(move || sender(lookup(&host)))
+            {
                 answered(Err(error));
             }
         }

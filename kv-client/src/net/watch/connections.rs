@@ -73,8 +73,8 @@ impl Connections {
         // idle connection for the next watch.
         let mut has_idle = false;
         open.retain(|connection| {
-            let is_sound = members.contains(&connection.node) && !connection.is_broken.load(Ordering::Relaxed);
-            is_sound && (Arc::strong_count(connection) > 1 || !std::mem::replace(&mut has_idle, true))
+            let is_usable = members.contains(&connection.node) && !connection.is_broken.load(Ordering::Relaxed);
+            is_usable && (Arc::strong_count(connection) > 1 || !std::mem::replace(&mut has_idle, true))
         });
 
         let untried = members.difference(tried).filter_map(|node| Some((*node, cluster.routing.address(*node)?)));
@@ -96,9 +96,9 @@ impl Connections {
         let dialer = cluster.dialer.clone();
         let target = address.clone();
         let channel = async move { dialer.channel_with(&target, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await };
-        let cut_off =
+        let cancelled_error =
             |_| Err(NotConnected::Unreachable("the Tokio runtime of the connection has shut down".to_owned()));
-        let channel = tokio::spawn(channel).map(move |joined| joined.unwrap_or_else(cut_off));
+        let channel = tokio::spawn(channel).map(move |joined| joined.unwrap_or_else(cancelled_error));
         let connection = Connection { node, address, channel: channel.boxed().shared(), is_broken: false.into() };
         open.push(Arc::new(connection));
         open.last().cloned()

@@ -77,8 +77,8 @@ pub(crate) async fn follow(
     let feed = stream::unfold(Some(follower), |follower| async {
         let mut follower = follower?;
         let news = follower.next().await;
-        let goes_on = !news.as_ref().is_err_and(is_fatal);
-        Some((news, goes_on.then_some(follower)))
+        let should_continue = !news.as_ref().is_err_and(is_fatal);
+        Some((news, should_continue.then_some(follower)))
     });
     Ok((token, feed.fuse().boxed()))
 }
@@ -247,9 +247,9 @@ impl Follower {
         connection.mark_broken();
         // One node's certificate may be bad while the others work, so only report `Denied` once the handshake has
         // failed with every node.
-        let distrusted = &mut self.failures.failed_handshakes;
-        distrusted.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
-        let is_denied = distrusted.is_superset(&self.cluster.routing.members());
+        let failed_handshakes = &mut self.failures.failed_handshakes;
+        failed_handshakes.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
+        let is_denied = failed_handshakes.is_superset(&self.cluster.routing.members());
         let kind = if is_denied { ErrorKind::Denied } else { ErrorKind::Unavailable };
         let reason = format!("{}: {reason}", connection.address).into();
         Error::not_applied(

@@ -45,7 +45,7 @@ pub(super) async fn interrupted<M, R: Send + 'static>(
     main: impl IntoFuture<Output = M>,
     rival: impl Future<Output = R> + Send + 'static,
 ) -> (M, Option<R>) {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     kv.interrupt_after(steps, move || {
         // The store responds immediately, so the rival never really waits and can be polled in a loop.
         let mut rival = pin!(tokio::task::unconstrained(rival));
@@ -53,9 +53,9 @@ pub(super) async fn interrupted<M, R: Send + 'static>(
             Poll::Ready(result) => Some(result),
             Poll::Pending => None,
         });
-        tell.send(result.unwrap()).unwrap();
+        sender.send(result.unwrap()).unwrap();
     });
-    let results = (main.await, told.try_recv().ok());
+    let results = (main.await, receiver.try_recv().ok());
     kv.heal();
     assert!(steps < STEPS - 1 || results.1.is_none(), "the call has more steps than the test tries");
     results

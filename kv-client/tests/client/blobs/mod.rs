@@ -66,9 +66,9 @@ async fn any_size_and_any_range_come_back_from_any_source() {
             bucket.put_reader("x", &bytes[..]),
             bucket.put_stream("x", stream::iter(chunks)),
         ] {
-            let mut told = 0;
-            let blob = put.on_progress(|stored| told = stored).await.unwrap();
-            assert_eq!((blob.size, told), (size as u64, size as u64));
+            let mut reported_bytes = 0;
+            let blob = put.on_progress(|stored| reported_bytes = stored).await.unwrap();
+            assert_eq!((blob.size, reported_bytes), (size as u64, size as u64));
             assert_eq!(blob.sha256, ring::digest::digest(&ring::digest::SHA256, &bytes).as_ref());
             assert_eq!(bucket.head("x").await.unwrap(), Some(blob));
             assert_only(&kv, Some(&bytes)).await;

@@ -16,9 +16,9 @@ fn the_name_of_a_file_is_escaped_in_errors() {
     let directory = tempfile::tempdir().unwrap();
     let path = format!("{}/a\x1b[2J", directory.path().to_str().unwrap());
     let is_escaped = |cluster: &Cluster, line: &str| {
-        let said = cluster.kv(&line.replace("PATH", &path)).err;
-        assert!(said.contains(r"a\x1b[2J"), "{line}: {said}");
-        assert!(!said.contains('\x1b'), "{line}: {said}");
+        let stderr = cluster.kv(&line.replace("PATH", &path)).err;
+        assert!(stderr.contains(r"a\x1b[2J"), "{line}: {stderr}");
+        assert!(!stderr.contains('\x1b'), "{line}: {stderr}");
     };
     for line in [
         "put k --file PATH",

@@ -308,18 +308,18 @@ fn single_dead_messages_are_tended_and_show_their_reasons() {
 fn a_new_group_other_options_and_a_new_age_are_pointed_out() {
     let cluster = with_topic("--queue --group workers");
     cluster.ok("publish t job");
-    let said = |line: &str| {
+    let output_of = |line: &str| {
         let ran = cluster.kv(line);
         assert_eq!(ran.code, 0, "{ran:?}");
         ran.err
     };
 
-    assert_eq!(said("topic create t --queue --if-absent"), "");
-    let other = said("topic create t --if-absent --group audit --max-attempts 3");
+    assert_eq!(output_of("topic create t --queue --if-absent"), "");
+    let other = output_of("topic create t --if-absent --group audit --max-attempts 3");
     assert!(other.contains("max-attempts 10, a queue, no group audit"), "{other}");
-    assert!(said("topic change t --max-age 1d").contains("only to new messages"));
-    assert!(said("consume t --group wrokers --wait 0").contains("is new; t had only workers"));
-    assert_eq!(said("consume t --group workers --wait 0"), "");
+    assert!(output_of("topic change t --max-age 1d").contains("only to new messages"));
+    assert!(output_of("consume t --group wrokers --wait 0").contains("is new; t had only workers"));
+    assert_eq!(output_of("consume t --group workers --wait 0"), "");
     assert_eq!(
         [cluster.ok("topic add-group t --group audit"), cluster.ok("topic add-group t --group audit")],
         ["1\n", "0\n"]

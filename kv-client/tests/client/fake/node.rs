@@ -164,15 +164,15 @@ impl Service {
         mut asked: Streaming<v1::BatchRequestMessage>,
         answers: mpsc::Sender<Result<v1::BatchResponseMessage, Status>>,
     ) {
-        let mut told = 0;
+        let mut sent_version = 0;
         while let Some(Ok(message)) = asked.next().await {
             while self.store.lock().frozen.contains(&self.id) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
 
-            let said = match message.message.expect("a message") {
+            let response_message = match message.message.expect("a message") {
                 Asked::Hello(hello) => {
-                    told = hello.map_version;
+                    sent_version = hello.map_version;
                     let outstanding_max = self.store.lock().outstanding_max;
                     let limits = v1::Limits { outstanding_max, message_bytes_max: 1 << 20 };
                     let cluster = self.store.lock().cluster();
@@ -200,13 +200,13 @@ impl Service {
                         return;
                     }
 
-                    let map = (store.map.version > told && store.pushes_map).then(|| store.map.clone());
-                    told = if map.is_some() { store.map.version } else { told };
+                    let map = (store.map.version > sent_version && store.pushes_map).then(|| store.map.clone());
+                    sent_version = if map.is_some() { store.map.version } else { sent_version };
                     Said::Batch(v1::BatchResponse { results, map })
                 }
             };
 
-            if answers.send(Ok(v1::BatchResponseMessage { message: Some(said) })).await.is_err() {
+            if answers.send(Ok(v1::BatchResponseMessage { message: Some(response_message) })).await.is_err() {
                 return;
             }
         }

@@ -43,16 +43,16 @@ fn threads_share_a_client_of_a_real_cluster() -> kv_client::Result<()> {
 #[test]
 fn tasks_run_between_calls_and_end_with_the_client() {
     let client = Client::new(MemoryKv::new().client()).unwrap();
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let task = async move {
         tokio::time::sleep(Duration::from_millis(1)).await;
-        tell.send(()).unwrap();
+        sender.send(()).unwrap();
         std::future::pending::<()>().await;
     };
     client.run(|_| async { drop(tokio::spawn(task)) });
-    assert_eq!(told.recv_timeout(TIMEOUT), Ok(()));
+    assert_eq!(receiver.recv_timeout(TIMEOUT), Ok(()));
     drop(client);
-    assert_eq!(told.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!(receiver.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
 }
 
 #[test]

@@ -148,15 +148,15 @@ impl CompactionThresholds {
     pub(crate) fn due(
         self,
         replica: ReplicaId,
-        known: &ReplicaFiles,
+        replica_files: &ReplicaFiles,
         pin: Option<LogIndex>,
         disk: DiskState,
         compressing: CompressionState,
         allowed: CompactionDeferral,
     ) -> DueCompactions {
         let has_free_space = disk != DiskState::NoSpaceForCompaction;
-        let files = &known.files;
-        let confirmed = known.confirmed_files();
+        let files = &replica_files.files;
+        let confirmed = replica_files.confirmed_files();
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
 
@@ -185,7 +185,7 @@ impl CompactionThresholds {
         // A major compaction frees whatever the confirmed files hold beyond the live state. The dropped records of
         // split children don't count as obsolete: they don't grow, so they don't justify overriding a pin or throttling
         // checkpoints.
-        let live = known.confirmed_size().live_bytes;
+        let live = replica_files.confirmed_size().live_bytes;
         let newest = deltas.last().unwrap_or(base);
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
         let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
@@ -217,11 +217,12 @@ impl CompactionThresholds {
             // Compact if the deltas are larger than the base, except during a restore. A restore only adds keys, so
             // this rule would rewrite the base every time the shard doubles in size.
             let base_weight = base.logical_bytes * busy_factor.div_ceil(2);
-            let is_outweighed = bytes(deltas) > base_weight.max(worthwhile) && !known.footer.header.is_closed();
+            let is_outweighed = bytes(deltas) > base_weight.max(worthwhile) && !replica_files.footer.header.is_closed();
 
             // Use a much higher threshold between a split and the drop of the child's records, since the drop causes a
             // major compaction anyway.
-            let percent = if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
+            let percent =
+                if replica_files.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
             let frees_enough = match compressing {
                 CompressionState::AtRest { free_bytes } if is_compressed => {
                     frees(percent) || frees_enough_disk_space(confirmed, live, percent, free_bytes)
@@ -275,8 +276,8 @@ impl CompactionThresholds {
 
     /// Returns the inputs of a minor compaction among the deltas up to the checkpoint `passed`, if one is due. The
     /// checkpoint itself is preserved.
-    pub(crate) fn due_up_to(self, known: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
-        let files = known.confirmed_files();
+    pub(crate) fn due_up_to(self, replica_files: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
+        let files = replica_files.confirmed_files();
         let end = files.partition_point(|file| file.index <= passed);
         self.cheapest_run(files, 1..end, false).filter(|run| files.len() > self.deltas && !self.is_large(files, run))
     }

@@ -26,9 +26,9 @@ pub(crate) fn confirmed_name(index: LogIndex, digest: Digest) -> String {
 /// name.
 fn parse(name: &str) -> Option<(LogIndex, Digest)> {
     let (index, digest) = name.strip_prefix(PREFIX)?.split_once('-')?;
-    let said = (LogIndex(index.parse().ok()?), Digest(u128::from_str_radix(digest, 16).ok()?));
+    let parsed = (LogIndex(index.parse().ok()?), Digest(u128::from_str_radix(digest, 16).ok()?));
     // Accept only the canonical spelling, because a marker is later removed by a name rebuilt from these numbers.
-    (confirmed_name(said.0, said.1) == name).then_some(said)
+    (confirmed_name(parsed.0, parsed.1) == name).then_some(parsed)
 }
 
 /// Returns the index and digest of every checkpoint that has a confirmation marker in `directory`.
@@ -37,13 +37,13 @@ pub(crate) fn read_confirmed(files: &mut dyn FileDisk, directory: &str) -> Resul
 }
 
 /// Durably writes a marker file that records a checkpoint as confirmed. Then removes older markers whose checkpoints no
-/// longer exist, according to `is_here`.
+/// longer exist, according to `checkpoint_exists`.
 pub(crate) fn record_confirmed(
     files: &mut dyn FileDisk,
     directory: &str,
     index: LogIndex,
     digest: Digest,
-    is_here: impl Fn((LogIndex, Digest)) -> bool,
+    checkpoint_exists: impl Fn((LogIndex, Digest)) -> bool,
 ) -> Result<(), DiskError> {
     let earlier = read_confirmed(files, directory)?;
 
@@ -53,7 +53,7 @@ pub(crate) fn record_confirmed(
     files.sync_directory(directory)?;
 
     // Remove old markers only after the new one is durable, so that a crash never leaves the replica without a marker.
-    for (index, digest) in earlier.into_iter().filter(|note| *note != (index, digest) && !is_here(*note)) {
+    for (index, digest) in earlier.into_iter().filter(|note| *note != (index, digest) && !checkpoint_exists(*note)) {
         files.remove(&format!("{directory}/{}", confirmed_name(index, digest)))?;
     }
     Ok(())

@@ -134,7 +134,7 @@ pub(crate) struct SetContent {
 /// Lists the files in a file set's directory and assembles them into chains. Reads only the footer of each file.
 pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
     let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), corrupt: Vec::new() };
-    let mut ends = Vec::new();
+    let mut trailers = Vec::new();
     for name in files.list(directory)? {
         let Some(meant) = parse_file_name(&name) else {
             if name.ends_with(UNFINISHED_SUFFIX) {
@@ -143,32 +143,32 @@ pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Res
             continue;
         };
         match read_trailer(files, directory, &name) {
-            Ok(end) if (end.footer.kind(), end.footer.index()) == meant => ends.push(end),
+            Ok(end) if (end.footer.kind(), end.footer.index()) == meant => trailers.push(end),
             Ok(_) => content.corrupt.push(CorruptFile(format!("{directory}/{name} is not the expected file"))),
-            Err(damaged) => content.corrupt.push(damaged),
+            Err(corrupt_file) => content.corrupt.push(corrupt_file),
         }
         content.names.push(name);
     }
 
     // Sort newest first. If a base and a delta hold the same state, the base comes first, since it doesn't depend on
     // other files.
-    ends.sort_by_key(|end| std::cmp::Reverse((end.footer.index(), end.footer.kind())));
-    content.chains = (0..ends.len()).filter_map(|newest| chain_to(&ends, newest)).collect();
+    trailers.sort_by_key(|end| std::cmp::Reverse((end.footer.index(), end.footer.kind())));
+    content.chains = (0..trailers.len()).filter_map(|newest| chain_to(&trailers, newest)).collect();
     Ok(content)
 }
 
-fn chain_to(ends: &[FileTrailer], newest: usize) -> Option<Chain> {
+fn chain_to(trailers: &[FileTrailer], newest: usize) -> Option<Chain> {
     let mut files = Vec::new();
     let mut next = Some(newest);
-    while let Some(end) = next.and_then(|next| ends.get(next)) {
+    while let Some(end) = next.and_then(|next| trailers.get(next)) {
         let FileFooter { footer, based_on, saved_bytes, .. } = &end.footer;
         files.push(ChainFile::new(end.description.clone(), *saved_bytes, end.footer.kind(), footer));
         let Some((index, digest)) = *based_on else {
             files.reverse();
-            return Some(Chain { files, footer: ends[newest].footer.footer.clone() });
+            return Some(Chain { files, footer: trailers[newest].footer.footer.clone() });
         };
         // A file is always based on one with a lower index, so the loop terminates.
-        next = ends.iter().position(|end| (end.footer.index(), end.footer.footer.digest) == (index, digest));
+        next = trailers.iter().position(|end| (end.footer.index(), end.footer.footer.digest) == (index, digest));
     }
 
     // A file is missing, so these deltas don't lead back to a base.

@@ -121,9 +121,9 @@ impl ClosingFile {
         }
 
         let reader = self.reader.as_mut().expect("it was opened above");
-        let mut slice = StepBudget::default();
-        let is_end = reader.skip(files, &mut slice)?;
-        slice.report(step);
+        let mut budget = StepBudget::default();
+        let is_end = reader.skip(files, &mut budget)?;
+        budget.report(step);
         Ok(is_end)
     }
 }

@@ -47,25 +47,25 @@ pub(crate) fn read_trailer(
     name: &str,
 ) -> Result<FileTrailer, CorruptFile> {
     let path = format!("{directory}/{name}");
-    let damaged = |what: CodecError| CorruptFile(format!("{path}: {what}"));
+    let to_error = |what: CodecError| CorruptFile(format!("{path}: {what}"));
     let size = files.size_of(&path).map_err(|error| unreadable(&path, &error))?;
     let size = size.ok_or_else(|| CorruptFile(format!("{path} is missing")))?;
     let Some(tail_offset) = size.checked_sub(TAIL_BYTES as u64) else {
-        return Err(damaged(CodecError("a tail")));
+        return Err(to_error(CodecError("a tail")));
     };
 
     // The tail has no checksum of its own, so check the footer length against the limit before reading the footer.
     let tail = read_exactly(files, &path, tail_offset, TAIL_BYTES)?;
-    let tail = decode_tail(tail, size).map_err(damaged)?;
+    let tail = decode_tail(tail, size).map_err(to_error)?;
     if tail.footer_bytes > FOOTER_BYTES_MAX {
-        return Err(damaged(CodecError("a footer of at most 16 MiB")));
+        return Err(to_error(CodecError("a footer of at most 16 MiB")));
     }
 
     let footer = read_exactly(files, &path, tail.footer_offset, tail.footer_bytes)?;
     if checksum(tail.footer_offset, &footer) != tail.footer_crc {
-        return Err(damaged(CodecError("the checksum of the footer")));
+        return Err(to_error(CodecError("the checksum of the footer")));
     }
-    let footer = decode_file_footer(footer).map_err(damaged)?;
+    let footer = decode_file_footer(footer).map_err(to_error)?;
     let description = FileDescription { name: name.to_owned(), bytes: size, hash: tail.hash };
     Ok(FileTrailer { description, footer, footer_offset: tail.footer_offset })
 }
@@ -134,12 +134,12 @@ impl FileReader {
         Some(StoredIndex { file_hash: self.trailer.description.hash, index, size })
     }
 
-    /// Reads and discards records until the work budget `slice` is used up. Returns `true` once the end is reached and
+    /// Reads and discards records until the work budget `budget` is used up. Returns `true` once the end is reached and
     /// the file is verified.
-    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut StepBudget) -> Result<bool, CorruptFile> {
-        while !slice.is_full() {
+    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, budget: &mut StepBudget) -> Result<bool, CorruptFile> {
+        while !budget.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
-            slice.count(&key, value.as_deref());
+            budget.count(&key, value.as_deref());
         }
         Ok(false)
     }

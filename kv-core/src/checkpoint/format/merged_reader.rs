@@ -88,11 +88,11 @@ impl MergedReader {
     pub(crate) fn read_batch(
         &mut self,
         files: &mut dyn FileSource,
-        slice: &mut StepBudget,
+        budget: &mut StepBudget,
         live: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, CorruptFile> {
         let mut records = Vec::new();
-        let is_end = self.read_batch_with_tombstones(files, slice, &mut records)?;
+        let is_end = self.read_batch_with_tombstones(files, budget, &mut records)?;
         live.extend(records.into_iter().filter_map(|(key, value)| Some((key, value?))));
         Ok(is_end)
     }
@@ -102,14 +102,14 @@ impl MergedReader {
     pub(crate) fn read_batch_with_tombstones(
         &mut self,
         files: &mut dyn FileSource,
-        slice: &mut StepBudget,
+        budget: &mut StepBudget,
         records: &mut Vec<(Bytes, Option<Bytes>)>,
     ) -> Result<bool, CorruptFile> {
-        while !slice.is_full() {
+        while !budget.is_full() {
             let Some((key, value)) = self.next(files)? else { return Ok(true) };
 
             // Dropped records count towards the budget, so that a long run of them doesn't prolong the step.
-            slice.count(&key, value.as_deref());
+            budget.count(&key, value.as_deref());
             if self.footer().is_some_and(|footer| footer.header.is_dropped(&key)) {
                 continue;
             }

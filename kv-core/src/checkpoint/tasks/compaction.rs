@@ -52,14 +52,17 @@ enum Phase {
 }
 
 impl CompactionTask {
-    /// Creates a task that compacts the files at positions `places` in the replica's chain.
-    pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
-        let based_on = known.files[..places.start].last().map(|file| (file.index, file.digest));
-        let directory = known.directory(replica);
-        let inputs = known.files[places].to_vec();
+    /// Creates a task that compacts the files at positions `positions` in the replica's chain.
+    pub(crate) fn new(replica: ReplicaId, replica_files: &ReplicaFiles, positions: Range<usize>) -> Self {
+        let based_on = replica_files.files[..positions.start].last().map(|file| (file.index, file.digest));
+        let directory = replica_files.directory(replica);
+        let inputs = replica_files.files[positions].to_vec();
         let size = inputs.last().and_then(|newest| newest.size);
         let task = Self { replica, directory, inputs, based_on, size, footer: Footer::default(), phase: Phase::Open };
-        debug_assert!(!task.removes(known.confirmed), "a merge never takes confirmed and unconfirmed files together");
+        debug_assert!(
+            !task.removes(replica_files.confirmed),
+            "a merge never takes confirmed and unconfirmed files together"
+        );
         task
     }
 
@@ -150,24 +153,24 @@ impl CompactionTask {
             size: self.size,
             ..ChainFile::new(description, closing.writer.saved_bytes(), kind, &self.footer)
         };
-        let known =
+        let replica_files =
             cx.replicas.get_mut(&self.replica).expect("the merge of a replica that is loaded again is abandoned");
         point!(MajorCompactionDone if kind == FileKind::Base);
-        point!(DeltasCompacted if kind == FileKind::Delta && file.index > known.confirmed);
-        point!(SimilarDeltasCompacted if kind == FileKind::Delta && file.index <= known.confirmed);
+        point!(DeltasCompacted if kind == FileKind::Delta && file.index > replica_files.confirmed);
+        point!(SimilarDeltasCompacted if kind == FileKind::Delta && file.index <= replica_files.confirmed);
 
         // A major compaction has checked all records against the digest, which is all that a verification would do.
         if kind == FileKind::Base {
-            known.record_verified(file.index);
+            replica_files.record_verified(file.index);
         }
 
         // Look up the inputs again, because a compaction in the other slot may have shifted their position in the
         // chain.
-        let first = known.files.iter().position(|file| file.index == self.inputs[0].index);
+        let first = replica_files.files.iter().position(|file| file.index == self.inputs[0].index);
         let first = first.expect("only a merge takes files away, and no two merges share one");
-        assert!(known.files[first..].starts_with(&self.inputs), "the sources of a merge stay as they are");
-        known.files.splice(first..first + self.inputs.len(), [file]);
-        known.assert_chain();
+        assert!(replica_files.files[first..].starts_with(&self.inputs), "the sources of a merge stay as they are");
+        replica_files.files.splice(first..first + self.inputs.len(), [file]);
+        replica_files.assert_chain();
         closing.attach(cx.store.as_ref(), self.replica)?;
 
         // Remove the inputs last, once the output is durable and the tree reads from it. An output delta has the path
@@ -179,9 +182,9 @@ impl CompactionTask {
 
     fn write_records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records(merged_reader, writer) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.step_budget();
+        let mut budget = cx.step_budget();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = merged_reader.read_batch_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
+        let is_end = merged_reader.read_batch_with_tombstones(cx.files.as_mut(), &mut budget, &mut records)?;
 
         for (key, value) in &records {
             // A base needs no tombstones, since there are no older records to shadow.
@@ -190,7 +193,7 @@ impl CompactionTask {
             }
         }
         writer.flush(cx.files.as_mut())?;
-        slice.report(step);
+        budget.report(step);
         if !is_end {
             return Ok(());
         }

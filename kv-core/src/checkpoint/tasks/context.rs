@@ -81,12 +81,14 @@ impl WorkerContext {
 
     /// Returns the number of files in a replica's checkpoint chain.
     pub(crate) fn file_count(&self, replica: ReplicaId) -> usize {
-        self.replicas.get(&replica).map_or(0, |known| known.files.len())
+        self.replicas.get(&replica).map_or(0, |replica_files| replica_files.files.len())
     }
 
     /// Returns whether a replica is serving from files that this process has not verified yet.
     pub(crate) fn is_unverified(&self, replica: ReplicaId) -> bool {
-        self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_some())
+        self.replicas
+            .get(&replica)
+            .is_some_and(|replica_files| replica_files.is_loaded && replica_files.unverified.is_some())
     }
 
     pub(crate) fn compression_state(&self, free_bytes: u64) -> CompressionState {
@@ -107,9 +109,9 @@ impl WorkerContext {
     pub(crate) fn count_scrub(&mut self) {
         self.scrubs_before_rest = self.scrubs_before_rest.saturating_sub(1);
 
-        self.live_bytes = self.replicas.values().map(|known| known.size().live_bytes).sum();
+        self.live_bytes = self.replicas.values().map(|replica_files| replica_files.size().live_bytes).sum();
         if !self.has_memory_for_hashes() {
-            self.replicas.values_mut().for_each(|known| known.hashes = None);
+            self.replicas.values_mut().for_each(|replica_files| replica_files.hashes = None);
         }
     }
 
@@ -119,8 +121,8 @@ impl WorkerContext {
         self.live_bytes < self.memory_bytes
     }
 
-    pub(crate) fn compaction_deferral(&self, known: &ReplicaFiles, free_bytes: u64) -> CompactionDeferral {
-        let is_busy = known.has_large_values && self.scrubs_before_rest > 0;
+    pub(crate) fn compaction_deferral(&self, replica_files: &ReplicaFiles, free_bytes: u64) -> CompactionDeferral {
+        let is_busy = replica_files.has_large_values && self.scrubs_before_rest > 0;
         CompactionDeferral { factor: busy_deferral_factor(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
     }
 
@@ -156,13 +158,14 @@ impl WorkerContext {
     /// # Errors
     /// Returns the corruption that was found.
     pub(crate) fn scrub(&mut self, replica: ReplicaId, step: &mut StepReport) -> Result<(), TaskError> {
-        let Some(known) = self.replicas.get_mut(&replica).filter(|known| known.is_loaded) else {
+        let Some(replica_files) = self.replicas.get_mut(&replica).filter(|replica_files| replica_files.is_loaded)
+        else {
             self.scrubs.remove(&replica);
             return Ok(());
         };
 
-        let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
-        let end = pass.step(self.files.as_mut(), self.store.as_ref(), replica, known, step);
+        let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(replica_files));
+        let end = pass.step(self.files.as_mut(), self.store.as_ref(), replica, replica_files, step);
 
         // A pass ends after its last step or at its first error. The next pass takes a fresh list of the files.
         if !matches!(end, Ok(false)) {
@@ -171,7 +174,7 @@ impl WorkerContext {
         point!(ScrubPassed if matches!(end, Ok(true)));
         end.map(drop).inspect_err(|_| {
             point!(ScrubFoundCorruption);
-            known.is_loaded = false;
+            replica_files.is_loaded = false;
         })
     }
 

@@ -46,7 +46,7 @@ impl LeftoverTask {
     }
 
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, StoreError> {
-        let mut slice = cx.step_budget();
+        let mut budget = cx.step_budget();
         // A tree that is being rebuilt is missing records.
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
             return Err(StoreError("the key index is being proven".to_owned()));
@@ -54,7 +54,7 @@ impl LeftoverTask {
 
         let shard = self.shard;
         let replica = self.replica;
-        let count_max = slice.records_left();
+        let count_max = budget.records_left();
         let span = Span {
             from: &self.from,
             to: &[u8::MAX],
@@ -69,7 +69,7 @@ impl LeftoverTask {
         })?;
 
         for (key, value) in records {
-            slice.count(&key, Some(&value));
+            budget.count(&key, Some(&value));
             // Appending a zero byte gives the smallest key greater than this one.
             self.from = [&key[..], &[0]].concat().into();
             if self.header.is_leftover(&key) {
@@ -83,8 +83,8 @@ impl LeftoverTask {
         }
 
         // If the scan didn't use up the budget, it reached the end of the tree.
-        slice.report(step);
-        if slice.is_full() {
+        budget.report(step);
+        if budget.is_full() {
             return Ok(Progress::More);
         }
         step.events.push(CheckpointEvent::Leftovers {

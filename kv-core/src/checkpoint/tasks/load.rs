@@ -304,9 +304,9 @@ impl LoadTask {
 
     fn verify(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Verify(merge) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.step_budget();
-        let is_end = merge.read_batch(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
-        slice.report(step);
+        let mut budget = cx.step_budget();
+        let is_end = merge.read_batch(cx.files.as_mut(), &mut budget, &mut Vec::new())?;
+        budget.report(step);
 
         // Store and attach the indexes only after the digest matches, so that the tree never serves a wrong state.
         if is_end {
@@ -349,9 +349,9 @@ impl LoadTask {
 
     fn reindex(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let &mut Phase::Reindex(number, ref mut reader) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.step_budget();
-        reader.skip(cx.files.as_mut(), &mut slice)?;
-        slice.report(step);
+        let mut budget = cx.step_budget();
+        reader.skip(cx.files.as_mut(), &mut budget)?;
+        budget.report(step);
         let Some(index) = reader.take_index(self.chain.files[number].size) else { return Ok(()) };
         index.store(cx.store.as_ref(), self.request.replica);
         self.attach(cx.store.as_ref(), number, index)
@@ -373,12 +373,12 @@ impl LoadTask {
     /// Reads the next batch of memory-resident records, such as locks and sessions. They are read from the checkpoint
     /// files, because the index store could silently lose one.
     fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
-        let mut slice = cx.step_budget();
+        let mut budget = cx.step_budget();
 
         // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one range scan
         // covers them. Each step resumes after the last key read.
         let from = self.resident.last().map_or(vec![SPACE_LOCKS], |(last, _)| [&last[..], &[0]].concat());
-        let count_max = slice.records_left();
+        let count_max = budget.records_left();
         let span = Span {
             from: &from,
             to: &[SPACE_CHILD_SESSIONS],
@@ -388,12 +388,12 @@ impl LoadTask {
             shares_buffers: false,
         };
         for (key, value) in cx.store.scan(self.request.replica, &span)? {
-            slice.count(&key, Some(&value));
+            budget.count(&key, Some(&value));
             self.resident.push((key, value));
         }
 
-        slice.report(step);
-        if !slice.is_full() {
+        budget.report(step);
+        if !budget.is_full() {
             self.phase = Phase::Clean;
         }
         Ok(())
@@ -434,9 +434,9 @@ impl LoadTask {
 
     /// Returns the index and digest of each confirmed checkpoint in the loaded chain.
     fn confirmed(&self) -> impl Iterator<Item = &(LogIndex, Digest)> {
-        let is_here =
+        let is_in_chain =
             |note: &&(LogIndex, Digest)| self.chain.files.iter().any(|file| (file.index, file.digest) == **note);
-        self.confirmed.iter().filter(is_here)
+        self.confirmed.iter().filter(is_in_chain)
     }
 
     fn loaded(&mut self, cx: &mut WorkerContext, step: &mut StepReport) {
@@ -494,8 +494,8 @@ fn is_staging_verified(
         return Ok(is_verified);
     }
     // For a staging directory from an earlier run, rely on the confirmation marker, which verification writes last.
-    let notes = read_confirmed(cx.files.as_mut(), &staging_directory(replica, install.staging))?;
-    let is_noted = notes.contains(&(install.index, install.digest));
-    point!(StagingUnverified if !is_noted);
-    Ok(is_noted)
+    let markers = read_confirmed(cx.files.as_mut(), &staging_directory(replica, install.staging))?;
+    let is_marked_confirmed = markers.contains(&(install.index, install.digest));
+    point!(StagingUnverified if !is_marked_confirmed);
+    Ok(is_marked_confirmed)
 }

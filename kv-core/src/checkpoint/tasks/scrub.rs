@@ -36,8 +36,8 @@ const PASS_SECONDS: u64 = 6 * 24 * 3_600;
 
 /// Returns how many slices (bounded reads) to scrub per job so that a pass over the replica finishes in time. On a node
 /// with `replicas` replicas, each replica gets a scrub job once every `replicas` seconds.
-pub(crate) fn slices_due(known: &ReplicaFiles, replicas: usize) -> u64 {
-    let bytes: u64 = known.files.iter().map(|file| file.description.bytes).sum();
+pub(crate) fn slices_due(replica_files: &ReplicaFiles, replicas: usize) -> u64 {
+    let bytes: u64 = replica_files.files.iter().map(|file| file.description.bytes).sum();
     bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * STEP_BYTES_MAX as u64) + 1
 }
 
@@ -57,8 +57,8 @@ struct FileProgress {
 }
 
 impl Scrub {
-    pub(crate) fn new(known: &ReplicaFiles) -> Self {
-        let files = known.files.iter().map(|file| file.description.clone()).collect();
+    pub(crate) fn new(replica_files: &ReplicaFiles) -> Self {
+        let files = replica_files.files.iter().map(|file| file.description.clone()).collect();
         Self { files, part: FileProgress::default() }
     }
 
@@ -68,11 +68,11 @@ impl Scrub {
         files: &mut dyn FileDisk,
         store: &dyn FileTrees,
         replica: ReplicaId,
-        known: &ReplicaFiles,
+        replica_files: &ReplicaFiles,
         step: &mut StepReport,
     ) -> Result<bool, TaskError> {
         if !self.files.is_empty() {
-            self.read_files(files, replica, known, step)?;
+            self.read_files(files, replica, replica_files, step)?;
             return Ok(false);
         }
         store.check_indexes(replica)?;
@@ -83,17 +83,17 @@ impl Scrub {
         &mut self,
         files: &mut dyn FileDisk,
         replica: ReplicaId,
-        known: &ReplicaFiles,
+        replica_files: &ReplicaFiles,
         step: &mut StepReport,
     ) -> Result<(), CorruptFile> {
-        let directory = known.directory(replica);
+        let directory = replica_files.directory(replica);
         let mut left = STEP_BYTES_MAX;
         for _ in 0..STEP_FILES_MAX {
             let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
 
             // A compaction may have replaced the file since the pass began. The new file was read back when it was
             // written, and the next pass will cover it.
-            if known.files.iter().any(|have| have.description == *file) {
+            if replica_files.files.iter().any(|have| have.description == *file) {
                 let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left)?;
                 step.bytes += read;
                 left -= read.min(left);
@@ -134,9 +134,9 @@ impl FileProgress {
 
         // An empty read before the expected end means that the file was truncated.
         let is_over = self.offset >= file.bytes || bytes.is_empty();
-        let is_whole =
+        let is_intact =
             self.offset == file.bytes && self.hasher.finish_128() == file.hash && self.tail == file.hash.to_le_bytes();
-        if is_over && !is_whole {
+        if is_over && !is_intact {
             return Err(CorruptFile(format!("{path} has changed since it was written")));
         }
         Ok(bytes.len())

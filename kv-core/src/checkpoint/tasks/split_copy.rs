@@ -169,11 +169,11 @@ impl SplitCopyTask {
         }
 
         // The child's initial state needs a checkpoint that includes the split. An advance copy can use any checkpoint.
-        let least = match &self.goal {
+        let index_min = match &self.goal {
             CopyGoal::Base(_) => LogIndex(0),
             CopyGoal::First(split_child) => split_child.index,
         };
-        if files.last().is_none_or(|newest| newest.index < least) {
+        if files.last().is_none_or(|newest| newest.index < index_min) {
             if matches!(self.goal, CopyGoal::Base(_)) {
                 // The whole state is still in memory, and is so small that there is nothing to prepare.
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
@@ -287,17 +287,17 @@ impl CopyProgress {
         cx: &mut WorkerContext,
         step: &mut StepReport,
     ) -> Result<Option<Phase>, TaskError> {
-        let mut slice = cx.step_budget();
+        let mut budget = cx.step_budget();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = self.reader.read_batch_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
-        slice.report(step);
+        let is_end = self.reader.read_batch_with_tombstones(cx.files.as_mut(), &mut budget, &mut records)?;
+        budget.report(step);
 
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
         let own: Vec<(RecordKey, Option<Bytes>)> = records.into_iter().filter_map(own).collect();
-        for some in own.chunks(LOOKUP_RECORDS_MAX) {
+        for chunk in own.chunks(LOOKUP_RECORDS_MAX) {
             // The digest is a sum of record hashes, so subtract each old record that is being replaced.
             if self.is_delta {
-                let keys: Vec<&[u8]> = some.iter().map(|(key, _)| &key[..]).collect();
+                let keys: Vec<&[u8]> = chunk.iter().map(|(key, _)| &key[..]).collect();
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
                     if let Some(old) = old {
                         self.sum.subtract(key, &old);
@@ -307,7 +307,7 @@ impl CopyProgress {
             }
 
             // A tombstone from the parent is needed only if the child has an older file with a record to shadow.
-            for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
+            for (key, value) in chunk.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
                 if let Some(value) = value {
                     self.sum.add(key, value);
                     self.copied.size.add(key, value.len());

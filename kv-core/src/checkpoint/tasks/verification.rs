@@ -26,10 +26,10 @@ pub(crate) struct LoadVerificationTask {
 
 impl LoadVerificationTask {
     /// Creates a task that verifies a replica's newest checkpoint.
-    pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles) -> Self {
-        let directory = known.directory(replica);
-        let index = known.footer.header.index;
-        Self { replica, directory, names: names(&known.files), index, reader: None }
+    pub(crate) fn new(replica: ReplicaId, replica_files: &ReplicaFiles) -> Self {
+        let directory = replica_files.directory(replica);
+        let index = replica_files.footer.header.index;
+        Self { replica, directory, names: names(&replica_files.files), index, reader: None }
     }
 
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
@@ -38,16 +38,16 @@ impl LoadVerificationTask {
             None => self.reader.insert(MergedReader::open(cx.files.as_mut(), &self.directory, &self.names)?),
         };
 
-        let mut slice = cx.step_budget();
-        let is_end = reader.read_batch_with_tombstones(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
-        slice.report(step);
+        let mut budget = cx.step_budget();
+        let is_end = reader.read_batch_with_tombstones(cx.files.as_mut(), &mut budget, &mut Vec::new())?;
+        budget.report(step);
         if !is_end {
             return Ok(Progress::More);
         }
 
         // Each file has matched its own hash by now, but only the digest shows that together they form the right state.
         reader.verify()?;
-        cx.replicas.entry(self.replica).and_modify(|known| known.record_verified(self.index));
+        cx.replicas.entry(self.replica).and_modify(|replica_files| replica_files.record_verified(self.index));
         Ok(Progress::Done)
     }
 }

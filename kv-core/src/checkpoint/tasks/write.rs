@@ -148,38 +148,39 @@ impl WriteTask {
     }
 
     fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
-        let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
+        let Some(replica_files) = cx.replicas.get_mut(&self.replica).filter(|replica_files| replica_files.is_loaded)
+        else {
             return Err(CorruptFile("the state was not loaded".to_owned()).into());
         };
-        if self.header.index <= known.footer.header.index {
+        if self.header.index <= replica_files.footer.header.index {
             return Err(CorruptFile("the checkpoint is not above the one before".to_owned()).into());
         }
 
         // The first checkpoint creates the directories. Closing the file fsyncs only the innermost one, so fsync its
         // ancestors here.
-        if known.set == 0 {
-            known.set = 1;
+        if replica_files.set == 0 {
+            replica_files.set = 1;
         }
-        let directory = set_directory(self.replica, known.set);
+        let directory = set_directory(self.replica, replica_files.set);
         cx.files.create_directory(&directory)?;
-        if known.files.is_empty() {
-            sync_names(cx.files.as_mut(), self.replica, known.set)?;
+        if replica_files.files.is_empty() {
+            sync_names(cx.files.as_mut(), self.replica, replica_files.set)?;
         }
 
         self.order = self.table.order();
-        let based_on = known.files.last().map(|file| (file.index, file.digest));
+        let based_on = replica_files.files.last().map(|file| (file.index, file.digest));
         let stays_raw = based_on.is_some() && self.is_large();
         let compressed_block_bytes = if stays_raw { 0 } else { cx.compressed_block_bytes };
         let writer = Box::new(FileWriter::new(directory, &self.header, based_on, compressed_block_bytes));
 
         // The digest and size are updated incrementally from the previous checkpoint's, so only the changed records
         // have to be read.
-        let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
-        self.size = known.size();
+        let sum = RecordSum::of_footer(replica_files.footer.digest, &replica_files.footer.header);
+        self.size = replica_files.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
 
         let empty = || HashCache::new(self.table.seed(), cx.large_value_factor);
-        let hashes = known.hashes.take().unwrap_or_else(empty);
+        let hashes = replica_files.hashes.take().unwrap_or_else(empty);
         self.hashes = cx.has_memory_for_hashes().then_some(hashes);
 
         if stays_raw {
@@ -203,11 +204,11 @@ impl WriteTask {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
 
-        let mut slice = cx.step_budget();
+        let mut budget = cx.step_budget();
         let mut changes = Vec::new();
-        while !slice.is_full() && *done < self.order.len() {
+        while !budget.is_full() && *done < self.order.len() {
             let (key, value) = self.table.record(self.order[*done]);
-            slice.count(key, value);
+            budget.count(key, value);
             *done += 1;
 
             let new = value.map(|value| hashed(sum, key, value));
@@ -238,7 +239,7 @@ impl WriteTask {
         }
 
         writer.flush(cx.files.as_mut())?;
-        slice.report(step);
+        budget.report(step);
 
         if *done == self.order.len() {
             // The records of dropped children were counted like any others, so subtract their recorded sums and sizes
@@ -265,19 +266,19 @@ impl WriteTask {
         saved_bytes: u64,
         footer: Footer,
     ) {
-        let known =
+        let replica_files =
             cx.replicas.get_mut(&self.replica).expect("a checkpoint was begun only for a replica that is loaded");
-        let kind = if known.files.is_empty() { FileKind::Base } else { FileKind::Delta };
-        known
+        let kind = if replica_files.files.is_empty() { FileKind::Base } else { FileKind::Delta };
+        replica_files
             .files
             .push(ChainFile { size: Some(self.size), ..ChainFile::new(description, saved_bytes, kind, &footer) });
-        point!(ChainOfTwoFormats if known.files.len() > 1 && known.footer.header.level < Level::COMPRESSION && footer.header.level >= Level::COMPRESSION);
-        known.footer = footer.clone();
-        known.hashes = self.hashes.take();
-        known.has_large_values = 2 * self.large_value_bytes > self.table.bytes();
+        point!(ChainOfTwoFormats if replica_files.files.len() > 1 && replica_files.footer.header.level < Level::COMPRESSION && footer.header.level >= Level::COMPRESSION);
+        replica_files.footer = footer.clone();
+        replica_files.hashes = self.hashes.take();
+        replica_files.has_large_values = 2 * self.large_value_bytes > self.table.bytes();
 
         let data_bytes = self.size.data_bytes;
-        known.assert_chain();
+        replica_files.assert_chain();
         step.events.push(CheckpointEvent::Durable { shard: self.shard, replica: self.replica, footer, data_bytes });
     }
 }

@@ -226,13 +226,13 @@ impl StageTask {
 
         // Skip reading linked files only in a follow-up round, and only for an unbroken run starting at the base,
         // because verification treats that run as the replica's own state.
-        let is_further_round = stagings.catching_up.contains(&self.replica)
+        let is_follow_up_round = stagings.catching_up.contains(&self.replica)
             && self.kept == self.next
             && known.is_some_and(|known| known.is_loaded);
 
         // Outside a follow-up round, resume a file that an earlier stream started, even if the replica has that file
         // too.
-        let known = known.filter(|_| is_further_round || self.received[self.next] == 0);
+        let known = known.filter(|_| is_follow_up_round || self.received[self.next] == 0);
         let Some(known) = known.filter(|known| known.files.iter().any(|have| have.description == *file)) else {
             self.next += 1;
             return Ok(Progress::More);
@@ -244,7 +244,7 @@ impl StageTask {
         files.remove(&to)?;
         self.received[self.next] = 0;
         let is_linked = files.link(&from, &to)?;
-        if is_linked && is_further_round {
+        if is_linked && is_follow_up_round {
             self.received[self.next] = file.bytes;
             self.kept += 1;
             self.next += 1;

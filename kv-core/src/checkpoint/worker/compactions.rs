@@ -147,8 +147,8 @@ impl NoSpaceRetry {
     }
 
     /// Returns whether a retry has a better chance of fitting on the disk than the attempt that failed.
-    fn may_fit(&self, known: &ReplicaFiles, free_bytes: u64) -> bool {
-        let has_shrunk = known.confirmed_size().live_bytes < self.retry_below_bytes;
+    fn may_fit(&self, replica_files: &ReplicaFiles, free_bytes: u64) -> bool {
+        let has_shrunk = replica_files.confirmed_size().live_bytes < self.retry_below_bytes;
         has_shrunk || free_bytes > self.retry_above_free_bytes
     }
 }
@@ -204,9 +204,9 @@ impl CompactionLane {
     pub(super) fn urgency(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
         let mut urgency = self.long.running.as_ref().map_or(0, |running| running.urgency);
         for replica in growing {
-            let of_chain = self.thresholds.chain_urgency(cx.file_count(replica));
-            if of_chain > urgency && self.is_compacting(replica) {
-                urgency = of_chain;
+            let chain_urgency = self.thresholds.chain_urgency(cx.file_count(replica));
+            if chain_urgency > urgency && self.is_compacting(replica) {
+                urgency = chain_urgency;
             }
         }
         urgency
@@ -220,7 +220,7 @@ impl CompactionLane {
         let compacted_bytes =
             |file: &ChainFile| if cx.compressed_block_bytes > 0 { file.description.bytes } else { file.logical_bytes };
         let largest: Option<u64> =
-            cx.replicas.values().map(|known| known.files.iter().map(compacted_bytes).sum()).max();
+            cx.replicas.values().map(|replica_files| replica_files.files.iter().map(compacted_bytes).sum()).max();
 
         let written_bytes = match &self.long.running {
             Some(RunningTask { task: Task::Compaction(compaction), .. }) => compaction.written_bytes(),
@@ -317,7 +317,7 @@ impl CompactionLane {
                 point!(VerificationFoundCorruption if matches!(running.task, Task::Verification(_)));
                 slot.abandon(cx.files.as_mut(), replica)?;
                 self.abandon(cx.files.as_mut(), replica)?;
-                cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
+                cx.replicas.entry(replica).and_modify(|replica_files| replica_files.is_loaded = false);
                 step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
             }
         }
@@ -325,7 +325,7 @@ impl CompactionLane {
     }
 
     fn sizes(&self, cx: &WorkerContext, replica: ReplicaId) -> SpaceUsage {
-        let live_bytes = cx.replicas.get(&replica).map_or(0, |known| known.confirmed_size().live_bytes);
+        let live_bytes = cx.replicas.get(&replica).map_or(0, |replica_files| replica_files.confirmed_size().live_bytes);
         SpaceUsage { live_bytes, free_bytes: self.free_bytes }
     }
 
@@ -376,22 +376,24 @@ impl CompactionLane {
     }
 
     fn due(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> DueCompactions {
-        let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else {
+        let Some(replica_files) = cx.replicas.get(&replica).filter(|replica_files| replica_files.is_loaded) else {
             return DueCompactions::default();
         };
         let disk = match self.awaiting_space.get(&replica) {
-            Some(no_space) if !no_space.may_fit(known, self.free_bytes) => DiskState::NoSpaceForCompaction,
+            Some(no_space) if !no_space.may_fit(replica_files, self.free_bytes) => DiskState::NoSpaceForCompaction,
             _ if self.is_disk_full => DiskState::NoSpaceForPuts,
             _ => DiskState::Ample,
         };
         let pin = self.pin(cx, splits, replica);
-        let deferral = cx.compaction_deferral(known, self.free_bytes);
-        let due = self.thresholds.due(replica, known, pin, disk, cx.compression_state(self.free_bytes), deferral);
+        let deferral = cx.compaction_deferral(replica_files, self.free_bytes);
+        let due =
+            self.thresholds.due(replica, replica_files, pin, disk, cx.compression_state(self.free_bytes), deferral);
 
         // A split's pin advances with each checkpoint, so the deltas that were already copied would pile up. Compacting
         // them takes precedence over a major compaction, which would override the pin to shorten the chain.
         let passed = splits.copied_up_to(cx, replica).filter(|_| self.long.running_for(replica).is_none());
-        let minor = passed.filter(|_| due.minor.is_none()).and_then(|passed| self.thresholds.due_up_to(known, passed));
+        let minor =
+            passed.filter(|_| due.minor.is_none()).and_then(|passed| self.thresholds.due_up_to(replica_files, passed));
         if minor.is_some() { DueCompactions { minor, ..DueCompactions::default() } } else { due }
     }
 
@@ -427,10 +429,10 @@ impl CompactionLane {
         // The scrub may not reach these replicas for minutes, during which the node rejects puts. A checkpoint of
         // deletes doesn't always queue the compaction either, because it may have been confirmed while the failing
         // attempt was still running.
-        let hopeful = self.awaiting_space.iter().filter(|(replica, no_space)| {
-            cx.replicas.get(replica).is_some_and(|known| no_space.may_fit(known, self.free_bytes))
+        let retryable = self.awaiting_space.iter().filter(|(replica, no_space)| {
+            cx.replicas.get(replica).is_some_and(|replica_files| no_space.may_fit(replica_files, self.free_bytes))
         });
-        let retries: Vec<_> = hopeful.map(|(replica, no_space)| (no_space.shard, *replica)).collect();
+        let retries: Vec<_> = retryable.map(|(replica, no_space)| (no_space.shard, *replica)).collect();
         for (shard, replica) in retries {
             self.queue_if_due(cx, splits, shard, replica);
         }
@@ -462,6 +464,7 @@ impl RunningTask {
         // A major compaction that started despite a pin is too urgent to abort. It doesn't harm receivers: the new base
         // doesn't reuse the name of any input, and offered files are retained until their streams finish.
         let is_forced = task.is_major() && self.pin.is_some();
-        (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))
+        (is_pinned && !is_forced)
+            || cx.replicas.get(&self.replica).is_some_and(|replica_files| task.removes(replica_files.confirmed))
     }
 }

@@ -382,13 +382,13 @@ impl Worker {
 
         // A load may have replaced the files since the job was submitted. Also, a stale job must not move the confirmed
         // checkpoint backwards.
-        let is_here = |note| known.files.iter().any(|file| (file.index, file.digest) == note);
-        if !is_here((index, digest)) || index < known.confirmed {
+        let checkpoint_exists = |note| known.files.iter().any(|file| (file.index, file.digest) == note);
+        if !checkpoint_exists((index, digest)) || index < known.confirmed {
             return Ok(());
         }
 
         let directory = set_directory(replica, known.set);
-        match record_confirmed(self.cx.files.as_mut(), &directory, index, digest, is_here) {
+        match record_confirmed(self.cx.files.as_mut(), &directory, index, digest, checkpoint_exists) {
             // If the disk is full, skip the marker. The replica will report the confirmation again.
             Err(error) if error.kind == DiskErrorKind::Full => return Ok(()),
             other => other?,

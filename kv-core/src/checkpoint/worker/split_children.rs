@@ -186,11 +186,11 @@ impl SplitLane {
             _ => true,
         });
 
-        let is_of = |task: &mut Task| match task {
+        let involves_replica = |task: &mut Task| match task {
             Task::SplitCopy(task) => replica == task.from() || replica == task.to(),
             Task::Leftovers(task) => replica == task.replica(),
         };
-        if let Some(Task::SplitCopy(task)) = self.task.take_if(is_of) {
+        if let Some(Task::SplitCopy(task)) = self.task.take_if(involves_replica) {
             task.abandon(cx)?;
             dropped.push((task.shard(), task.to()));
         }

@@ -50,8 +50,8 @@ impl StagingLane {
             }
             Some(StagingTask::Verify { task, bytes, .. }) => {
                 let known = cx.replicas.get(&task.id().0);
-                let slice = cx.step_budget();
-                let result = task.step(cx.files.as_mut(), cx.store.as_ref(), &mut cx.stagings, known, slice, step);
+                let budget = cx.step_budget();
+                let result = task.step(cx.files.as_mut(), cx.store.as_ref(), &mut cx.stagings, known, budget, step);
                 *bytes += step.bytes as u64;
                 (task.id(), result)
             }

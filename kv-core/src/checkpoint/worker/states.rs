@@ -207,11 +207,11 @@ impl StateLane {
 
         // A job may overtake jobs of other replicas, but never a job of the same replica.
         self.jobs.iter().enumerate().position(|(at, job)| {
-            let has_place = match job {
+            let has_free_slot = match job {
                 CheckpointJob::Write { replica, .. } => self.write.is_none() && !awaits_compaction(*replica),
                 _ => self.load.is_none(),
             };
-            has_place
+            has_free_slot
                 && !busy.contains(&replica(job))
                 && self.jobs.range(..at).all(|earlier| replica(earlier) != replica(job))
         })

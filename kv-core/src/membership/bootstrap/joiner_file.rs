@@ -180,9 +180,9 @@ mod tests {
             let bytes = file.encode();
             assert_eq!(JoinerFile::decode(&bytes), Ok(file));
             for index in 0..bytes.len() {
-                let mut damaged = bytes.to_vec();
-                damaged[index] ^= 0x10;
-                assert!(JoinerFile::decode(&damaged.into()).is_err());
+                let mut corrupted = bytes.to_vec();
+                corrupted[index] ^= 0x10;
+                assert!(JoinerFile::decode(&corrupted.into()).is_err());
                 assert!(JoinerFile::decode(&bytes.slice(..index)).is_err());
             }
         }

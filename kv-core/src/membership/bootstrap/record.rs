@@ -453,9 +453,9 @@ pub(crate) mod tests {
     fn damaged_records_are_refused() {
         let bytes = record(3, 12, 3).encode();
         for index in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[index] ^= 1 << (index % 8);
-            assert!(BootstrapRecord::decode(&damaged.into()).is_err());
+            let mut corrupted = bytes.to_vec();
+            corrupted[index] ^= 1 << (index % 8);
+            assert!(BootstrapRecord::decode(&corrupted.into()).is_err());
             assert!(BootstrapRecord::decode(&bytes.slice(..index)).is_err());
         }
         let out_of_bounds = [record(3, 0, 3), record(3, SHARDS_MAX + 1, 3), record(3, 12, 0), record(0, 12, 3)];

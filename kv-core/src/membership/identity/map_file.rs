@@ -91,9 +91,9 @@ mod tests {
         assert_eq!(decode(&bytes, cluster), Ok(map));
         assert!(decode(&bytes, ClusterId(1)).is_err());
         for index in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[index] ^= 0x10;
-            assert!(decode(&damaged.into(), cluster).is_err());
+            let mut corrupted = bytes.to_vec();
+            corrupted[index] ^= 0x10;
+            assert!(decode(&corrupted.into(), cluster).is_err());
             assert!(decode(&bytes.slice(..index), cluster).is_err());
         }
     }

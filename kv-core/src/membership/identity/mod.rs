@@ -256,20 +256,20 @@ mod tests {
             incarnation: record.members[1].incarnation,
             cluster_incarnation: ClusterIncarnation::default(),
         };
-        let judge = |hello| check_identity(&record, None, &own, &hello);
+        let check = |hello| check_identity(&record, None, &own, &hello);
 
-        assert_eq!(judge(hello), Ok(()));
-        assert_eq!(judge(Hello { protocol: 2, ..hello }), Err(Refusal::Protocol { theirs: 2 }));
-        assert_eq!(judge(Hello { cluster: None, ..hello }), Err(Refusal::Unfounded));
+        assert_eq!(check(hello), Ok(()));
+        assert_eq!(check(Hello { protocol: 2, ..hello }), Err(Refusal::Protocol { theirs: 2 }));
+        assert_eq!(check(Hello { cluster: None, ..hello }), Err(Refusal::Unfounded));
 
         let theirs = ClusterId(1);
-        let refusal = judge(Hello { cluster: Some(theirs), ..hello });
+        let refusal = check(Hello { cluster: Some(theirs), ..hello });
         assert_eq!(refusal, Err(Refusal::OtherCluster { ours: cluster, theirs }));
 
-        assert_eq!(judge(Hello { node: NodeId(1), ..hello }), Err(Refusal::SameNode { node: NodeId(1) }));
-        assert_eq!(judge(Hello { node: NodeId(4), ..hello }), Err(Refusal::NotAMember { node: NodeId(4), cluster }));
+        assert_eq!(check(Hello { node: NodeId(1), ..hello }), Err(Refusal::SameNode { node: NodeId(1) }));
+        assert_eq!(check(Hello { node: NodeId(4), ..hello }), Err(Refusal::NotAMember { node: NodeId(4), cluster }));
 
-        let wiped = judge(Hello { incarnation: Incarnation(0), ..hello });
+        let wiped = check(Hello { incarnation: Incarnation(0), ..hello });
         assert_eq!(wiped, Err(Refusal::Wiped { node: NodeId(2) }));
         assert!(wiped.unwrap_err().to_string().contains("the disk was wiped or replaced"));
     }
@@ -295,7 +295,7 @@ mod tests {
             incarnation: node.incarnation,
             cluster_incarnation: ClusterIncarnation::default(),
         };
-        let greeted = |hello: &Hello, map: Option<&ShardMap>| {
+        let handshake = |hello: &Hello, map: Option<&ShardMap>| {
             let bootstrapped = LocalNodeState::Bootstrapped { own, record: &record };
             check_handshake(
                 map.map_or(bootstrapped, |map| LocalNodeState::WithMap { own, record: &record, map }),
@@ -305,18 +305,18 @@ mod tests {
         };
 
         let newcomer = hello(&joined);
-        assert_eq!(greeted(&newcomer, Some(&map)), Ok(Admission::Member));
+        assert_eq!(handshake(&newcomer, Some(&map)), Ok(Admission::Member));
         let unknown = Refusal::NotAMember { node: NodeId(4), cluster: own.cluster };
-        assert_eq!(greeted(&newcomer, None), Err(unknown), "the map of the founding does not have it");
+        assert_eq!(handshake(&newcomer, None), Err(unknown), "the map of the founding does not have it");
 
         let wiped = Hello { incarnation: Incarnation(45), ..newcomer };
-        assert_eq!(greeted(&wiped, Some(&map)), Err(Refusal::Wiped { node: NodeId(4) }));
+        assert_eq!(handshake(&wiped, Some(&map)), Err(Refusal::Wiped { node: NodeId(4) }));
 
         let member = &record.members[1];
         let initial_member = Hello { node: member.node, incarnation: member.incarnation, ..newcomer };
-        assert_eq!(greeted(&initial_member, None), Ok(Admission::Member));
+        assert_eq!(handshake(&initial_member, None), Ok(Admission::Member));
         for removed in [initial_member, Hello { cluster: None, ..initial_member }] {
-            let refusal = greeted(&removed, Some(&map)).unwrap_err();
+            let refusal = handshake(&removed, Some(&map)).unwrap_err();
             assert_eq!((&refusal, refusal.kind()), (&Refusal::Removed { node: NodeId(2) }, RefusalKind::Banned));
             assert!(refusal.to_string().contains("--join"), "{refusal}");
         }
@@ -328,7 +328,7 @@ mod tests {
         let cluster = record.cluster_id();
         let incarnation = record.members[0].incarnation;
         let cluster_incarnation = |number, run| ClusterIncarnation { number, run };
-        let told = |ours: ClusterIncarnation, theirs: ClusterIncarnation| {
+        let result_for = |ours: ClusterIncarnation, theirs: ClusterIncarnation| {
             let own = Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ours };
             let member = &record.members[1];
             let hello = Hello {
@@ -341,19 +341,19 @@ mod tests {
             check_identity(&record, None, &own, &hello).map_err(|refusal| refusal.kind())
         };
 
-        assert_eq!(told(cluster_incarnation(1, 7), cluster_incarnation(1, 7)), Ok(()));
+        assert_eq!(result_for(cluster_incarnation(1, 7), cluster_incarnation(1, 7)), Ok(()));
         assert_eq!(
-            told(cluster_incarnation(1, 7), ClusterIncarnation::default()),
+            result_for(cluster_incarnation(1, 7), ClusterIncarnation::default()),
             Err(RefusalKind::Banned),
             "it was left behind"
         );
         assert_eq!(
-            told(ClusterIncarnation::default(), cluster_incarnation(1, 7)),
+            result_for(ClusterIncarnation::default(), cluster_incarnation(1, 7)),
             Err(RefusalKind::Passing),
             "this node was left behind"
         );
         assert_eq!(
-            told(cluster_incarnation(1, 7), cluster_incarnation(1, 8)),
+            result_for(cluster_incarnation(1, 7), cluster_incarnation(1, 8)),
             Err(RefusalKind::Passing),
             "two recoveries of one cluster"
         );
@@ -361,12 +361,12 @@ mod tests {
 
     #[test]
     fn a_newcomer_obeys_only_nodes_that_can_know_it() {
-        let told = |kind: RefusalKind, theirs| kind.of_a_newcomer(MapVersion(7), MapVersion(theirs));
+        let result_for = |kind: RefusalKind, theirs| kind.of_a_newcomer(MapVersion(7), MapVersion(theirs));
         assert_eq!(
-            [0, 6, 7, 8].map(|theirs| told(RefusalKind::Banned, theirs) == RefusalKind::Banned),
+            [0, 6, 7, 8].map(|theirs| result_for(RefusalKind::Banned, theirs) == RefusalKind::Banned),
             [false, false, true, true]
         );
-        assert_eq!(told(RefusalKind::OlderCopy, 0), RefusalKind::OlderCopy);
+        assert_eq!(result_for(RefusalKind::OlderCopy, 0), RefusalKind::OlderCopy);
     }
 
     #[test]

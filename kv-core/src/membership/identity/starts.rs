@@ -190,10 +190,10 @@ impl Starts {
                 // A different run must descend from the known run. If the directory lists the known run with a lower
                 // number, it was copied in the middle of that run. If the list is full, the known run may have been
                 // dropped from it.
-                let goes_on = |before: &Start| before.run == known.run && before.number >= known.number;
+                let continues_run = |before: &Start| before.run == known.run && before.number >= known.number;
                 let is_known = met.earlier.iter().any(|before| before.run == known.run);
                 let descends =
-                    met.earlier.iter().any(goes_on) || (!is_known && met.earlier.len() >= EARLIER_STARTS_MAX);
+                    met.earlier.iter().any(continues_run) || (!is_known && met.earlier.len() >= EARLIER_STARTS_MAX);
                 if start.number <= known.number || !descends {
                     point!(OlderCopyRefused);
                     return Err(Refusal::OlderCopy { node: peer });
@@ -267,21 +267,21 @@ mod tests {
 
     #[test]
     fn a_restart_is_met_and_an_older_copy_is_refused_however_often_it_starts() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let mut node = started(4);
         let mut copy = node.clone();
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(false), "the next connection says nothing new");
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(false), "the next connection says nothing new");
         node.begin(7);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
-        assert_eq!(judge.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }), "a lower number");
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }), "a lower number");
         for run in 1_000..1_010 {
             copy.begin(run);
-            assert_eq!(judge.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }), "{copy:?}");
+            assert_eq!(receiver.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }), "{copy:?}");
         }
         node.begin(8);
         assert_eq!(
-            judge.meet(PEER, node.own(), false),
+            receiver.meet(PEER, node.own(), false),
             Ok(true),
             "the directory that remained in use is still accepted"
         );
@@ -289,102 +289,102 @@ mod tests {
 
     #[test]
     fn a_copy_of_a_running_node_is_refused_while_that_answers_and_behind_after_two_counts() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let mut node = started(4);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
         let mut copy = node.clone();
         copy.begin(9);
-        assert_eq!(judge.meet(PEER, copy.own(), true), Err(Refusal::StillRuns { node: PEER }));
+        assert_eq!(receiver.meet(PEER, copy.own(), true), Err(Refusal::StillRuns { node: PEER }));
         node.count_up();
-        assert_eq!(judge.meet(PEER, node.own(), true), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), true), Ok(true));
         for run in 10..20 {
-            assert_eq!(judge.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }), "{copy:?}");
+            assert_eq!(receiver.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }), "{copy:?}");
             copy.begin(run);
         }
         node.begin(20);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
     }
 
     #[test]
     fn one_run_may_be_overtaken_by_its_own_count_and_not_fall_back() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let mut node = started(4);
         let before = node.clone();
         for expected in [Ok(false), Err(Refusal::OlderCopy { node: PEER })] {
             node.count_up();
-            assert_eq!(judge.meet(PEER, node.own(), true), Ok(true));
-            assert_eq!(judge.meet(PEER, before.own(), true), expected);
+            assert_eq!(receiver.meet(PEER, node.own(), true), Ok(true));
+            assert_eq!(receiver.meet(PEER, before.own(), true), expected);
         }
     }
 
     #[test]
     fn a_node_with_too_many_starts_to_list_is_judged_by_its_number() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let mut node = started(2);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
         (0..=EARLIER_STARTS_MAX as u64).for_each(|run| node.begin(1_000 + run));
         assert!(node.own().earlier.iter().all(|before| before.run != 102));
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
     }
 
     #[test]
     fn nodes_that_come_and_go_are_forgotten() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let node = started(1);
         let last = NodeId(3 * PEERS_MAX as u64);
-        (1..=last.0).for_each(|peer| assert_eq!(judge.meet(NodeId(peer), node.own(), false), Ok(true)));
-        assert_eq!((judge.peers.len(), judge.known(last)), (PEERS_MAX, Some(node.own().start)));
-        judge.make_room(|peer| peer == last);
-        assert_eq!(judge.peers.len(), 1);
-        judge.make_room(|_| false);
-        assert_eq!(judge.peers.len(), 1, "there is room");
+        (1..=last.0).for_each(|peer| assert_eq!(receiver.meet(NodeId(peer), node.own(), false), Ok(true)));
+        assert_eq!((receiver.peers.len(), receiver.known(last)), (PEERS_MAX, Some(node.own().start)));
+        receiver.make_room(|peer| peer == last);
+        assert_eq!(receiver.peers.len(), 1);
+        receiver.make_room(|_| false);
+        assert_eq!(receiver.peers.len(), 1, "there is room");
     }
 
     #[test]
     fn a_build_that_does_not_count_is_taken_as_it_is_and_forgets_nothing() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let node = started(4);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
-        assert_eq!(judge.meet(PEER, &Introduction::default(), true), Ok(false));
-        assert_eq!(judge.known(PEER), Some(node.own().start));
-        assert!(!judge.is_over(PEER, Start::default()));
-        assert!(!judge.is_over(PEER, node.own().start));
-        assert!(judge.is_over(PEER, Start { run: 5, ..node.own().start }));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, &Introduction::default(), true), Ok(false));
+        assert_eq!(receiver.known(PEER), Some(node.own().start));
+        assert!(!receiver.is_over(PEER, Start::default()));
+        assert!(!receiver.is_over(PEER, node.own().start));
+        assert!(receiver.is_over(PEER, Start { run: 5, ..node.own().start }));
     }
 
     #[test]
     fn a_start_on_a_full_disk_is_counted_once_space_is_free() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let mut node = Starts::uncounted(7);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(false));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(false));
         node.count_up();
-        assert_eq!(judge.meet(PEER, node.own(), true), Ok(true));
-        assert_eq!(judge.meet(PEER, Starts::uncounted(7).own(), true), Ok(false), "a greeting that was under way");
+        assert_eq!(receiver.meet(PEER, node.own(), true), Ok(true));
+        assert_eq!(receiver.meet(PEER, Starts::uncounted(7).own(), true), Ok(false), "a greeting that was under way");
         node.begin(8);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
     }
 
     #[test]
     fn a_copy_that_lost_its_starts_is_refused_also_while_its_disk_is_full() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let node = started(4);
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
         for copy in [Starts::uncounted(9), started(1)] {
-            assert_eq!(judge.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }));
+            assert_eq!(receiver.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }));
         }
     }
 
     #[test]
     fn a_forged_highest_number_never_wraps_and_its_next_start_is_refused() {
-        let mut judge = started(1);
+        let mut receiver = started(1);
         let mut node = started(1);
         node.own.start.number = u64::MAX;
-        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
-        assert_eq!(judge.meet(PEER, node.own(), true), Ok(false));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(receiver.meet(PEER, node.own(), true), Ok(false));
 
         node.count_up();
         node.begin(7);
         assert_eq!(node.own().start.number, u64::MAX);
-        assert_eq!(judge.meet(PEER, node.own(), false), Err(Refusal::OlderCopy { node: PEER }));
+        assert_eq!(receiver.meet(PEER, node.own(), false), Err(Refusal::OlderCopy { node: PEER }));
     }
 }

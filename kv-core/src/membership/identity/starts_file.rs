@@ -190,8 +190,8 @@ fn read_start(reader: &mut Reader) -> Result<Start, CodecError> {
     Ok(Start { number: reader.varint()?, run: reader.u64()? })
 }
 
-fn count(reader: &mut Reader, most: usize) -> Result<usize, CodecError> {
-    usize::try_from(reader.varint()?).ok().filter(|count| *count <= most).ok_or(CodecError("fewer starts"))
+fn count(reader: &mut Reader, count_max: usize) -> Result<usize, CodecError> {
+    usize::try_from(reader.varint()?).ok().filter(|count| *count <= count_max).ok_or(CodecError("fewer starts"))
 }
 
 #[cfg(test)]
@@ -216,9 +216,9 @@ mod tests {
             assert_eq!(half.len(), HALF_BYTES);
             assert_eq!(Starts::decode(half.clone()), Ok(starts));
             for index in 0..half.len() {
-                let mut damaged = half.to_vec();
-                damaged[index] ^= 0x10;
-                assert!(Starts::decode(damaged.into()).is_err());
+                let mut corrupted = half.to_vec();
+                corrupted[index] ^= 0x10;
+                assert!(Starts::decode(corrupted.into()).is_err());
             }
             assert!(Starts::decode(half.slice(1..)).is_err());
         }

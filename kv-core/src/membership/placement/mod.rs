@@ -227,8 +227,8 @@ impl<'a> NodeRing<'a> {
 /// A wide node loses usable capacity each time it is skipped. If that happened too often, there would be too few nodes
 /// below their bound left for the last shards.
 fn wide_nodes_needed(capacities: &[usize], shards_left: usize, replication: usize) -> usize {
-    let wide = capacities.iter().filter(|room| **room >= shards_left).count();
-    let total: usize = capacities.iter().map(|room| room.min(&shards_left)).sum();
+    let wide = capacities.iter().filter(|capacity| **capacity >= shards_left).count();
+    let total: usize = capacities.iter().map(|capacity| capacity.min(&shards_left)).sum();
     wide.saturating_sub(total.saturating_sub(shards_left * replication)).min(replication)
 }
 

@@ -247,7 +247,7 @@ proptest! {
     ) {
         let mut rows = rows(&whole(&before, count, old_replication));
         let target = whole(&after, count, replication);
-        let begun: usize = rows.iter().map(|row| row.replicas.len()).sum();
+        let initial_replicas: usize = rows.iter().map(|row| row.replicas.len()).sum();
         let wanted: usize = target.values().map(Vec::len).sum();
         let least: BTreeMap<_, _> =
             rows.iter().map(|row| (row.shard, row.replicas.len().min(target[&row.shard].len()))).collect();
@@ -258,7 +258,7 @@ proptest! {
             apply(&mut rows, step, &mut replica);
             steps += 1;
             // Each replica is added or removed at most once, and each preferred leader changes at most once.
-            prop_assert!(steps <= begun + wanted + rows.len(), "it does not end");
+            prop_assert!(steps <= initial_replicas + wanted + rows.len(), "it does not end");
             prop_assert!(rows.iter().all(|row| row.replicas.len() >= least[&row.shard]));
         }
 

@@ -38,12 +38,12 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     pub(super) fn record_filled(&mut self) {
         let map = self.context.map;
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
-        let lacks_replicas = |row: &ShardRow| {
+        let is_under_replicated = |row: &ShardRow| {
             self.is_only_copy(row) || row.replicas.len() < self.desired_replicas(row.shard, row.replicas.len())
         };
         // An unreachable node may have blocked some moves, so finding no move wouldn't prove that a node has its share.
-        let is_one_silent = self.active.iter().any(|node| !(self.context.is_reachable)(*node));
-        if is_changing || is_one_silent || map.shards[1..].iter().any(lacks_replicas) {
+        let is_any_unreachable = self.active.iter().any(|node| !(self.context.is_reachable)(*node));
+        if is_changing || is_any_unreachable || map.shards[1..].iter().any(is_under_replicated) {
             return;
         }
         for node in self.filling() {
@@ -100,14 +100,15 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         };
 
         // Rebalancing must not undo the work of `spread`, or the two would move a replica back and forth.
-        let keeps_apart = |row: &ShardRow, nodes: &[NodeId]| {
+        let keeps_spread = |row: &ShardRow, nodes: &[NodeId]| {
             hosts.are_apart(nodes) && self.zones.crowding(nodes) <= self.zones.crowding(&row.nodes())
         };
 
         let can_move = |row: &ShardRow, donor: NodeId| {
             // Move an unreachable replica first, or another move would be needed to replace it.
-            let is_in_turn = !(self.context.is_reachable)(donor) || self.reachable_replicas(row) == row.replicas.len();
-            is_in_turn
+            let may_move_now =
+                !(self.context.is_reachable)(donor) || self.reachable_replicas(row) == row.replicas.len();
+            may_move_now
                 && self.is_stable_data_shard(row)
                 && (!self.is_only_copy(row) || hosts.shares(donor, &[receiver.node]))
                 && 2 * self.reachable_replicas(row) > row.replicas.len()
@@ -133,7 +134,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 );
                 if best.as_ref().is_none_or(|(most, ..)| *most <= rank)
                     && can_move(row, donor)
-                    && keeps_apart(row, &nodes)
+                    && keeps_spread(row, &nodes)
                 {
                     best = Some((rank, row, nodes));
                 }
@@ -142,11 +143,11 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
         // The shard that the receiver should get may be busy with a move on another host, and become available soon.
         let is_awaited = |row: &ShardRow| {
-            let gives = |node: &NodeId| donors.contains_key(node) && hosts.shares(*node, &[receiver.node]);
+            let is_donor = |node: &NodeId| donors.contains_key(node) && hosts.shares(*node, &[receiver.node]);
             self.partners.is_in_slice(row, receiver.node)
                 && !self.is_stable(row)
                 && 2 * self.reachable_replicas(row) > row.replicas.len()
-                && row.nodes().iter().any(gives)
+                && row.nodes().iter().any(is_donor)
         };
 
         let (((is_in_slice, _), ..), row, nodes) = best?;
@@ -160,20 +161,20 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     fn donors(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
         let map = self.context.map;
         let own = self.loads[&receiver.node].replicas;
-        let lacks = |among: &[NodeId]| {
+        let is_below_share = |among: &[NodeId]| {
             own < self.share(receiver, among, among.iter().map(|node| self.loads[node].replicas).sum())
         };
         let on_host = self.partners.on_host_of(receiver.node);
-        let lacks_on_host = lacks(on_host);
-        let lacks_in_cluster = lacks(&self.active);
-        let gives = |donor: &&NodeDescription| {
+        let is_short_on_host = is_below_share(on_host);
+        let is_short_in_cluster = is_below_share(&self.active);
+        let is_donor = |donor: &&NodeDescription| {
             // Adjusted for weight, the donor must have more replicas than the receiver will have after the move.
             // Otherwise the replica could move back.
             let is_worth_it =
                 self.loads[&donor.node].replicas * receiver.weight as usize > (own + 1) * donor.weight.max(1) as usize;
-            is_worth_it && if on_host.contains(&donor.node) { lacks_on_host } else { lacks_in_cluster }
+            is_worth_it && if on_host.contains(&donor.node) { is_short_on_host } else { is_short_in_cluster }
         };
-        map.nodes.iter().filter(gives).map(|donor| (donor.node, self.load(donor.node))).collect()
+        map.nodes.iter().filter(is_donor).map(|donor| (donor.node, self.load(donor.node))).collect()
     }
 
     /// Returns `node`'s share of `total` when it is divided by weight among the nodes in `among`.

@@ -108,9 +108,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
         // Below this level, an operator's choice of leader isn't recorded and could be overridden, so only filling
         // nodes receive leaders.
-        let evens_all = map.members.level >= Level::LEADER_PLACEMENT && !map.members.awaits_acceptance;
+        let balances_all = map.members.level >= Level::LEADER_PLACEMENT && !map.members.awaits_acceptance;
         let receives = move |node: &NodeDescription| {
-            (evens_all || map.members.standing(node.node) == Standing::Filling)
+            (balances_all || map.members.standing(node.node) == Standing::Filling)
                 && (self.context.is_reachable)(node.node)
         };
 

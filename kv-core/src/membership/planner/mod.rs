@@ -98,8 +98,8 @@ struct Planner<'a, F> {
 /// each other.
 pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> Vec<ClusterCommand> {
     let map = context.map;
-    let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
-    let active: Vec<_> = map.nodes.iter().map(|node| node.node).filter(takes).collect();
+    let accepts_replicas = |node: &NodeId| map.members.standing(*node).takes_replicas();
+    let active: Vec<_> = map.nodes.iter().map(|node| node.node).filter(accepts_replicas).collect();
     let commands = removals(map, &context.is_reachable);
     let loads = loads(map, context.planner_input);
     let zones = Zones::of_map(map);
@@ -109,8 +109,8 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> 
 
     // A shard without a quorum can't carry out its plan, possibly ever, so its plan must not block the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
-    let going_on = planned.filter(|row| 2 * planner.reachable_replicas(row) > row.replicas.len()).count();
-    planner.plans_left = PLANS_MAX.max(planner.active.len()).saturating_sub(going_on).min(PLANS_MAX);
+    let in_progress = planned.filter(|row| 2 * planner.reachable_replicas(row) > row.replicas.len()).count();
+    planner.plans_left = PLANS_MAX.max(planner.active.len()).saturating_sub(in_progress).min(PLANS_MAX);
 
     planner.repair();
     planner.spread();
@@ -166,7 +166,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// nodes.
     fn repair(&mut self) {
         let map = self.context.map;
-        let is_well = |row: &ShardRow| {
+        let is_healthy = |row: &ShardRow| {
             row.shard != META_SHARD
                 && !map.members.plans.contains_key(&row.shard)
                 && row.replicas.len() == self.desired_replicas(row.shard, row.replicas.len())
@@ -174,7 +174,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         };
 
         let mut rows: Vec<_> =
-            map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
+            map.shards.iter().filter(|row| !is_healthy(row) && !map.members.is_pinned(row.shard)).collect();
         // The meta shard goes first, since every other repair depends on it. Then come the shards that are closest to
         // losing their quorum.
         rows.sort_by_key(|row| (row.shard != META_SHARD, self.reachable_replicas(row), row.shard));
@@ -238,20 +238,20 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             return None;
         }
 
-        let is_good = |node: &NodeId| members.standing(*node).takes_replicas();
+        let accepts_replicas = |node: &NodeId| members.standing(*node).takes_replicas();
         // A dead node that becomes reachable again keeps the replicas it still has.
         let is_back = |node: &NodeId| members.standing(*node) == Standing::Dead && (self.context.is_reachable)(*node);
 
         // An existing plan continues unless it includes a node that has to give up its replicas.
-        if plan.is_some() && planned.iter().all(|node| is_good(node) || is_back(node)) {
+        if plan.is_some() && planned.iter().all(|node| accepts_replicas(node) || is_back(node)) {
             return None;
         }
 
         // The Raft group may be further along in its plan than the map row shows.
         let further = present.iter().filter(|node| !planned.contains(node));
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
-        let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
-            known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
+        let (mut nodes, departing): (Vec<NodeId>, Vec<NodeId>) =
+            known.into_iter().partition(|node| accepts_replicas(node) || (is_back(node) && present.contains(node)));
         // During a move within a host, both the source and the target member are in the list. The planned member comes
         // first, and is kept.
         let mut hosts = BTreeSet::new();
@@ -264,7 +264,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
         }
 
-        let (wanted, to_tolerate) = self.replica_target(row.shard, before, &going);
+        let (wanted, to_tolerate) = self.replica_target(row.shard, before, &departing);
         self.shrink(&mut nodes, wanted);
         while nodes.len() < wanted
             && let Some(node) = self.successor(row, &nodes)
@@ -274,7 +274,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
         // If no other node can take over, a draining node keeps its replica when dropping it would reduce the shard's
         // fault tolerance. A dead or leaving node never keeps its replica.
-        let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
+        let mut kept = departing.iter().filter(|node| members.standing(**node) == Standing::Draining);
         while (nodes.len() < before.min(2) || tolerated_failures(nodes.len()) < to_tolerate)
             && let Some(node) = kept.find(|node| !members.hosts.shares(**node, &nodes))
         {
@@ -284,15 +284,15 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         // An active node that is unreachable, busy receiving other replicas or short of space may be able to take a
         // replica soon, so wait for it. A node that still has to give up a replica of this shard doesn't count.
         let leftovers = self.leftovers(row.shard);
-        let is_place_to_come = |nodes: &[NodeId]| {
+        let has_candidate_node = |nodes: &[NodeId]| {
             self.active.iter().any(|node| !members.hosts.shares(*node, nodes) && !leftovers.contains(node))
         };
-        if nodes.len() < wanted && is_place_to_come(&nodes) {
+        if nodes.len() < wanted && has_candidate_node(&nodes) {
             return None;
         }
 
         // Only an operator removing a node may reduce the shard's fault tolerance.
-        let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
+        let is_removal = departing.iter().any(|node| members.standing(*node) == Standing::Leaving);
         if tolerated_failures(nodes.len()) < to_tolerate && !is_removal {
             return None;
         }
@@ -305,17 +305,17 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
         // Don't let the meta shard grow within one zone while the nodes of another zone are unreachable.
         let loses_a_zone = self.zones.survives_zone_loss(&present) && !self.zones.survives_zone_loss(&nodes);
-        if row.shard == META_SHARD && going.is_empty() && loses_a_zone {
+        if row.shard == META_SHARD && departing.is_empty() && loses_a_zone {
             return None;
         }
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
     }
 
-    /// Returns how many replicas a shard should have once the `going` nodes are gone, and how many failures it must
+    /// Returns how many replicas a shard should have once the `departing` nodes are gone, and how many failures it must
     /// still tolerate unless an operator is removing those nodes. `before` is the shard's current or planned replica
     /// count, whichever is higher. For a data shard, the caller caps it at the replication factor if an administrator
     /// set one.
-    fn replica_target(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
+    fn replica_target(&self, shard: ShardId, before: usize, departing: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than the replication factor keeps those that add to its fault tolerance.
             return (
@@ -323,11 +323,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 tolerated_failures(before),
             );
         }
-        if going.is_empty() {
+        if departing.is_empty() {
             return (self.desired_replicas(shard, before), tolerated_failures(before));
         }
         let wanted = self.desired_replicas(shard, before).min(self.zones.meta_replicas_max(&self.active_hosts));
-        let drains = going.iter().any(|node| self.context.map.members.standing(*node) == Standing::Draining);
+        let drains = departing.iter().any(|node| self.context.map.members.standing(*node) == Standing::Draining);
         let enough = if drains { wanted.min(self.context.replication) } else { wanted };
         (wanted, tolerated_failures(before.min(enough)))
     }

@@ -292,15 +292,15 @@ impl Action {
 /// new field.
 #[must_use]
 pub fn explain_older_refusal(error: Error) -> Error {
-    let says = |text| error.kind() == ErrorKind::Invalid && error.message().starts_with(text);
-    let lacks = if says("a time to live is between") || says("the key is empty") {
+    let has_message = |text| error.kind() == ErrorKind::Invalid && error.message().starts_with(text);
+    let missing_feature = if has_message("a time to live is between") || has_message("the key is empty") {
         "keep or remove a deadline"
-    } else if says("the command on a topic has no action that this version knows") {
+    } else if has_message("the command on a topic has no action that this version knows") {
         "do this with a topic"
     } else {
         return error;
     };
-    Error::invalid(format!("a node runs an older version that can't {lacks}; upgrade all nodes first"))
+    Error::invalid(format!("a node runs an older version that can't {missing_feature}; upgrade all nodes first"))
         .with_outcome(error.outcome())
 }
 

@@ -33,8 +33,8 @@ impl Hosts {
     /// that host, and any other member only represents itself.
     #[must_use]
     pub fn members(&self, id: NodeId) -> Vec<NodeId> {
-        let further = self.0.iter().filter(|(_, host)| **host == id).map(|(member, _)| *member);
-        std::iter::once(id).chain(further).collect()
+        let additional = self.0.iter().filter(|(_, host)| **host == id).map(|(member, _)| *member);
+        std::iter::once(id).chain(additional).collect()
     }
 
     /// Returns whether any of `others` runs on the same host as `node`.

@@ -218,8 +218,8 @@ impl Transaction {
         self.topic.iter().try_for_each(|command| self.check_topic_command(command))?;
 
         let shown = |key: &Key| format!("\"{}\"", key.as_bytes()[..key.as_bytes().len().min(64)].escape_ascii());
-        let is_again = |(at, key): &(usize, &Key)| self.written_keys().take(*at).any(|other| other == *key);
-        match self.written_keys().enumerate().find(is_again) {
+        let is_duplicate = |(at, key): &(usize, &Key)| self.written_keys().take(*at).any(|other| other == *key);
+        match self.written_keys().enumerate().find(is_duplicate) {
             Some((_, twice)) => Err(Error::invalid(format!("the transaction writes the key {} twice", shown(twice)))),
             None => Ok(()),
         }

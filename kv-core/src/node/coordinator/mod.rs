@@ -140,8 +140,15 @@ impl Coordinator {
         if let Some((shard, step)) =
             self.sender.relayed_steps.relay_step(from, number, StepRecipient::decode(shard), step, shards.replicas, cx)
         {
-            let asker = Requester::Peer(from, number);
-            self.sender.own_requests.submit(asker, shard, Operation::Step(step), PEER_STEP_TIMEOUT_MICROS, shards, cx);
+            let requester = Requester::Peer(from, number);
+            self.sender.own_requests.submit(
+                requester,
+                shard,
+                Operation::Step(step),
+                PEER_STEP_TIMEOUT_MICROS,
+                shards,
+                cx,
+            );
         }
     }
 
@@ -202,8 +209,8 @@ impl Coordinator {
     /// Handles the replies collected by `take_replies`. Returns whether this submitted new requests to local replicas.
     pub(super) fn handle_replies(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) -> bool {
         let submitted = self.sender.own_requests.submitted();
-        for (asker, result) in self.sender.own_requests.drain_replies() {
-            match asker {
+        for (requester, result) in self.sender.own_requests.drain_replies() {
+            match requester {
                 Requester::Step(number) => self.handle_step_response(cx.node, number, step_result(result), shards, cx),
                 Requester::Peer(to, number) => {
                     cx.send(to, PeerMessage::StepAnswer { number, result: Box::new(step_result(result)) });

@@ -250,8 +250,8 @@ impl StepSender {
         // A local replica knows its shard's leader. For other shards the sender caches a guess, which this failure
         // invalidates. If the node was unresponsive, the shard's next replica becomes the new guess.
         let is_elsewhere = shards.replicas.get(shard).is_none();
-        let is_silent = (failure.kind == ErrorKind::Timeout || cx.health.is_lost(from)) && is_elsewhere;
-        let next = if is_silent { next_node_after(from, shard, cx.map) } else { None };
+        let is_unresponsive = (failure.kind == ErrorKind::Timeout || cx.health.is_lost(from)) && is_elsewhere;
+        let next = if is_unresponsive { next_node_after(from, shard, cx.map) } else { None };
         self.leaders.remove(&shard);
         self.leaders.extend(next.map(|next| (shard, next)));
 
@@ -263,8 +263,8 @@ impl StepSender {
 
         let leader = failure.leader.filter(|leader| cx.map.node(*leader).is_some());
         // Retry a step that releases locks even under overload, because leftover locks would add to the load.
-        let is_patient = failure.kind == ErrorKind::Overloaded && pending.step.transaction().is_none();
-        let kind = if is_patient { ErrorKind::NoQuorum } else { failure.kind };
+        let is_retryable_overload = failure.kind == ErrorKind::Overloaded && pending.step.transaction().is_none();
+        let kind = if is_retryable_overload { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
 
         debug_assert!(pending.relay.is_some(), "a step that was sent has a relay");
@@ -355,12 +355,12 @@ impl StepSender {
     }
 }
 
-/// Returns the node after the unresponsive node `silent` in the shard's replica list, wrapping around.
+/// Returns the node after the unresponsive node `unresponsive` in the shard's replica list, wrapping around.
 ///
 /// Both the retry and the next two-phase commit step for the shard go to that node. A `Prepare` times out after trying
 /// two unresponsive nodes, so it would never get past them if it always started from the beginning of the list.
-fn next_node_after(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
+fn next_node_after(unresponsive: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
     let replicas = &map.row(shard)?.replicas;
-    let at = replicas.iter().position(|place| place.node == silent)?;
+    let at = replicas.iter().position(|place| place.node == unresponsive)?;
     Some(replicas[(at + 1) % replicas.len()].node)
 }

@@ -324,12 +324,12 @@ impl Transactions {
     /// back off.
     fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
         let progressing = std::mem::take(&mut self.progressing);
-        let mut pausing = BTreeMap::new();
+        let mut backoff_counts = BTreeMap::new();
         for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::BackingOff(_))) {
-            *pausing.entry(open.shard).or_insert(0) += 1;
+            *backoff_counts.entry(open.shard).or_insert(0) += 1;
         }
-        pausing.retain(|shard, count| *count >= SHARD_BACKOFF_THRESHOLD && !progressing.contains(shard));
-        pausing.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
+        backoff_counts.retain(|shard, count| *count >= SHARD_BACKOFF_THRESHOLD && !progressing.contains(shard));
+        backoff_counts.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
     /// Sets a transaction's phase. If this ends a commit attempt, releases the attempt's memory, its session sequence

@@ -109,8 +109,8 @@ impl MapSync {
 
     /// Periodically publishes this node's description to the meta shard, and polls a peer for a newer shard map.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
-        let is_lacking = view.map.map().nodes.iter().any(|node| node.client_address.is_empty());
-        let interval = if is_lacking { INCOMPLETE_MAP_TICKS } else { MAP_TICKS };
+        let is_incomplete = view.map.map().nodes.iter().any(|node| node.client_address.is_empty());
+        let interval = if is_incomplete { INCOMPLETE_MAP_TICKS } else { MAP_TICKS };
         let is_due = self.ticks.is_multiple_of(interval) || std::mem::take(&mut self.is_outdated);
         self.ticks += 1;
         if !is_due {
@@ -252,7 +252,7 @@ impl MapSync {
     /// it.
     fn is_trusted(&mut self, from: NodeId, received: &ShardMap, map: &CheckedMap) -> bool {
         let has_meta = map.replicas_of(META_SHARD).any(|place| place.node == from);
-        let is_confirmed = self.unconfirmed.as_ref().is_some_and(|(other, heard)| *other != from && heard == received);
+        let is_confirmed = self.unconfirmed.as_ref().is_some_and(|(other, saved)| *other != from && saved == received);
         point!(MapConfirmedByTwo if !has_meta && is_confirmed);
         if !has_meta && !is_confirmed {
             self.unconfirmed = Some((from, received.clone()));
@@ -283,11 +283,11 @@ pub(crate) fn handle_description(
 ) {
     let texts = [&description.peer_address, &description.client_address, &description.zone];
     // A node may only describe itself, and its incarnation must match the one in the shard map.
-    let is_honest = description.node == from
+    let is_valid = description.node == from
         && description.weight > 0
         && texts.iter().all(|text| text.len() <= ADDRESS_BYTES_MAX)
         && map.node(from).is_some_and(|known| known.incarnation == description.incarnation);
-    if is_honest {
+    if is_valid {
         propose_description(description, replicas);
     } else {
         refuse(from, None, MessageRefusal::InvalidNodeDescription, outputs);

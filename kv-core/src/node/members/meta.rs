@@ -74,7 +74,7 @@ pub(crate) fn handle_report(
     outputs: &mut Vec<Output>,
 ) {
     let holds = |shard: &ShardId| view.map.replicas_of(*shard).any(|place| place.node == from);
-    let is_honest = match &fact {
+    let is_authorized = match &fact {
         ClusterCommand::ReportReplicas { shard, .. }
         | ClusterCommand::Divide { shard, .. }
         | ClusterCommand::Settle { shard, .. } => holds(shard),
@@ -82,7 +82,7 @@ pub(crate) fn handle_report(
         ClusterCommand::ReplicasDeleted { node, .. } => *node == from,
         _ => false,
     };
-    if !is_honest {
+    if !is_authorized {
         refuse(from, None, MessageRefusal::ReportAboutOthers, outputs);
     } else if is_led_here(replicas) && view.level() >= Level::MEMBERS {
         propose(fact, replicas);

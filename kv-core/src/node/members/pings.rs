@@ -101,10 +101,10 @@ impl Partner {
         self.median(|sample| Some(sample.sync_micros).filter(|micros| *micros > 0))
     }
 
-    /// Returns the median of the values that `figure` extracts from the samples. Returns `None` unless the sample
+    /// Returns the median of the values that `value_of` extracts from the samples. Returns `None` unless the sample
     /// window is full and more than half of the samples have a value.
-    fn median(&self, figure: impl Fn(&Sample) -> Option<u64>) -> Option<u64> {
-        let mut values: Vec<u64> = self.samples.iter().filter_map(figure).collect();
+    fn median(&self, value_of: impl Fn(&Sample) -> Option<u64>) -> Option<u64> {
+        let mut values: Vec<u64> = self.samples.iter().filter_map(value_of).collect();
         values.sort_unstable();
         (self.samples.len() == SAMPLES && 2 * values.len() > SAMPLES).then(|| values[values.len() / 2])
     }
@@ -224,7 +224,7 @@ impl Pings {
 
     /// Tallies the peers that currently report this node as slow, by reason.
     fn count_slow_votes(&self, settings: &SettingSync, view: NodeView<'_>) -> SlowVotes {
-        let told = self.partners.values().filter_map(|partner| partner.last_ping).map(|(ping, _)| ping);
+        let last_pings = self.partners.values().filter_map(|partner| partner.last_ping).map(|(ping, _)| ping);
         let near = self.partners.values().filter(|partner| !partner.is_distant);
         let delay = near.filter(|partner| partner.reports_slow(SlowReason::Delay)).count();
 
@@ -237,7 +237,7 @@ impl Pings {
             partners: self.partners.len(),
             disk: self.partners.values().filter(|partner| partner.reports_slow(SlowReason::Disk)).count(),
             delay: if is_in_leader_zone { 0 } else { delay },
-            has_ineligible_partner: told.clone().any(|ping| ping.is_ineligible),
+            has_ineligible_partner: last_pings.clone().any(|ping| ping.is_ineligible),
         }
     }
 

@@ -181,9 +181,10 @@ impl PlannerDriver {
         view: NodeView<'_>,
     ) -> PlannerInput {
         debug_assert!(self.oversized.values().all(|since| *since <= self.ticks), "sizes are forgotten with the ticks");
-        let has_lasted = |since: u64| self.ticks - since >= view.settings.silence_ticks;
-        let silences = meta::downtimes(replicas);
-        let dead = silences.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
+        let is_sustained = |since: u64| self.ticks - since >= view.settings.silence_ticks;
+        let downtimes = meta::downtimes(replicas);
+        let dead =
+            downtimes.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
         PlannerInput {
             // Treat a node that hasn't reported yet as full, so that no data is placed on it.
             free_space: view.nodes().map(|node| (node, self.free_space.get(&node).copied().unwrap_or(0))).collect(),
@@ -191,7 +192,7 @@ impl PlannerDriver {
             oversized: self
                 .oversized
                 .iter()
-                .filter(|(_, since)| has_lasted(**since))
+                .filter(|(_, since)| is_sustained(**since))
                 .map(|(shard, _)| *shard)
                 .collect(),
             long_unreachable: dead.map(|(node, _)| *node).collect(),
@@ -230,11 +231,11 @@ impl PlannerDriver {
         if !meta::is_led_here(replicas) || view.level() < Level::MEMBERS {
             return None;
         }
-        let silences = meta::downtimes(replicas);
+        let downtimes = meta::downtimes(replicas);
         let unreachable = view.nodes().filter(|node| !peers.is_connected(*node));
         Some(PlannerStatus {
             silent: unreachable
-                .map(|node| (node, silences.get(&node).map_or(0, |silence| silence.minutes())))
+                .map(|node| (node, downtimes.get(&node).map_or(0, |silence| silence.minutes())))
                 .collect(),
             hold,
             split_bytes: view.settings.split_bytes,
@@ -250,8 +251,8 @@ impl PlannerDriver {
 /// Checks whether the shard map reflects every requested cluster change: the meta shard has no pending client commands,
 /// and the map is up to date with the meta shard's state.
 fn map_shows_all_requests(replicas: &Replicas, view: NodeView<'_>) -> bool {
-    let has_followed = replicas.state(META_SHARD).is_some_and(|meta| meta.revision().0 <= view.map.map().version.0);
-    has_followed && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_pending_commands())
+    let is_map_current = replicas.state(META_SHARD).is_some_and(|meta| meta.revision().0 <= view.map.map().version.0);
+    is_map_current && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_pending_commands())
 }
 
 fn shards_max(view: NodeView<'_>) -> usize {

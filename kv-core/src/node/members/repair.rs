@@ -114,17 +114,17 @@ impl FailureDetector {
 
         // Count witnesses by host, because the members of a host share its network links. This node is itself a witness
         // for every node that it can't reach.
-        let mut witnesses =
+        let mut reporters =
             BTreeMap::from_iter(unreachable.iter().map(|node| (*node, BTreeSet::from([hosts.of(own)]))));
-        let answering =
+        let responsive =
             hosts.of_all(map.nodes.iter().map(|node| node.node).filter(|node| !unreachable.contains(node))).len();
         for (by, (_, nodes)) in self.reports.iter().filter(|(by, _)| !unreachable.contains(by)) {
             let host = hosts.of(*by);
             for node in nodes {
-                witnesses.entry(*node).and_modify(|hosts| _ = hosts.insert(host));
+                reporters.entry(*node).and_modify(|hosts| _ = hosts.insert(host));
             }
         }
-        witnesses.into_iter().filter(|(_, hosts)| 2 * hosts.len() > answering).map(|(node, _)| node).collect()
+        reporters.into_iter().filter(|(_, hosts)| 2 * hosts.len() > responsive).map(|(node, _)| node).collect()
     }
 
     /// Proposes that the meta shard record which nodes were unreachable for most of the last minute. Nothing is
@@ -149,15 +149,15 @@ impl FailureDetector {
         replicas: &mut Replicas,
         map: &ShardMap,
     ) {
-        let silences = meta::downtimes(replicas);
-        let silence = |node: NodeId| silences.get(&node).copied().unwrap_or_default();
+        let downtimes = meta::downtimes(replicas);
+        let downtime = |node: NodeId| downtimes.get(&node).copied().unwrap_or_default();
         let member_state = |node: NodeId| map.members.standing(node);
         let nodes = || map.nodes.iter().map(|node| node.node);
 
         let back = nodes().find(|node| {
-            member_state(*node) == Standing::Dead && peers.is_connected(*node) && silence(*node).has_recovered()
+            member_state(*node) == Standing::Dead && peers.is_connected(*node) && downtime(*node).has_recovered()
         });
-        let is_dead = |node: NodeId| dead_minutes.is_some_and(|minutes| silence(node).is_dead(minutes));
+        let is_dead = |node: NodeId| dead_minutes.is_some_and(|minutes| downtime(node).is_dead(minutes));
         let dead = nodes().find(|node| member_state(*node).takes_replicas() && silent.contains(node) && is_dead(*node));
 
         self.hold = match dead_minutes {
@@ -191,7 +191,7 @@ fn repair_hold_reason(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<No
     let holding: BTreeSet<_> = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.node).collect();
     let count = |nodes: &mut dyn Iterator<Item = &&NodeDescription>| hosts.of_all(nodes.map(|node| node.node)).len();
     let full: Vec<&NodeDescription> = map.nodes.iter().filter(|node| holding.contains(&node.node)).collect();
-    let is_silent = |node: &&&NodeDescription| silent.contains(&node.node);
+    let is_unreachable = |node: &&&NodeDescription| silent.contains(&node.node);
 
     // A shard without a quorum keeps its dead replicas until an operator recovers it.
     let answers = |row: &ShardRow| {
@@ -201,14 +201,14 @@ fn repair_hold_reason(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<No
     let dead = full.iter().filter(|node| map.members.standing(node.node) == Standing::Dead);
     let is_replacing = dead.map(|node| node.node).filter(|node| !hosts.shares(*node, next.as_slice())).any(is_replaced);
 
-    let is_zone_silent = full.iter().filter(is_silent).filter(|node| !node.zone.is_empty()).any(|node| {
+    let is_zone_unreachable = full.iter().filter(is_unreachable).filter(|node| !node.zone.is_empty()).any(|node| {
         let zone = full.iter().filter(|other| other.zone == node.zone);
         count(&mut zone.clone()) > 1 && zone.clone().all(|other| silent.contains(&other.node))
     });
 
-    if is_zone_silent {
+    if is_zone_unreachable {
         Some(RepairHold::ZoneSilent)
-    } else if count(&mut full.iter().filter(is_silent)) > (count(&mut full.iter()) / 5).max(1) {
+    } else if count(&mut full.iter().filter(is_unreachable)) > (count(&mut full.iter()) / 5).max(1) {
         Some(RepairHold::ManySilent)
     } else {
         is_replacing.then_some(RepairHold::Replacing)

@@ -72,7 +72,7 @@ impl AddressClaims {
             if claim.0 != by.incarnation {
                 *claim = (by.incarnation, 0);
             }
-            let has_lasted = claim.1 >= CLAIM_MICROS_MIN;
+            let is_old_enough = claim.1 >= CLAIM_MICROS_MIN;
 
             // Keep the member while one of its shards has no quorum, because its old disk may be the only way to
             // recover that shard.
@@ -84,7 +84,7 @@ impl AddressClaims {
             let is_held = |row: &&ShardRow| row.replicas.iter().any(|place| members.contains(&place.node));
             let can_be_rebuilt = map.shards.iter().filter(is_held).all(survives);
 
-            let is_lost = has_lasted && members.iter().all(|member| may_be_lost(*member, peers));
+            let is_lost = is_old_enough && members.iter().all(|member| may_be_lost(*member, peers));
             if is_lost && !is_paused && can_be_rebuilt {
                 let removal = ClusterCommand::SetMemberState { node, member_state: Standing::Leaving };
                 if view.level() >= Level::MEMBERS {

@@ -258,8 +258,8 @@ impl Recovery {
     /// durable on disk before any WAL record is written.
     #[must_use]
     pub fn first_states(&self, node: NodeId) -> Vec<(ReplicaId, StateHeader)> {
-        let anew = self.shards.iter().filter(|shard| shard.place.node == node && shard.left == Left::Nothing);
-        anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
+        let recreated = self.shards.iter().filter(|shard| shard.place.node == node && shard.left == Left::Nothing);
+        recreated.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
     /// Returns the initial state of a shard that the recovery recreates empty. The Raft term is higher than any that
@@ -324,11 +324,11 @@ impl Recovery {
         let is_kept =
             |shard: ShardId, replica: ReplicaId| kept(shard).is_some_and(|kept| kept.place.replica == replica);
 
-        let mut go_on = Vec::new();
+        let mut kept_records = Vec::new();
         let mut removed = Vec::new();
         for (shard, recovered) in &survivor.recovered.shards {
             if is_kept(*shard, recovered.replica) {
-                go_on.push(self.sole_voter_records(*shard, recovered, survivor));
+                kept_records.push(self.sole_voter_records(*shard, recovered, survivor));
             } else {
                 removed.push(vec![Record::Tombstone { shard: *shard, replica: recovered.replica }]);
             }
@@ -350,8 +350,9 @@ impl Recovery {
             ]);
         }
 
-        let anew = self.shards.iter().filter(|shard| shard.place.node == survivor.node && shard.left == Left::Nothing);
-        for shard in anew {
+        let recreated =
+            self.shards.iter().filter(|shard| shard.place.node == survivor.node && shard.left == Left::Nothing);
+        for shard in recreated {
             let replica = shard.place.replica;
             let boundary = first_boundary(shard.place, self.recoveries());
             let hard_state = first_hard_state(&boundary);
@@ -363,7 +364,7 @@ impl Recovery {
             // this shard that has no usable state.
             removed.push(records);
         }
-        [go_on, removed]
+        [kept_records, removed]
     }
 
     /// Returns the Raft entries that make a replica its shard's only voter, followed by the hard state that commits
@@ -470,8 +471,8 @@ fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Cand
         candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate))
     };
     // If the shard takes back part of the ring, the lost shard that owned that part may have accepted writes.
-    let takes_back = arc.map(|arc| arc.last) > best.extent.as_ref().map(|extent| extent.arc.last);
-    if best.configuration.is_majority(is_left) && !takes_back {
+    let reclaims_arc = arc.map(|arc| arc.last) > best.extent.as_ref().map(|extent| extent.arc.last);
+    if best.configuration.is_majority(is_left) && !reclaims_arc {
         return Left::Everything { undecided };
     }
     let voters = best.configuration.all_voters();

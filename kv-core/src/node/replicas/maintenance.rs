@@ -148,9 +148,9 @@ pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeVie
     let own = replicas.iter().map(memory).sum::<usize>();
     let count = replicas.shards().len();
     let map = view.map.map();
-    let is_pressed = |most: usize| own / count.max(1) * most > bound / 4 * 3;
+    let is_under_pressure = |most: usize| own / count.max(1) * most > bound / 4 * 3;
     // No node has more replicas than the map has shards, so this check usually avoids counting replicas per node.
-    if !is_pressed(map.shards.len()) {
+    if !is_under_pressure(map.shards.len()) {
         return;
     }
 
@@ -159,7 +159,7 @@ pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeVie
         *counts.entry(place.node).or_insert(0) += 1;
     }
     let most = counts.into_values().fold(count, usize::max);
-    if !is_pressed(most) {
+    if !is_under_pressure(most) {
         return;
     }
 

@@ -222,11 +222,11 @@ impl Replicas {
     pub(super) fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
         let bytes_before = replica.table_bytes();
-        let is_damaged = replica.corrupt_state(random);
+        let is_corrupted = replica.corrupt_state(random);
         let bytes_after = replica.table_bytes();
 
         self.memtable_bytes = self.memtable_bytes + bytes_after - bytes_before;
-        is_damaged
+        is_corrupted
     }
 
     pub(super) fn end_turn(&mut self) {

@@ -30,20 +30,20 @@ pub(crate) fn handle_request(
         return refuse(from, None, MessageRefusal::LeadershipCheckSize, cx.outputs);
     }
 
-    let mut lie = None;
+    let mut rejection = None;
     let mut shards = Vec::with_capacity(leaderships.len());
     for leadership in leaderships {
         let shard = leadership.shard;
         match replicas.get(shard).map(|replica| replica.accepts_leader(from, *leadership, cx.map)) {
             Some(Ok(true)) => shards.push(shard),
             Some(Ok(false)) => {}
-            Some(Err(reason)) => lie = lie.or(Some((shard, reason))),
-            None => lie = lie.or(Some((shard, MessageRefusal::ShardNotHere))),
+            Some(Err(reason)) => rejection = rejection.or(Some((shard, reason))),
+            None => rejection = rejection.or(Some((shard, MessageRefusal::ShardNotHere))),
         }
     }
 
     // Only report the first error, so that a message is rejected once regardless of how many shards it lists.
-    if let Some((shard, reason)) = lie {
+    if let Some((shard, reason)) = rejection {
         refuse(from, Some(shard), reason, cx.outputs);
     }
 
@@ -96,19 +96,19 @@ pub(crate) fn handle_response(
     }
 
     let lease_micros = cx.settings.lease_micros_for(promise_micros);
-    let mut lie = None;
+    let mut rejection = None;
     for shard in shards {
         match replicas.get_mut(*shard).map(|replica| replica.record_round_ack(from, round.number, lease_micros)) {
             // Only schedule the replica if this response completed a round, which allows its pending reads to be
             // served.
             Some(Ok(true)) => replicas.touch(*shard),
             Some(Ok(false)) => {}
-            Some(Err(reason)) => lie = lie.or(Some((*shard, reason))),
-            None => lie = lie.or(Some((*shard, MessageRefusal::ShardNotHere))),
+            Some(Err(reason)) => rejection = rejection.or(Some((*shard, reason))),
+            None => rejection = rejection.or(Some((*shard, MessageRefusal::ShardNotHere))),
         }
     }
 
-    if let Some((shard, reason)) = lie {
+    if let Some((shard, reason)) = rejection {
         refuse(from, Some(shard), reason, cx.outputs);
     }
 }

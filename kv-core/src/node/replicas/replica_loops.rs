@@ -18,11 +18,11 @@ use crate::{
 impl Replicas {
     /// Ticks every replica. Returns the total size in bytes of the client sessions of all replicas.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) -> usize {
-        let may_rest = cx.pressure.allows_quiescence();
+        let may_quiesce = cx.pressure.allows_quiescence();
         let mut sessions_bytes = 0;
         for slot in self.slots.all() {
             let shard = slot.shard;
-            if may_rest && let Some(quiescence) = slot.quiescence {
+            if may_quiesce && let Some(quiescence) = slot.quiescence {
                 sessions_bytes += quiescence.sessions_bytes;
                 match quiescence.heartbeats.tick() {
                     TickWork::None => continue,
@@ -168,12 +168,12 @@ impl Replicas {
     /// Starts any checkpoints that are due on all replicas, and lets idle replicas become quiescent. Called in event
     /// loop turns with a tick. Returns the total size in bytes of the Raft log entries that the replicas retain.
     pub(crate) fn checkpoint_all(&mut self, cx: &mut Context<'_>) -> usize {
-        let may_rest = cx.pressure.allows_quiescence();
+        let may_quiesce = cx.pressure.allows_quiescence();
         let mut log_bytes = 0;
         for Slot { shard, quiescence, replica } in self.slots.all() {
             // A replica stays quiescent until a time-based checkpoint may be due, unless write pressure on the node
             // wakes all replicas.
-            if let Some(quiescence) = quiescence.as_mut().filter(|_| may_rest)
+            if let Some(quiescence) = quiescence.as_mut().filter(|_| may_quiesce)
                 && quiescence.skip_checkpoint_check()
             {
                 log_bytes += quiescence.log_bytes;

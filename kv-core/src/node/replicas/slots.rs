@@ -40,25 +40,25 @@ impl Slots {
     pub(super) fn insert(&mut self, replica: Replica) {
         let shard = replica.shard();
         assert!(self.index_of(shard).is_none(), "a node has at most one replica of a shard");
-        let place = self.shards.partition_point(|known| *known < shard);
-        self.shards.insert(place, shard);
-        self.quiescences.insert(place, None);
-        self.replicas.insert(place, replica);
+        let index = self.shards.partition_point(|known| *known < shard);
+        self.shards.insert(index, shard);
+        self.quiescences.insert(index, None);
+        self.replicas.insert(index, replica);
     }
 
     /// Removes and returns the replica of `shard`, if this node has one.
     pub(super) fn remove(&mut self, shard: ShardId) -> Option<Replica> {
-        let place = self.index_of(shard)?;
-        self.shards.remove(place);
-        self.quiescences.remove(place);
-        let removed = self.replicas.remove(place);
+        let index = self.index_of(shard)?;
+        self.shards.remove(index);
+        self.quiescences.remove(index);
+        let removed = self.replicas.remove(index);
         assert_eq!(removed.shard(), shard, "the three arrays are in one order");
         Some(removed)
     }
 
     fn index_of(&self, shard: ShardId) -> Option<usize> {
         // Fast path: if this node has a replica of every shard, the shard id is the array index.
-        let likely = usize::try_from(shard.0).ok().filter(|place| self.shards.get(*place) == Some(&shard));
+        let likely = usize::try_from(shard.0).ok().filter(|index| self.shards.get(*index) == Some(&shard));
         likely.or_else(|| self.shards.binary_search(&shard).ok())
     }
 
@@ -76,15 +76,15 @@ impl Slots {
     }
 
     pub(super) fn slot(&mut self, shard: ShardId) -> Option<Slot<'_>> {
-        let place = self.index_of(shard)?;
-        Some(Slot { shard, quiescence: &mut self.quiescences[place], replica: &mut self.replicas[place] })
+        let index = self.index_of(shard)?;
+        Some(Slot { shard, quiescence: &mut self.quiescences[index], replica: &mut self.replicas[index] })
     }
 
     /// Returns the state that stands in for the replica of `shard` while it is quiescent, or `None` if the replica is
     /// awake or doesn't exist.
     pub(super) fn quiescence(&mut self, shard: ShardId) -> Option<&mut Quiescence> {
-        let place = self.index_of(shard)?;
-        self.quiescences[place].as_mut()
+        let index = self.index_of(shard)?;
+        self.quiescences[index].as_mut()
     }
 
     pub(super) fn all(&mut self) -> impl Iterator<Item = Slot<'_>> {
@@ -138,9 +138,10 @@ impl<'a> Slot<'a> {
         let result = match worked {
             Ok(result) => Some(result),
             Err(panic) => {
-                let said = panic.downcast_ref::<String>().map(String::as_str);
-                let said = said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-                let reason = format!("its group reached a state that must be impossible: {said}");
+                let panic_message = panic.downcast_ref::<String>().map(String::as_str);
+                let panic_message =
+                    panic_message.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+                let reason = format!("its group reached a state that must be impossible: {panic_message}");
                 replica.quarantine(&reason, cx);
                 None
             }

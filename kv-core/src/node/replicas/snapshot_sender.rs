@@ -168,10 +168,10 @@ impl SnapshotSender {
         // quorum. A shard that takes more than a second at the move rate limit must also wait for other large moves.
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
         let is_full = self.streams.values().filter(|other| other.is_new == is_new).count() >= STREAMS_MAX;
-        let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
+        let conflicts = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
         let bytes = replicas.get(shard).map_or(0, |replica| replica.size().bytes);
-        let is_long = is_new && (1..bytes).contains(&cx.settings.move_bytes_per_second);
-        if is_full || self.streams.values().any(is_in_the_way) || (is_long && !self.large_move.admits(shard, to)) {
+        let is_large = is_new && (1..bytes).contains(&cx.settings.move_bytes_per_second);
+        if is_full || self.streams.values().any(conflicts) || (is_large && !self.large_move.admits(shard, to)) {
             point!(StreamRefused);
             return false;
         }

@@ -166,8 +166,8 @@ impl Attempt {
         // Summing the arc lengths is much cheaper than `cover_the_ring`, which sorts.
         let arcs = self.leaders.values().filter_map(|(_, leader)| leader.arc);
         let positions: u128 = arcs.clone().map(|arc| u128::from(arc.last.0 - arc.first.0) + 1).sum();
-        let lacks_meta = self.purpose.backup().is_some() && !self.leaders.contains_key(&META_SHARD);
-        let is_complete = positions == 1 << 64 && !lacks_meta && cover_the_ring(arcs);
+        let is_meta_missing = self.purpose.backup().is_some() && !self.leaders.contains_key(&META_SHARD);
+        let is_complete = positions == 1 << 64 && !is_meta_missing && cover_the_ring(arcs);
         if is_complete || !self.awaited.is_empty() { Ok(is_complete) } else { Err(CutRefusal::NoLeader) }
     }
 

@@ -195,12 +195,13 @@ impl CutScheduler {
         let named_at = self.sharing.iter().map(|caller| caller.since).max().unwrap_or(attempt.began);
         self.waiting.append(&mut self.sharing);
         let only = self.exclusive_range.take();
-        let is_judged = |caller: &Caller| caller.since <= named_at && is_served(caller, only.as_ref());
-        let judged: Vec<_> = self.waiting.iter().filter(|caller| is_judged(caller)).collect();
-        let is_one_range = judged.windows(2).all(|pair| pair[0].range == pair[1].range);
+        let is_affected = |caller: &Caller| caller.since <= named_at && is_served(caller, only.as_ref());
+        let affected: Vec<_> = self.waiting.iter().filter(|caller| is_affected(caller)).collect();
+        let is_one_range = affected.windows(2).all(|pair| pair[0].range == pair[1].range);
 
-        let lacks_capacity = |caller: &Caller| refusal == CutRefusal::NoCapacity && is_one_range && is_judged(caller);
-        for caller in self.waiting.extract_if(.., |caller| has_waited(caller.since) || lacks_capacity(caller)) {
+        let is_over_capacity =
+            |caller: &Caller| refusal == CutRefusal::NoCapacity && is_one_range && is_affected(caller);
+        for caller in self.waiting.extract_if(.., |caller| has_waited(caller.since) || is_over_capacity(caller)) {
             scope.refuse(caller.request, refusal);
         }
         if refusal == CutRefusal::NoCapacity {

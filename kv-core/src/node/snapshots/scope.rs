@@ -94,8 +94,8 @@ impl SnapshotScope<'_> {
         let map = self.cx.map.map();
         let ends = [to, self.cx.node];
         let others = map.nodes.iter().map(|node| node.node).filter(|node| !map.members.hosts.shares(*node, &ends));
-        let heard: Vec<_> = others.filter(|node| self.peers.is_connected(*node)).collect();
-        Some(heard[(self.random() as usize).checked_rem(heard.len())?])
+        let connected: Vec<_> = others.filter(|node| self.peers.is_connected(*node)).collect();
+        Some(connected[(self.random() as usize).checked_rem(connected.len())?])
     }
 
     /// Sends a protocol step to the coordinator of `cut`.

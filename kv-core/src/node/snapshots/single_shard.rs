@@ -71,8 +71,8 @@ impl SingleShardOpener {
 
         let mut ready: Vec<(ShardId, Vec<PendingOpen>)> = Vec::new();
         for mut waiting in std::mem::take(&mut self.waiting) {
-            let is_resting = self.next_at.contains_key(&waiting.shard);
-            match if is_resting { Progress::Waits } else { waiting.check(scope) } {
+            let is_in_cooldown = self.next_at.contains_key(&waiting.shard);
+            match if is_in_cooldown { Progress::Waits } else { waiting.check(scope) } {
                 Progress::Answered => {}
                 Progress::Waits => self.waiting.push(waiting),
                 Progress::Ready => match ready.iter_mut().find(|(shard, _)| *shard == waiting.shard) {

@@ -58,9 +58,9 @@ impl OpenSnapshot {
     /// Returns the snapshot's eviction priority if it is abandoned: whether its reader ever renewed it after making it
     /// evictable, and when it was last renewed. The smallest value is evicted first.
     fn abandoned(&self, now: Time) -> Option<(bool, Time)> {
-        let has_come_back = self.renewed > self.evictable_since?;
-        let micros_min = if has_come_back { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
-        (now.micros_since(self.renewed) >= micros_min).then_some((has_come_back, self.renewed))
+        let was_renewed = self.renewed > self.evictable_since?;
+        let micros_min = if was_renewed { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
+        (now.micros_since(self.renewed) >= micros_min).then_some((was_renewed, self.renewed))
     }
 }
 

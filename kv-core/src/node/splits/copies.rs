@@ -117,13 +117,13 @@ impl SplitCopies {
     /// deleted.
     pub(super) fn remove_ended(&mut self, scope: &mut SplitScope<'_>) {
         self.ahead.retain(|replica, child| {
-            let goes_on = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
+            let is_in_progress = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
             // If the child isn't in the shard map when its split ends, the split was aborted. Otherwise the child
             // replica owns these files by now.
-            if !goes_on && scope.view.map.row(*child).is_none() {
+            if !is_in_progress && scope.view.map.row(*child).is_none() {
                 scope.lifecycle.delete_files(*replica, scope.outputs);
             }
-            goes_on
+            is_in_progress
         });
     }
 

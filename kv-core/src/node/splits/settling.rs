@@ -34,11 +34,11 @@ impl ChildSettler {
         let Some(state) = leader.state() else { return };
         // A child that is in the shard map and has no pending split is past step 5. If the child isn't in the map, the
         // map may predate step 1.
-        let goes_on = |child: &&SplitChild| {
+        let is_independent = |child: &&SplitChild| {
             scope.view.map.row(child.shard()).is_some()
                 && !scope.view.members().splits.values().any(|split| split.child == child.shard())
         };
-        let Some(child) = state.header().offshoots.iter().find(goes_on) else { return };
+        let Some(child) = state.header().offshoots.iter().find(is_independent) else { return };
 
         // Below the cluster level that supports `Drop`, no sum is needed. Otherwise, wait for a confirmed checkpoint
         // that includes the cut, request the sum from it, and propose `Drop` in a later call.

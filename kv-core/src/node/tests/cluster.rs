@@ -192,8 +192,8 @@ impl Cluster {
     }
 
     /// Starts a cluster in which the node `isolated`, if given, is isolated from the start.
-    pub(super) fn start_without(silent: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
-        Self::bootstrap(silent, count, shards, 3, settings)
+    pub(super) fn start_without(isolated: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
+        Self::bootstrap(isolated, count, shards, 3, settings)
     }
 
     /// Bootstraps a cluster with `count` nodes, `shards` shards and `replication` replicas per shard.

@@ -172,8 +172,11 @@ fn however_often_marks_are_asked_for_they_come_no_more_often() {
         deliver_report(&mut cluster, leader, one, shard, MarkReport { wants_mark: true, ..MarkReport::default() });
         cluster.run_ticks(1);
     }
-    let made = cluster.hooks.checkpoints - before;
-    assert!((3..=3 * 11).contains(&made), "{made} checkpoints of three replicas in 100 ticks");
+    let checkpoints_taken = cluster.hooks.checkpoints - before;
+    assert!(
+        (3..=3 * 11).contains(&checkpoints_taken),
+        "{checkpoints_taken} checkpoints of three replicas in 100 ticks"
+    );
 }
 
 #[test]

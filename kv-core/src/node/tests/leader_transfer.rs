@@ -18,12 +18,12 @@ fn a_preferred_leader_that_does_not_take_the_leadership_is_left_alone_for_a_whil
     let begun = cluster.now;
     cluster.run_ticks(250);
     let ticks = |time: &Time| time.micros_since(begun) / 50_000;
-    let told: Vec<u64> = cluster.hooks.dropped_timeout_nows.iter().map(ticks).collect();
+    let attempts: Vec<u64> = cluster.hooks.dropped_timeout_nows.iter().map(ticks).collect();
     let first = settings.hand_over_ticks;
     let pause = settings.hand_over_pause_ticks;
-    assert_eq!(told.len(), 3, "{told:?}");
-    assert!((first..first + 5).contains(&told[0]), "{told:?}");
-    assert!(told.windows(2).all(|pair| (pause..pause + 5).contains(&(pair[1] - pair[0]))), "{told:?}");
+    assert_eq!(attempts.len(), 3, "{attempts:?}");
+    assert!((first..first + 5).contains(&attempts[0]), "{attempts:?}");
+    assert!(attempts.windows(2).all(|pair| (pause..pause + 5).contains(&(pair[1] - pair[0]))), "{attempts:?}");
 
     // The transfers had no effect, and the same leader still accepts writes.
     assert_eq!(cluster.leader(shard), other);

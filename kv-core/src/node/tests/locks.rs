@@ -157,12 +157,12 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
     fixture.cluster.settle();
 
     // Replay has reached the leader's term, but neither the state nor the leader's bookkeeping shows the lock yet.
-    let is_amid = |status: ShardStatus| {
+    let is_mid_replay = |status: ShardStatus| {
         status.live && status.term == before.term && (before.applied..before_lock).contains(&status.applied)
     };
-    assert!(is_amid(fixture.status()), "{:?}", fixture.status());
+    assert!(is_mid_replay(fixture.status()), "{:?}", fixture.status());
     let asked = fixture.ask(fixture.leader, put(write(&fixture.locked, "async"), Durability::Async));
-    assert!(is_amid(fixture.status()), "{:?}", fixture.status());
+    assert!(is_mid_replay(fixture.status()), "{:?}", fixture.status());
     fixture.assert_waits(asked);
     fixture.cluster.run_ticks(60);
     assert_eq!(fixture.status().applied, fixture.status().last_index);

@@ -77,12 +77,12 @@ fn stages(outputs: &[Output]) -> bool {
         .any(|output| matches!(output, Output::Checkpoint(job) if matches!(**job, CheckpointJob::Stage { .. })))
 }
 
-/// Returns whether `outputs` notify the sender that its snapshot stream ended, successfully if `well` is set and
+/// Returns whether `outputs` notify the sender that its snapshot stream ended, successfully if `is_complete` is set and
 /// unsuccessfully otherwise.
-fn ends_stream(outputs: &[Output], well: bool) -> bool {
+fn ends_stream(outputs: &[Output], is_complete: bool) -> bool {
     outputs.iter().any(|output| {
         let Output::Send { message: PeerMessage::SnapshotEnd { complete, .. }, .. } = output else { return false };
-        *complete == well
+        *complete == is_complete
     })
 }
 

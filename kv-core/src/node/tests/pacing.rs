@@ -83,13 +83,13 @@ fn the_oldest_writes_stop_waiting_when_too_many_bytes_wait() {
 
 #[test]
 fn no_write_waits_on_a_full_disk_or_before_a_stop() {
-    for trouble in [Input::DiskFree { bytes: 0 }, Input::PrepareToStop] {
+    for condition in [Input::DiskFree { bytes: 0 }, Input::PrepareToStop] {
         let mut cluster = full_node();
         let write = put_a_new_key(&mut cluster);
         cluster.settle();
         assert!(cluster.hooks.replies.is_empty());
 
-        cluster.push_input(NODE, trouble);
+        cluster.push_input(NODE, condition);
         cluster.settle();
         assert!(cluster.hooks.replies[&write].is_err());
     }

@@ -204,16 +204,16 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
     assert!(refusal.is_none(), "{refusal:?}");
     place.cluster.perform(leader, outputs);
     place.cluster.hooks.isolated = Some(from);
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     while let Some(node) = place.cluster.inputs.iter().find(|(_, inputs)| !inputs.is_empty()).map(|(node, _)| *node) {
         let outputs = place.turn(node);
-        said.extend(outputs.iter().filter_map(|output| match output {
+        responses.extend(outputs.iter().filter_map(|output| match output {
             Output::Send { to, message: PeerMessage::ReadProbeAnswer { probe, .. } } => Some((*to, *probe)),
             _ => None,
         }));
         place.cluster.perform(node, outputs);
     }
-    assert_eq!(said, [(from, 20)]);
+    assert_eq!(responses, [(from, 20)]);
     assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
 }
 
@@ -238,8 +238,8 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
     let row = map.shards.iter_mut().find(|row| row.shard == shard).unwrap();
     let own = row.replica_on(follower).unwrap();
     row.replicas.iter_mut().filter(|old| old.node == leader).for_each(|old| *old = new);
-    let teller = map.shards[0].replicas.iter().map(|place| place.node).find(|node| *node != follower).unwrap();
-    place.deliver(follower, teller, PeerMessage::MapTell(map));
+    let map_sender = map.shards[0].replicas.iter().map(|place| place.node).find(|node| *node != follower).unwrap();
+    place.deliver(follower, map_sender, PeerMessage::MapTell(map));
 
     let term = Term(place.cluster.nodes[&follower].shard_status(shard).unwrap().term.0 + 1);
     let mut answered = Vec::new();

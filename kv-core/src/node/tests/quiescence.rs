@@ -99,23 +99,23 @@ impl Run {
 #[test]
 #[ignore = "slow"]
 fn no_output_differs_for_quiescent_replicas() {
-    let mut rested = 0;
+    let mut quiescent_count = 0;
     let mut woken = 0;
     let mut roles = 0;
     let mut unsent = 0;
 
     for seed in 0..12 {
-        let mut resting = Run::begin(seed, false);
+        let mut quiescing = Run::begin(seed, false);
         let mut awake = Run::begin(seed, true);
         for step in 0..6_000 {
-            resting.step();
+            quiescing.step();
             unsent += crate::points::take().of(crate::points::Point::WokenUnsent);
             awake.step();
             let _of_the_other = crate::points::take();
-            assert_eq!(resting.output_log.pop(), awake.output_log.pop(), "seed {seed}, step {step}");
+            assert_eq!(quiescing.output_log.pop(), awake.output_log.pop(), "seed {seed}, step {step}");
         }
 
-        for (id, node) in &resting.cluster.nodes {
+        for (id, node) in &quiescing.cluster.nodes {
             let (mut one, mut other) = (node.status(), awake.cluster.nodes[id].status());
             for shard in one.shards.iter_mut().chain(&mut other.shards) {
                 // A quiescent leader may report follower activity as of the last time that it was awake.
@@ -124,13 +124,13 @@ fn no_output_differs_for_quiescent_replicas() {
             assert_eq!(one, other, "seed {seed}");
         }
 
-        rested += resting.quiescent_count;
+        quiescent_count += quiescing.quiescent_count;
         woken += awake.quiescent_count;
-        roles += resting.roles;
+        roles += quiescing.roles;
     }
 
-    assert!(rested > 100_000, "{rested} rested, {woken} of those that are woken before each turn");
-    assert!(rested > woken, "{rested} rested, {woken} of those that are woken before each turn");
+    assert!(quiescent_count > 100_000, "{quiescent_count} rested, {woken} of those that are woken before each turn");
+    assert!(quiescent_count > woken, "{quiescent_count} rested, {woken} of those that are woken before each turn");
     assert!(unsent > 10, "{unsent} were woken with something to send");
     assert!(roles > 300, "{roles} changes of leaders were told");
 }
@@ -141,7 +141,7 @@ fn a_quiescent_leader_that_is_asked_for_a_newer_state_proposes_a_mark_at_its_nex
     let shard = ShardId(1);
     let leader = cluster.leader(shard);
     cluster.run_ticks(40);
-    let asker = NodeId(leader.0 % 3 + 1);
+    let requester = NodeId(leader.0 % 3 + 1);
     let node = cluster.nodes.get_mut(&leader).unwrap();
     assert!(node.replicas.quiescent().contains(&shard), "it is quiescent");
     let last = node.shard_status(shard).unwrap().last_index;
@@ -153,6 +153,6 @@ fn a_quiescent_leader_that_is_asked_for_a_newer_state_proposes_a_mark_at_its_nex
         outputs.iter().any(|output| matches!(output, Output::LogBatch(_)))
     };
     let message = PeerMessage::StateAsk { shard, at_least: last.next(), at_most: LogIndex(u64::MAX) };
-    assert!(!turn(Input::Peer { from: asker, message }));
+    assert!(!turn(Input::Peer { from: requester, message }));
     assert!(turn(Input::Tick), "the mark is on its way");
 }

@@ -67,9 +67,9 @@ fn a_follower_that_stops_does_not_campaign_when_its_leader_is_gone() {
     assert_eq!(status.role, Role::Leader, "the one that stays is elected, with the vote of the one that stops");
 }
 
-fn decline_leadership(cluster: &mut Cluster, nodes: &[NodeId], stands_aside: bool) {
+fn decline_leadership(cluster: &mut Cluster, nodes: &[NodeId], declines: bool) {
     for node in nodes {
-        cluster.inputs.get_mut(node).unwrap().push(Input::DeclineLeadership(stands_aside));
+        cluster.inputs.get_mut(node).unwrap().push(Input::DeclineLeadership(declines));
     }
     cluster.settle();
 }
@@ -121,13 +121,13 @@ fn an_only_voter_notes_the_shards_time_before_it_stops() {
     let (shard, node) = cluster.shard_and_leader(&key("a"));
     let action = Action::PutWithTtl(Value::default(), crate::model::types::Ttl::from_millis(3_600_000).unwrap());
     cluster.answer(node, shard, put(Write { action, ..write("a", "") }, Durability::Sync)).unwrap();
-    let noted = |cluster: &Cluster| cluster.nodes[&node].replicas.get(shard).unwrap().state().unwrap().time().0;
-    let before = noted(&cluster);
+    let recorded_time = |cluster: &Cluster| cluster.nodes[&node].replicas.get(shard).unwrap().state().unwrap().time().0;
+    let before = recorded_time(&cluster);
     cluster.run_ticks(400);
-    assert_eq!(noted(&cluster), before, "a key with an hour left needs a note only once a minute");
+    assert_eq!(recorded_time(&cluster), before, "a key with an hour left needs a note only once a minute");
     stop(&mut cluster, &[node]);
     while !cluster.nodes[&node].is_idle() {
         cluster.run_ticks(1);
     }
-    assert!(noted(&cluster) >= before + 20_000_000);
+    assert!(recorded_time(&cluster) >= before + 20_000_000);
 }

@@ -231,8 +231,8 @@ fn a_wait_brings_no_messages_across_a_gap_or_of_another_topic() {
     fixture.run(append(2));
     fixture.run(append(1));
 
-    let brought = [0, 1, 2, 4, u64::MAX].map(|offset| fixture.inline_message_count(0, offset));
-    assert_eq!(brought, [None, Some(2), Some(1), None, None]);
+    let counts = [0, 1, 2, 4, u64::MAX].map(|offset| fixture.inline_message_count(0, offset));
+    assert_eq!(counts, [None, Some(2), Some(1), None, None]);
     assert_eq!(fixture.inline_message_count(7, 1), None);
 }
 

@@ -106,8 +106,8 @@ impl Consensus {
         // Stop retrying once there is a leader, or if this node would immediately have to transfer leadership away. An
         // unverified state is no reason to stop, because the replica of a new shard may lead before its state is
         // verified.
-        let goes_on = self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead();
-        let ticks = if goes_on { self.campaigns.eager_ticks - 1 } else { 0 };
+        let should_continue = self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead();
+        let ticks = if should_continue { self.campaigns.eager_ticks - 1 } else { 0 };
         self.campaigns.eager_ticks = ticks;
         if ticks % 2 == 1 && self.may_campaign_early(cx.steady) {
             point!(FirstCampaignRepeated);

@@ -58,7 +58,7 @@ impl Followers {
 
     /// Returns whether `replica` was in contact within the last `ticks` ticks of the current leadership.
     pub(super) fn has_recent_contact(&self, replica: ReplicaId, ticks: u64) -> bool {
-        self.last_contact.get(&replica).is_some_and(|heard| self.ticks - heard <= ticks)
+        self.last_contact.get(&replica).is_some_and(|contact_tick| self.ticks - contact_tick <= ticks)
     }
 
     /// Removes the replicas for which `is_gone` returns `true`, after they left the group.

@@ -274,9 +274,9 @@ impl Consensus {
         let own = self.suitability(self.id, cx);
         let voters = self.configuration.voters.iter().copied();
         let better = voters.filter(|replica| self.suitability(*replica, cx) > own);
-        let fit =
+        let eligible =
             better.filter(|replica| self.has_log_up_to(*replica, index) && !self.is_on_ineligible_node(*replica, cx));
-        let substitute = fit.max_by_key(|replica| self.suitability(*replica, cx));
+        let substitute = eligible.max_by_key(|replica| self.suitability(*replica, cx));
 
         self.transfers.substitute.tick(substitute.is_some(), cx.settings.heartbeat_ticks);
         let Some(substitute) = substitute else { return };
@@ -364,8 +364,8 @@ impl Consensus {
     fn is_offer_backing_off(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
         let transfers = &self.transfers;
-        let has_asked_all = transfers.offers > 0 && transfers.offers.is_multiple_of(others);
-        has_asked_all && transfers.since_transfer_ticks < DECLINE_BACKOFF_TIMEOUTS * election_ticks
+        let has_tried_all = transfers.offers > 0 && transfers.offers.is_multiple_of(others);
+        has_tried_all && transfers.since_transfer_ticks < DECLINE_BACKOFF_TIMEOUTS * election_ticks
     }
 
     pub(super) fn other_voters(&self) -> u64 {
@@ -383,8 +383,9 @@ impl Consensus {
     pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
         debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
         // Propose the time before setting the successor, because the leader can't propose anything after that.
-        let parting = self.transfers.time_at_transfer.take().filter(|(term, _)| *term == self.term());
-        if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_transferring_leadership() && to != self.id)
+        let transfer_time = self.transfers.time_at_transfer.take().filter(|(term, _)| *term == self.term());
+        if let Some((_, time)) =
+            transfer_time.filter(|_| self.leads() && !self.is_transferring_leadership() && to != self.id)
         {
             point!(TimeRecorded);
             // If the proposal fails, keys expire later than they should, but never earlier.
@@ -453,12 +454,12 @@ impl Consensus {
     fn pick_successor(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
-        let (ineligible, fit): (Vec<_>, Vec<_>) =
+        let (ineligible, eligible): (Vec<_>, Vec<_>) =
             caught_up.partition(|replica| self.is_on_ineligible_node(*replica, cx));
 
         // A slow leader can still serve requests, whereas a successor with a full disk couldn't.
         let accepts_ineligible = !has_state || cx.pressure.is_degraded();
-        let mut choice = if fit.is_empty() && accepts_ineligible { ineligible } else { fit };
+        let mut choice = if eligible.is_empty() && accepts_ineligible { ineligible } else { eligible };
         let count = choice.len().max(1) as u64;
         choice.rotate_left((self.term().0 % count) as usize);
 

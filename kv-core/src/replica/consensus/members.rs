@@ -127,8 +127,8 @@ pub(crate) fn next_step(
     // current voters have.
     let keeps_quorum = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
     if !are_caught_up || !keeps_quorum {
-        let silent = planned.iter().copied().filter(|replica| !is_ready(*replica));
-        return NextStep::Wait(silent.collect());
+        let unresponsive = planned.iter().copied().filter(|replica| !is_ready(*replica));
+        return NextStep::Wait(unresponsive.collect());
     }
     NextStep::Propose(ConfigurationStep::Vote { promote, demote })
 }
@@ -163,13 +163,13 @@ impl Consensus {
         if !self.leads() || configuration.is_joint() || plan.number < configuration.plan {
             return false;
         }
-        let is_of = |places: &[ReplicaPlace]| {
+        let has_voters = |places: &[ReplicaPlace]| {
             let voters: BTreeSet<_> = configuration.voter_places().collect();
             voters == places.iter().copied().collect()
         };
         let is_last = plan.number == configuration.plan;
-        let is_done = is_last && configuration.learners.is_empty() && is_of(&plan.replicas);
-        is_done || !map.row(self.shard).is_some_and(|row| is_of(&row.replicas))
+        let is_done = is_last && configuration.learners.is_empty() && has_voters(&plan.replicas);
+        is_done || !map.row(self.shard).is_some_and(|row| has_voters(&row.replicas))
     }
 
     /// Applies to Raft any configuration changes among the committed entries that it returned.
@@ -182,11 +182,11 @@ impl Consensus {
 
             // Raft's configuration has no node ids or plan number, so the replica keeps its own copy. If the two
             // differed, Raft and the ReadIndex rounds would use different quorums.
-            let told = self.raft.apply_conf_change(&change_to_raft(&change.step, &self.configuration));
-            let told = told.map_err(|error| error.to_string());
+            let raft_state = self.raft.apply_conf_change(&change_to_raft(&change.step, &self.configuration));
+            let raft_state = raft_state.map_err(|error| error.to_string());
             assert!(
-                told.as_ref().is_ok_and(|state| is_same(state, &next)),
-                "raft comes to {told:?} and not to {next:?} by {change:?}"
+                raft_state.as_ref().is_ok_and(|state| is_same(state, &next)),
+                "raft comes to {raft_state:?} and not to {next:?} by {change:?}"
             );
             self.configuration = next;
             let configuration = &self.configuration;
@@ -195,12 +195,12 @@ impl Consensus {
     }
 
     /// Takes the next step of the shard's membership change plan, and requests that nodes create missing replicas.
-    /// Called on every tick, but only acts on the leader. `doubts` returns whether a voter's state may be wrong.
+    /// Called on every tick, but only acts on the leader. `is_suspect` returns whether a voter's state may be wrong.
     /// Returns whether the step is blocked until that doubt is resolved.
     pub(crate) fn advance_plan(
         &mut self,
         has_state: bool,
-        doubts: impl Fn(ReplicaId) -> bool,
+        is_suspect: impl Fn(ReplicaId) -> bool,
         cx: &mut Context<'_>,
     ) -> bool {
         self.plan_progress.ticks += 1;
@@ -246,7 +246,7 @@ impl Consensus {
             NextStep::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
                     && voters.len() + promote.len() - demote.len() <= 2
-                    && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter)) =>
+                    && voters.iter().any(|voter| !demote.contains(voter) && is_suspect(*voter)) =>
             {
                 return true;
             }
@@ -379,8 +379,8 @@ pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) 
 
 /// Returns whether the raft-rs `state` has the same voters and learners as `configuration`.
 fn is_same(state: &eraftpb::ConfState, configuration: &Configuration) -> bool {
-    let same = |told: &[u64], own: &[ReplicaId]| {
-        told.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>() == own.iter().copied().collect()
+    let same = |raft_state: &[u64], own: &[ReplicaId]| {
+        raft_state.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>() == own.iter().copied().collect()
     };
     same(state.get_voters(), &configuration.voters)
         && same(state.get_learners(), &configuration.learners)
@@ -414,19 +414,20 @@ mod tests {
     }
 
     /// Runs a membership change plan until it completes or has to wait, and returns the resulting configuration and the
-    /// steps taken. All replicas except `silent` are ready immediately, and the first responsive voter starts as the
+    /// steps taken. All replicas except `unresponsive` are ready immediately, and the first responsive voter starts as the
     /// leader.
-    fn run_plan(mut configuration: Configuration, plan: &Plan, silent: &[u64]) -> (Configuration, Vec<String>) {
+    fn run_plan(mut configuration: Configuration, plan: &Plan, unresponsive: &[u64]) -> (Configuration, Vec<String>) {
         let mut steps = Vec::new();
-        let mut leader = *configuration.voters.iter().find(|voter| !silent.contains(&voter.0)).unwrap();
+        let mut leader = *configuration.voters.iter().find(|voter| !unresponsive.contains(&voter.0)).unwrap();
         loop {
             assert!(steps.len() < 20, "{steps:?}");
-            match next_step(&configuration, Some(plan), leader, |replica| !silent.contains(&replica.0)) {
+            match next_step(&configuration, Some(plan), leader, |replica| !unresponsive.contains(&replica.0)) {
                 NextStep::Propose(step) => {
                     steps.push(format!("{step:?}"));
                     configuration = configuration.after(&ConfigurationChange { plan: plan.number, step }).unwrap();
-                    let live =
-                        |half: &[ReplicaId]| half.iter().filter(|id| !silent.contains(&id.0)).count() > half.len() / 2;
+                    let live = |half: &[ReplicaId]| {
+                        half.iter().filter(|id| !unresponsive.contains(&id.0)).count() > half.len() / 2
+                    };
                     assert!(live(&configuration.voters), "{configuration:?}");
                     assert!(!configuration.is_joint() || live(&configuration.voters_outgoing), "{configuration:?}");
                 }
@@ -483,11 +484,12 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = ConfigurationStep> {
-        let some =
+        let some_replicas =
             || prop::collection::btree_set(1_u64..7, 0..3).prop_map(|ids| ids.into_iter().map(ReplicaId).collect());
         prop_oneof![
             (1_u64..7).prop_map(|id| ConfigurationStep::Add(ReplicaPlace { replica: ReplicaId(id), node: NodeId(id) })),
-            (some(), some()).prop_map(|(promote, demote)| ConfigurationStep::Vote { promote, demote }),
+            (some_replicas(), some_replicas())
+                .prop_map(|(promote, demote)| ConfigurationStep::Vote { promote, demote }),
             Just(ConfigurationStep::Leave),
             Just(ConfigurationStep::Note),
             (1_u64..7).prop_map(|id| ConfigurationStep::Remove(ReplicaId(id))),
@@ -508,8 +510,8 @@ mod tests {
                 let change = ConfigurationChange { plan: MapVersion(1), step };
                 prop_assert_eq!(ConfigurationChange::decode(change.encode()), Ok(change.clone()));
                 if let Ok(next) = own.after(&change) {
-                    let told = raft.apply_conf_change(&change_to_raft(&change.step, &own)).unwrap();
-                    prop_assert!(is_same(&told, &next), "{:?} and {:?} after {:?}", told, next, change);
+                    let raft_state = raft.apply_conf_change(&change_to_raft(&change.step, &own)).unwrap();
+                    prop_assert!(is_same(&raft_state, &next), "{:?} and {:?} after {:?}", raft_state, next, change);
                     let mut bytes = Vec::new();
                     next.encode(&mut bytes);
                     prop_assert_eq!(Configuration::decode(&mut crate::model::codec::Reader::new(bytes.into())), Ok(next.clone()));

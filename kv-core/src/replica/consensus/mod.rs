@@ -398,12 +398,9 @@ impl Consensus {
     /// Returns whether this leader can rely on the voters' promises not to elect another leader, which is the case
     /// unless it started a leadership transfer in this term.
     pub(crate) fn may_trust_promises(&self) -> bool {
-        let has_given_up = self.promise.has_revoked_leases(self.term());
-        assert!(
-            has_given_up || !self.is_transferring_leadership(),
-            "a leader gives up its leases before it hands over"
-        );
-        !has_given_up
+        let has_revoked = self.promise.has_revoked_leases(self.term());
+        assert!(has_revoked || !self.is_transferring_leadership(), "a leader gives up its leases before it hands over");
+        !has_revoked
     }
 
     /// Returns whether the replica has applied everything that was committed when it rejoined, and everything that was

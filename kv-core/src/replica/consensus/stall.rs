@@ -113,8 +113,9 @@ impl Consensus {
     fn followers_form_quorum(&self, cx: &Context<'_>) -> bool {
         // A follower that is unreachable from here may only have lost its link to this node. Another follower's pings
         // reveal that.
-        let vouches = |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);
-        let are_unresponsive_peers_healthy = self.configuration.all_voters().any(vouches);
+        let reports_healthy_peers =
+            |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);
+        let are_unresponsive_peers_healthy = self.configuration.all_voters().any(reports_healthy_peers);
 
         self.configuration.is_majority(|replica| {
             let is_unresponsive =

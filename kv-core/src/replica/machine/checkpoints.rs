@@ -401,7 +401,7 @@ impl Machine {
     /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may be
     /// enough, and the node calls this again if it isn't.
     pub(crate) fn truncate_log_to_checkpoint(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
-        let was_pinned = std::mem::replace(&mut self.checkpointing.is_truncation_requested, true);
+        let was_requested = std::mem::replace(&mut self.checkpointing.is_truncation_requested, true);
         self.truncate_log(consensus, cx);
 
         let checkpointing = &mut self.checkpointing;
@@ -411,7 +411,7 @@ impl Machine {
         // A node that rejects writes may never write another WAL block, and so may never call this again.
         checkpointing.is_wanted |= !is_shrinking || cx.pressure.is_degraded();
         // A regular checkpoint must still retain some log for a follower that is slightly behind.
-        checkpointing.is_truncation_requested &= was_pinned || checkpointing.is_wanted;
+        checkpointing.is_truncation_requested &= was_requested || checkpointing.is_wanted;
     }
 
     /// Truncates the Raft log as far as possible, because the node retains too much log in memory or on disk. This also

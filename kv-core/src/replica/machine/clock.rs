@@ -77,9 +77,12 @@ impl ShardClock {
     /// Updates the estimate after applying an entry that contains a time. The leader that wrote the entry (`is_own`)
     /// keeps its running estimate, since it would otherwise lose the commit latency of every entry.
     pub(super) fn observe_entry_time(&mut self, state: &ShardState, is_own: bool, steady: Time) {
-        let told = Estimate::of(state, steady);
-        self.own =
-            if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
+        let entry_estimate = Estimate::of(state, steady);
+        self.own = if is_own && self.own.now(steady) >= entry_estimate.time {
+            Estimate { index: entry_estimate.index, ..self.own }
+        } else {
+            entry_estimate
+        };
         if is_own {
             self.request_ticks = None;
             self.request_term = state.applied().1;

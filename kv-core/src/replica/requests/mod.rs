@@ -199,21 +199,21 @@ impl Requests {
     /// acknowledged.
     pub(crate) fn refuse_all(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         // These requests had no effect, so reject them as not applied. The node's internal commands stay queued.
-        let mut in_vain: Vec<RequestId> = self.topic_waits.take_all().collect();
+        let mut rejected: Vec<RequestId> = self.topic_waits.take_all().collect();
         self.proposals.retain_queued(|queued| {
-            in_vain.extend(queued.waiting.unanswered());
+            rejected.extend(queued.waiting.unanswered());
             queued.waiting.answered
         });
         self.blocked.retain_writes(|waiting| {
-            in_vain.push(waiting.request);
+            rejected.push(waiting.request);
             false
         });
         self.ranges.requeue_quiet();
         self.retain_reads(|read| {
-            in_vain.push(read.request);
+            rejected.push(read.request);
             false
         });
-        for request in in_vain {
+        for request in rejected {
             cx.reply(request, Err(not_serving(machine)));
         }
 

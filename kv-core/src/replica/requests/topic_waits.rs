@@ -100,8 +100,9 @@ impl TopicWaits {
         let until =
             cx.steady.plus_micros((1_000 * wait.millis.min(WAIT_MILLIS_MAX)).min(deadline.micros_since(cx.now)));
         self.changed.insert(wait.partition.clone());
-        let line = self.queues.entry(wait.partition).or_default().entry((wait.topic_id, wait.awaited)).or_default();
-        line.waiters.push_back(Waiter { request, count: wait.count.max(1), last_hash: wait.last_hash, until });
+        let wait_queue =
+            self.queues.entry(wait.partition).or_default().entry((wait.topic_id, wait.awaited)).or_default();
+        wait_queue.waiters.push_back(Waiter { request, count: wait.count.max(1), last_hash: wait.last_hash, until });
         self.count += 1;
     }
 
@@ -119,14 +120,14 @@ impl TopicWaits {
         self.changed.extend(expired.filter(|partition| self.queues.contains_key(partition)));
 
         for command in commands.iter().filter_map(Command::topic_command) {
-            let Some(lines) = self.queues.get_mut(&command.partition) else { continue };
+            let Some(wait_queues) = self.queues.get_mut(&command.partition) else { continue };
             self.changed.insert(command.partition.clone());
             if let TopicAction::Claim { group, count, .. } = &command.action
-                && let Some(line) = lines.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
+                && let Some(wait_queue) = wait_queues.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
             {
                 // A woken consumer made its claim, so those messages are no longer reserved for it.
-                line.expected_claims = line.expected_claims.saturating_sub((*count).into());
-                line.unclaimed_ticks = 0;
+                wait_queue.expected_claims = wait_queue.expected_claims.saturating_sub((*count).into());
+                wait_queue.unclaimed_ticks = 0;
             }
         }
     }
@@ -139,33 +140,36 @@ impl TopicWaits {
     /// Responds to the waits that have timed out, and marks the partitions that need a recheck. Called on every tick.
     pub(super) fn tick(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         let now = machine.time(cx);
-        for (partition, lines) in &mut self.queues {
-            for line in lines.values_mut() {
-                self.count -= line.waiters.len();
-                line.waiters.retain(|waiter| {
+        for (partition, wait_queues) in &mut self.queues {
+            for wait_queue in wait_queues.values_mut() {
+                self.count -= wait_queue.waiters.len();
+                wait_queue.waiters.retain(|waiter| {
                     let is_over = waiter.until <= cx.steady;
                     is_over.then(|| cx.reply(waiter.request, Ok(Answer::Awaited(false))));
                     !is_over
                 });
-                self.count += line.waiters.len();
-                line.unclaimed_ticks =
-                    if line.expected_claims > 0 { line.unclaimed_ticks.saturating_add(1) } else { 0 };
+                self.count += wait_queue.waiters.len();
+                wait_queue.unclaimed_ticks =
+                    if wait_queue.expected_claims > 0 { wait_queue.unclaimed_ticks.saturating_add(1) } else { 0 };
 
                 // Recheck the partition if woken consumers haven't claimed their messages, the last check missed the
                 // cache, or a delivery has become due. No command triggers a recheck in these cases.
-                if line.unclaimed_ticks > 1 || line.misses > 0 || line.next_due.is_some_and(|due| due <= now) {
+                if wait_queue.unclaimed_ticks > 1
+                    || wait_queue.misses > 0
+                    || wait_queue.next_due.is_some_and(|due| due <= now)
+                {
                     self.changed.insert(partition.clone());
                 }
             }
-            lines.retain(|_, line| !line.waiters.is_empty());
+            wait_queues.retain(|_, wait_queue| !wait_queue.waiters.is_empty());
         }
-        self.queues.retain(|_, lines| !lines.is_empty());
+        self.queues.retain(|_, wait_queues| !wait_queues.is_empty());
     }
 
     /// Removes all waits and returns their request ids.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = RequestId> + use<> {
-        let lines = std::mem::take(self).queues.into_values().flat_map(BTreeMap::into_values);
-        lines.flat_map(|line| line.waiters).map(|waiter| waiter.request)
+        let wait_queues = std::mem::take(self).queues.into_values().flat_map(BTreeMap::into_values);
+        wait_queues.flat_map(|wait_queue| wait_queue.waiters).map(|waiter| waiter.request)
     }
 
     /// Responds to the waits for which messages are available.
@@ -184,40 +188,42 @@ impl TopicWaits {
 
         // Only remove a partition from the set after checking it, so that a key index failure doesn't lose a wakeup.
         while let Some(partition) = self.changed.first() {
-            let lines = self.queues.get_mut(partition).into_iter().flatten();
-            for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
-                if line.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
+            let wait_queues = self.queues.get_mut(partition).into_iter().flatten();
+            for ((topic_id, awaited), wait_queue) in
+                wait_queues.filter(|(_, wait_queue)| !wait_queue.waiters.is_empty())
+            {
+                if wait_queue.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
                     continue;
                 }
 
-                let look = |tree: &Tree<'_>| {
+                let check_partition = |tree: &Tree<'_>| {
                     state.with_lookup(tree, |lookup| awaited.availability(partition, *topic_id, moment, lookup))
                 };
-                match Tree::attempt(cx.store, consensus.id(), false, look)? {
+                match Tree::attempt(cx.store, consensus.id(), false, check_partition)? {
                     Ok(availability) => {
-                        line.next_due = availability.next_due;
-                        line.misses = 0;
+                        wait_queue.next_due = availability.next_due;
+                        wait_queue.misses = 0;
                         // If a split moved the partition, wake all waiters so that they retry on the child shard.
                         let ready = if state.owns(partition.head()) { availability.ready } else { u64::MAX };
                         if let Awaited::Offset(from) = *awaited
                             && ready > 0
-                            && line.waiters.iter().any(|waiter| waiter.last_hash.is_some())
+                            && wait_queue.waiters.iter().any(|waiter| waiter.last_hash.is_some())
                             && let Some(tail) = tail_if_available(partition, *topic_id, from, consensus, machine, cx)?
                         {
-                            self.count -= line.deliver(&tail, cx);
+                            self.count -= wait_queue.deliver(&tail, cx);
                         }
-                        self.count -= line.wake(ready, cx);
+                        self.count -= wait_queue.wake(ready, cx);
                     }
                     // The response is only a hint, so don't block the event loop on the disk for it. Wake the clients
                     // and let them check for themselves.
-                    Err(_) if line.misses >= MISSES_MAX => {
-                        line.misses = 0;
-                        self.count -= line.wake(u64::MAX, cx);
+                    Err(_) if wait_queue.misses >= MISSES_MAX => {
+                        wait_queue.misses = 0;
+                        self.count -= wait_queue.wake(u64::MAX, cx);
                     }
                     Err(miss) => {
-                        line.fetch = cx.outbox.fetches.begin();
-                        line.misses = line.misses.saturating_add(1);
-                        if let Some(number) = line.fetch {
+                        wait_queue.fetch = cx.outbox.fetches.begin();
+                        wait_queue.misses = wait_queue.misses.saturating_add(1);
+                        if let Some(number) = wait_queue.fetch {
                             cx.fetch(consensus.shard(), consensus.id(), miss.lookup, FetchPurpose::Read(number));
                             self.fetching.insert(number, partition.clone());
                         }
@@ -268,12 +274,12 @@ impl WaitQueue {
         }
 
         self.waiters.retain(|waiter| {
-            let takes_it = waiter.last_hash.is_some_and(|hash| tail.follows(hash));
-            if takes_it {
+            let is_contiguous = waiter.last_hash.is_some_and(|hash| tail.follows(hash));
+            if is_contiguous {
                 cx.budget.take_answer_bytes(copy_bytes);
                 cx.reply(waiter.request, Ok(Answer::Messages(tail.messages.clone())));
             }
-            !takes_it
+            !is_contiguous
         });
         before - self.waiters.len()
     }

@@ -119,16 +119,16 @@ impl Count {
         })
     }
 
-    /// Processes the response to the request `asked`. The page may contain either totals or entries.
+    /// Processes the response to the request `request`. The page may contain either totals or entries.
     ///
     /// # Errors
     /// Returns `Internal` if the page is not a valid response to the request, and `Invalid` if there are too many
     /// groups.
-    pub fn handle_page(&mut self, asked: PageRequest, page: Page) -> Result<(), Error> {
-        let range = asked.scan.range;
+    pub fn handle_page(&mut self, request: PageRequest, page: Page) -> Result<(), Error> {
+        let range = request.scan.range;
 
         // A page that makes no progress would make the count repeat the same request forever.
-        if !asked.arc.begins_with(page.arc) || page.next.as_ref().is_some_and(|next| *next <= range.from) {
+        if !request.arc.begins_with(page.arc) || page.next.as_ref().is_some_and(|next| *next <= range.from) {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's page does not match the count"));
         }
 
@@ -136,7 +136,7 @@ impl Count {
         let rest = next.map(|from| KeyRange { from, to: range.to.clone() }).filter(|rest| !rest.is_empty());
         self.unsent.extend(rest.map(|range| Partition { range, arc: covered }));
         // After a split, the page only covers part of the arc. Request the rest from the key where this page started.
-        self.unsent.extend(asked.arc.behind(covered).map(|arc| Partition { range, arc }));
+        self.unsent.extend(request.arc.behind(covered).map(|arc| Partition { range, arc }));
 
         // An older node returns entries instead of totals, so add them up here.
         let mut tally = Tally::new(&self.grouping);

@@ -54,11 +54,11 @@ impl Shards {
     }
 
     fn scan(&mut self, Partition { range, arc }: Partition, limit: u64, map: &ShardMap) -> Vec<Bytes> {
-        let mut merge = ScanMerger::new(Scan { range, ..Scan::default() }, Some(limit), map).within(arc);
+        let mut merger = ScanMerger::new(Scan { range, ..Scan::default() }, Some(limit), map).within(arc);
         let mut keys = Vec::new();
-        while !merge.is_done() {
-            merge.requests().iter().for_each(|request| merge.handle_page(self.page(request)).unwrap());
-            keys.extend(merge.next_page().iter().map(|found| found.key.as_bytes().clone()));
+        while !merger.is_done() {
+            merger.requests().iter().for_each(|request| merger.handle_page(self.page(request)).unwrap());
+            keys.extend(merger.next_page().iter().map(|found| found.key.as_bytes().clone()));
         }
         keys
     }

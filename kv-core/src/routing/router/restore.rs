@@ -51,12 +51,13 @@ impl RestoreDetector {
     /// Records that `node` reported a shard map that is not newer than the router's map `own`. Returns whether this
     /// indicates a restore, so that `map` must replace `own`.
     pub(super) fn detect_restore(&mut self, own: &ShardMap, node: NodeId, map: &ShardMap, now: Time) -> bool {
-        let told = fingerprint(map);
-        self.record(node, told, now);
+        let reported = fingerprint(map);
+        self.record(node, reported, now);
         // The restored copy may have far fewer nodes than the cluster had most recently, and the missing nodes won't
         // respond.
         let is_backed = self.answers.values().any(|answer| answer.fingerprint == self.own);
-        told != self.own && (self.majority_reports(own, told) || (!is_backed && self.majority_reports(map, told)))
+        reported != self.own
+            && (self.majority_reports(own, reported) || (!is_backed && self.majority_reports(map, reported)))
     }
 
     /// Returns whether any node recently reported a shard map that differs from the router's.
@@ -77,8 +78,8 @@ impl RestoreDetector {
     /// Returns whether a majority of the nodes in `of` have consistently reported the shard map with this fingerprint.
     fn majority_reports(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
-        let lasts = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= MISMATCH_MICROS_MIN;
-        answers.filter(|answer| answer.fingerprint == fingerprint).filter(lasts).count() > of.nodes.len() / 2
+        let is_persistent = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= MISMATCH_MICROS_MIN;
+        answers.filter(|answer| answer.fingerprint == fingerprint).filter(is_persistent).count() > of.nodes.len() / 2
     }
 }
 

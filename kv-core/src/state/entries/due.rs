@@ -169,12 +169,12 @@ impl Deadlines {
         // The first row may have been deleted long before its deadline. Check that it still exists before the leader
         // records the time because of it.
         let now = search.now;
-        let is_doubted = self.is_time_record_due(search.header, now);
+        let must_check_first_row = self.is_time_record_due(search.header, now);
 
         let mut share = ExpiryShare::new(count_max, SEARCH_BYTES_MAX);
         let mut next = self.first_row.clone();
         while let Some(from) = &next
-            && (is_doubted || deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now))
+            && (must_check_first_row || deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now))
             && let Some(page) = search.page(from, &mut share)?
         {
             for (deadline, key) in page.rows {

@@ -137,8 +137,13 @@ impl Arena {
     }
 
     /// Replaces a record's value, and returns the record's location, which changes if the record had to move.
-    pub(crate) fn replace(&mut self, place: RecordOffset, key: &[u8], value: Option<[&[u8]; 2]>) -> RecordOffset {
-        let head = self.head(place);
+    pub(crate) fn replace(
+        &mut self,
+        record_offset: RecordOffset,
+        key: &[u8],
+        value: Option<[&[u8]; 2]>,
+    ) -> RecordOffset {
+        let head = self.head(record_offset);
         let capacity = usize::from(head.capacity);
         if let ValueKind::Large(number) = head.kind
             && number as usize >= self.sealed_large_values
@@ -153,13 +158,13 @@ impl Arena {
             return self.add_with_capacity(key, short.max(2 * capacity).min(INLINE_VALUE_BYTES_MAX), value);
         }
 
-        if matches!(self.chunks[split(place).0], Chunk::Sealed(_)) {
+        if matches!(self.chunks[split(record_offset).0], Chunk::Sealed(_)) {
             point!(SealedRecordReplaced);
             return self.add(key, value);
         }
 
         let kind = self.store(value);
-        let record = self.record_mut(place);
+        let record = self.record_mut(record_offset);
         record[..HEAD_BYTES].copy_from_slice(&RecordHeader { kind, ..head }.to_bytes());
         if let (ValueKind::Inline(_), Some([first, rest])) = (kind, value) {
             let into = &mut record[HEAD_BYTES + usize::from(head.key_bytes)..][..short];
@@ -167,18 +172,18 @@ impl Arena {
             into_first.copy_from_slice(first);
             into_rest.copy_from_slice(rest);
         }
-        place
+        record_offset
     }
 
-    /// Returns the key of the record at `place`.
-    pub(crate) fn key(&self, place: RecordOffset) -> &[u8] {
-        let record = self.record(place);
+    /// Returns the key of the record at `record_offset`.
+    pub(crate) fn key(&self, record_offset: RecordOffset) -> &[u8] {
+        let record = self.record(record_offset);
         &record[HEAD_BYTES..][..usize::from(RecordHeader::of(record).key_bytes)]
     }
 
-    /// Returns the key and value of the record at `place`. The value is `None` for a tombstone.
-    pub(crate) fn get(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
-        let record = self.record(place);
+    /// Returns the key and value of the record at `record_offset`. The value is `None` for a tombstone.
+    pub(crate) fn get(&self, record_offset: RecordOffset) -> (&[u8], Option<&[u8]>) {
+        let record = self.record(record_offset);
         let head = RecordHeader::of(record);
         let (key, capacity) = record[HEAD_BYTES..].split_at(usize::from(head.key_bytes));
         let value = match head.kind {
@@ -191,31 +196,31 @@ impl Arena {
 
     /// Returns a record's value as owned [`Bytes`], or `None` for a tombstone. An inline value is copied, and a large
     /// value is shared by reference.
-    pub(crate) fn share(&self, place: RecordOffset) -> Option<Bytes> {
-        match self.head(place).kind {
+    pub(crate) fn share(&self, record_offset: RecordOffset) -> Option<Bytes> {
+        match self.head(record_offset).kind {
             ValueKind::Large(number) => Some(self.large_values[number as usize].clone()),
-            _ => self.get(place).1.map(Bytes::copy_from_slice),
+            _ => self.get(record_offset).1.map(Bytes::copy_from_slice),
         }
     }
 
     /// Returns the next record after the cursor `point` in insertion order, and advances the cursor. A record that was
     /// moved is returned again at its new location, and its old location still holds its key.
-    pub(crate) fn next_added(&self, point: &mut ArenaCursor) -> Option<RecordOffset> {
-        if !self.has_records_after(*point) {
+    pub(crate) fn next_added(&self, cursor: &mut ArenaCursor) -> Option<RecordOffset> {
+        if !self.has_records_after(*cursor) {
             return None;
         }
-        if point.offset == self.chunks[point.chunk].len() {
-            *point = ArenaCursor { chunk: point.chunk + 1, offset: 0 };
+        if cursor.offset == self.chunks[cursor.chunk].len() {
+            *cursor = ArenaCursor { chunk: cursor.chunk + 1, offset: 0 };
         }
-        let place = record_offset_at(point.chunk, point.offset);
-        let head = self.head(place);
-        point.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.capacity);
-        Some(place)
+        let record_offset = record_offset_at(cursor.chunk, cursor.offset);
+        let head = self.head(record_offset);
+        cursor.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.capacity);
+        Some(record_offset)
     }
 
     /// Returns whether there are any records after the cursor `point`.
-    pub(crate) fn has_records_after(&self, point: ArenaCursor) -> bool {
-        self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
+    pub(crate) fn has_records_after(&self, cursor: ArenaCursor) -> bool {
+        self.chunks.last().is_some_and(|last| cursor.chunk + 1 < self.chunks.len() || cursor.offset < last.len())
     }
 
     fn add_with_capacity(&mut self, key: &[u8], capacity: usize, value: Option<[&[u8]; 2]>) -> RecordOffset {
@@ -277,18 +282,18 @@ impl Arena {
         self.chunks.len() - 1
     }
 
-    fn head(&self, place: RecordOffset) -> RecordHeader {
-        RecordHeader::of(self.record(place))
+    fn head(&self, record_offset: RecordOffset) -> RecordHeader {
+        RecordHeader::of(self.record(record_offset))
     }
 
-    /// Returns the bytes from the start of the record at `place` to the end of its chunk.
-    fn record(&self, place: RecordOffset) -> &[u8] {
-        let (chunk, at) = split(place);
+    /// Returns the bytes from the start of the record at `record_offset` to the end of its chunk.
+    fn record(&self, record_offset: RecordOffset) -> &[u8] {
+        let (chunk, at) = split(record_offset);
         &self.chunks[chunk][at..]
     }
 
-    fn record_mut(&mut self, place: RecordOffset) -> &mut [u8] {
-        let (chunk, at) = split(place);
+    fn record_mut(&mut self, record_offset: RecordOffset) -> &mut [u8] {
+        let (chunk, at) = split(record_offset);
         &mut self.chunks[chunk].open()[at..]
     }
 }
@@ -319,13 +324,13 @@ impl RecordHeader {
 }
 
 fn record_offset_at(chunk: usize, offset: usize) -> RecordOffset {
-    let place = (chunk << OFFSET_BITS) | (offset / HEAD_BYTES);
-    RecordOffset(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
+    let record_offset = (chunk << OFFSET_BITS) | (offset / HEAD_BYTES);
+    RecordOffset(u32::try_from(record_offset).expect("a table is far smaller than 32 GiB"))
 }
 
-fn split(place: RecordOffset) -> (usize, usize) {
-    let place = place.0 as usize;
-    (place >> OFFSET_BITS, (place & ((1 << OFFSET_BITS) - 1)) * HEAD_BYTES)
+fn split(record_offset: RecordOffset) -> (usize, usize) {
+    let record_offset = record_offset.0 as usize;
+    (record_offset >> OFFSET_BITS, (record_offset & ((1 << OFFSET_BITS) - 1)) * HEAD_BYTES)
 }
 
 fn bytes_of(parts: [&[u8]; 2]) -> usize {
@@ -343,17 +348,17 @@ mod tests {
     #[test]
     fn a_value_takes_the_place_of_one_that_was_as_long_and_moves_when_it_outgrows_it() {
         let mut arena = Arena::default();
-        let place = arena.add(b"key", Some([b"12", b"3"]));
+        let record_offset = arena.add(b"key", Some([b"12", b"3"]));
         let next = arena.add(b"next", Some([b"", b"unharmed"]));
         let bytes = arena.bytes();
         for parts in [[&b"4"[..], b"56"], [b"", b"7"], [b"12345", b""]] {
-            assert_eq!(arena.replace(place, b"key", Some(parts)), place, "8 bytes with its key");
-            assert_eq!(arena.get(place), (&b"key"[..], Some(&parts.concat()[..])));
+            assert_eq!(arena.replace(record_offset, b"key", Some(parts)), record_offset, "8 bytes with its key");
+            assert_eq!(arena.get(record_offset), (&b"key"[..], Some(&parts.concat()[..])));
         }
-        assert_eq!(arena.replace(place, b"key", None), place);
-        assert_eq!((arena.get(place), arena.bytes()), ((&b"key"[..], None), bytes));
-        let moved = arena.replace(place, b"key", Some([b"123456", b""]));
-        assert_ne!(moved, place);
+        assert_eq!(arena.replace(record_offset, b"key", None), record_offset);
+        assert_eq!((arena.get(record_offset), arena.bytes()), ((&b"key"[..], None), bytes));
+        let moved = arena.replace(record_offset, b"key", Some([b"123456", b""]));
+        assert_ne!(moved, record_offset);
         assert_eq!(arena.get(moved), (&b"key"[..], Some(&b"123456"[..])));
         assert_eq!(arena.get(next), (&b"next"[..], Some(&b"unharmed"[..])));
         // The value now has twice its old capacity, rounded up to the 8-byte alignment.
@@ -366,10 +371,10 @@ mod tests {
         let mut places = vec![arena.add(b"key", None)];
         for bytes in 0..=INLINE_VALUE_BYTES_MAX {
             let last = places[places.len() - 1];
-            let place = arena.replace(last, b"key", Some([&value(bytes), b""]));
-            assert_eq!(arena.get(place).1, Some(&value(bytes)[..]));
-            if place != last {
-                places.push(place);
+            let record_offset = arena.replace(last, b"key", Some([&value(bytes), b""]));
+            assert_eq!(arena.get(record_offset).1, Some(&value(bytes)[..]));
+            if record_offset != last {
+                places.push(record_offset);
             }
         }
         assert!(places.len() <= 11, "from 5 bytes to 4,096: {}", places.len());
@@ -379,19 +384,19 @@ mod tests {
     #[test]
     fn long_values_are_shared_and_freed_when_they_are_replaced() {
         let mut arena = Arena::default();
-        let place = arena.add(b"key", Some([b"head", &value(INLINE_VALUE_BYTES_MAX)]));
-        let shared = arena.share(place).unwrap();
+        let record_offset = arena.add(b"key", Some([b"head", &value(INLINE_VALUE_BYTES_MAX)]));
+        let shared = arena.share(record_offset).unwrap();
         assert_eq!(shared, [b"head", &value(INLINE_VALUE_BYTES_MAX)[..]].concat());
         assert!(!shared.is_unique());
         let other = arena.add(b"other", Some([&value(5000), b""]));
-        assert_eq!(arena.replace(place, b"key", None), place);
+        assert_eq!(arena.replace(record_offset, b"key", None), record_offset);
         assert!(shared.is_unique());
-        assert_eq!(arena.share(place), None);
+        assert_eq!(arena.share(record_offset), None);
         // The removed value's slot is reused.
-        assert_eq!(arena.replace(place, b"key", Some([&value(6000), b""])), place);
+        assert_eq!(arena.replace(record_offset, b"key", Some([&value(6000), b""])), record_offset);
         assert_eq!((arena.large_values.len(), arena.free_large_slots.len()), (2, 0));
         assert_eq!(arena.get(other).1, Some(&value(5000)[..]));
-        let short = arena.replace(place, b"key", Some([&value(10), b""]));
+        let short = arena.replace(record_offset, b"key", Some([&value(10), b""]));
         assert_eq!(arena.get(short), (&b"key"[..], Some(&value(10)[..])));
         assert!(arena.share(short).unwrap().is_unique());
         assert_eq!(arena.bytes(), 16 + (8 + 5 + 3) + (8 + 3 + 13) + 5000);
@@ -403,9 +408,9 @@ mod tests {
         let places: Vec<_> = (0..10_000_u32)
             .map(|number| arena.add(&number.to_be_bytes(), Some([&value(number as usize % 300), b""])))
             .collect();
-        for (number, place) in (0..).zip(&places) {
+        for (number, record_offset) in (0..).zip(&places) {
             let number: u32 = number;
-            assert_eq!(arena.get(*place), (&number.to_be_bytes()[..], Some(&value(number as usize % 300)[..])));
+            assert_eq!(arena.get(*record_offset), (&number.to_be_bytes()[..], Some(&value(number as usize % 300)[..])));
         }
         assert!(arena.chunks.len() <= 10 + arena.bytes() / (CHUNK_BYTES * 15 / 16), "{} chunks", arena.chunks.len());
         let longest = arena.add(&value(4097), Some([&value(INLINE_VALUE_BYTES_MAX), b""]));

@@ -52,9 +52,9 @@ impl RangeExtractor {
 
     /// Continues copying until `budget` (in bytes) runs out. Returns whether the copy is complete.
     pub(crate) fn advance(&mut self, memtables: &Memtables, keys: &RangeSet, budget: &mut usize) -> bool {
-        for (table, point) in memtables.newest_first().zip(&mut self.cursors) {
+        for (table, cursor) in memtables.newest_first().zip(&mut self.cursors) {
             while *budget > 0
-                && let Some(place) = table.records.next_added(point)
+                && let Some(place) = table.records.next_added(cursor)
             {
                 let (key, value) = table.record(place);
                 let mut cost = PASS_COST_BYTES;
@@ -68,7 +68,7 @@ impl RangeExtractor {
                 }
                 *budget = budget.saturating_sub(cost);
             }
-            if table.records.has_records_after(*point) {
+            if table.records.has_records_after(*cursor) {
                 return false;
             }
         }

@@ -58,8 +58,8 @@ impl<'a> MergedKeys<'a> {
     pub(crate) fn new(memtables: impl Iterator<Item = (&'a Memtable, &'a KeyOrder)>, span: &Span<'_>) -> Self {
         let runs = memtables.flat_map(|(table, order)| order.runs.iter().map(move |run| (table, run)));
         let within = runs.filter_map(|(table, run)| {
-            let run = &run[run.partition_point(|place| table.records.key(*place) < span.from)..];
-            Run::new(table, &run[..run.partition_point(|place| table.records.key(*place) < span.to)], span.reverse)
+            let run = &run[run.partition_point(|offset| table.records.key(*offset) < span.from)..];
+            Run::new(table, &run[..run.partition_point(|offset| table.records.key(*offset) < span.to)], span.reverse)
         });
         Self(within.collect())
     }
@@ -82,9 +82,9 @@ impl<'a> MergedKeys<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(table: &'a Memtable, places: &'a [RecordOffset], reverse: bool) -> Option<Self> {
-        let (place, rest) = if reverse { places.split_last() } else { places.split_first() }?;
-        Some(Self { key: table.records.key(*place), rest, table, reverse })
+    fn new(table: &'a Memtable, offsets: &'a [RecordOffset], reverse: bool) -> Option<Self> {
+        let (offset, rest) = if reverse { offsets.split_last() } else { offsets.split_first() }?;
+        Some(Self { key: table.records.key(*offset), rest, table, reverse })
     }
 }
 

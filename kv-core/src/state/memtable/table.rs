@@ -43,8 +43,8 @@ struct Slot {
 }
 
 impl Slot {
-    fn new(hash: u32, place: RecordOffset) -> Self {
-        Self { hash, record: place.0 + 1 }
+    fn new(hash: u32, offset: RecordOffset) -> Self {
+        Self { hash, record: offset.0 + 1 }
     }
 
     fn offset(self) -> Option<RecordOffset> {
@@ -76,9 +76,9 @@ impl Memtable {
         }
         let hash = self.hash_of(key);
         match self.find(hash, key) {
-            Ok((slot, place)) => {
-                let place = self.records.replace(place, key, value);
-                self.slots[slot] = Slot::new(hash, place);
+            Ok((slot, offset)) => {
+                let offset = self.records.replace(offset, key, value);
+                self.slots[slot] = Slot::new(hash, offset);
             }
             Err(slot) => {
                 self.count += 1;
@@ -98,7 +98,7 @@ impl Memtable {
         if self.slots.is_empty() {
             return None;
         }
-        self.find(self.hash_of(key), key).ok().map(|(_, place)| place)
+        self.find(self.hash_of(key), key).ok().map(|(_, offset)| offset)
     }
 
     /// Returns the size of the memtable's keys and values in bytes, including space wasted by records that were moved.
@@ -124,11 +124,11 @@ impl Memtable {
     /// Estimates the sum of `weigh` over all records, from the first `samples` records in the hash table. Hashing makes
     /// these a random sample.
     pub(super) fn estimate(&self, samples: usize, weigh: impl Fn(&[u8], Option<&[u8]>) -> usize) -> usize {
-        let sample = self.slots.iter().filter_map(|slot| slot.offset()).take(samples).map(|place| self.record(place));
+        let sample = self.slots.iter().filter_map(|slot| slot.offset()).take(samples).map(|offset| self.record(offset));
         let mut sums = [0_usize; 2];
         for (key, value) in sample {
-            let is_long = value.is_some_and(|value| value.len() > INLINE_VALUE_BYTES_MAX);
-            sums[usize::from(is_long)] += weigh(key, value);
+            let is_large = value.is_some_and(|value| value.len() > INLINE_VALUE_BYTES_MAX);
+            sums[usize::from(is_large)] += weigh(key, value);
         }
 
         // Cap the estimate for large values, so that a rare one in the sample isn't extrapolated to hundreds.
@@ -141,13 +141,13 @@ impl Memtable {
     pub fn order(&self) -> Vec<RecordOffset> {
         // The keys are scattered over megabytes of memory. Storing their first bytes inline avoids a CPU cache miss in
         // most comparisons.
-        let key = |place: RecordOffset| self.records.key(place);
+        let key = |offset: RecordOffset| self.records.key(offset);
         let mut order = Vec::with_capacity(self.count);
-        order.extend(self.slots.iter().filter_map(|slot| slot.offset()).map(|place| (prefix_of(key(place)), place)));
+        order.extend(self.slots.iter().filter_map(|slot| slot.offset()).map(|offset| (prefix_of(key(offset)), offset)));
         assert_eq!(order.len(), self.count, "each record has one slot");
 
         order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(a.1).cmp(key(b.1))));
-        order.iter().map(|(_, place)| *place).collect()
+        order.iter().map(|(_, offset)| *offset).collect()
     }
 
     /// Returns the key and value of the record at `offset`. The value is `None` for a tombstone.
@@ -155,13 +155,13 @@ impl Memtable {
     /// # Panics
     /// May panic if `offset` is not from this memtable.
     #[must_use]
-    pub fn record(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
-        self.records.get(place)
+    pub fn record(&self, offset: RecordOffset) -> (&[u8], Option<&[u8]>) {
+        self.records.get(offset)
     }
 
     /// Returns an iterator over the records in ascending key order.
     pub fn sorted(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.order().into_iter().map(|place| self.record(place))
+        self.order().into_iter().map(|offset| self.record(offset))
     }
 
     /// Probes the hash table for `key`. Returns `Ok` with the slot and record location if it is found, and otherwise
@@ -172,9 +172,9 @@ impl Memtable {
         let mut at = hash as usize & mask;
         loop {
             let slot = self.slots[at];
-            let Some(place) = slot.offset() else { return Err(at) };
-            if slot.hash == hash && self.records.key(place) == key {
-                return Ok((at, place));
+            let Some(offset) = slot.offset() else { return Err(at) };
+            if slot.hash == hash && self.records.key(offset) == key {
+                return Ok((at, offset));
             }
             at = (at + 1) & mask;
         }
@@ -274,15 +274,15 @@ mod tests {
         (0..4).for_each(|number: u8| table.set(&[number], Some(&[number])));
         // Give all records the first record's hash, so that each is only found by probing past the earlier ones.
         let hash = table.hash_of(&[0]);
-        let places = table.order();
+        let offsets = table.order();
         table.slots.fill(Slot::default());
-        for place in &places {
+        for offset in &offsets {
             let Err(slot) = table.find(hash, b"none of them") else { panic!("nothing has this key") };
-            table.slots[slot] = Slot::new(hash, *place);
+            table.slots[slot] = Slot::new(hash, *offset);
         }
-        for (number, place) in (0..).zip(places) {
+        for (number, offset) in (0..).zip(offsets) {
             let number: u8 = number;
-            assert_eq!(table.find(hash, &[number]).map(|(_, found)| found), Ok(place));
+            assert_eq!(table.find(hash, &[number]).map(|(_, found)| found), Ok(offset));
         }
         assert!(table.find(hash, &[9]).is_err());
     }

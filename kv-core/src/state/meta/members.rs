@@ -31,8 +31,9 @@ impl ClusterState {
 
         // A replacement may reuse the address of a node that is dead or leaving.
         let is_in_use = |node: &&NodeDescription| {
-            let goes = matches!(self.member_state(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
-            !goes && node.peer_address == newcomer.peer_address
+            let is_departing =
+                matches!(self.member_state(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
+            !is_departing && node.peer_address == newcomer.peer_address
         };
         if let Some(known) = nodes.values().find(is_in_use) {
             return Err(NoChangeReason::AddressInUse(known.node));
@@ -102,7 +103,7 @@ impl ClusterState {
     ) -> Result<(), NoChangeReason> {
         let host = self.hosts.of(node);
         let host_leaves = self.member_state(host) == Standing::Leaving;
-        let had = self.member_state(node);
+        let old_state = self.member_state(node);
         let members = match member_state {
             Standing::Dead | Standing::Removed => vec![node],
             // A single member can't stay on a host that is being removed or drained, so cancel that for the whole host.
@@ -125,7 +126,7 @@ impl ClusterState {
         // When a single member leaves, redistribute the load among the host's other members. Otherwise one of them
         // could end up with twice its share.
         let has = self.member_state(node);
-        if host != node && has != had && matches!(has, Standing::Draining | Standing::Removed) {
+        if host != node && has != old_state && matches!(has, Standing::Draining | Standing::Removed) {
             self.refill(host, changes);
         }
         Ok(())

@@ -138,7 +138,7 @@ impl ClusterState {
         &mut self,
         shard: ShardId,
         index: LogIndex,
-        noted: MapVersion,
+        reported_plan: MapVersion,
         voters: &[ReplicaPlace],
         others: &[ReplicaPlace],
         changes: &mut Changes,
@@ -159,7 +159,7 @@ impl ClusterState {
 
         // Until the group has recorded this plan, its leader may still be carrying out an earlier one. Any known
         // replica may therefore still join the group, and none counts as removed.
-        let is_noted = noted == number;
+        let is_current_plan = reported_plan == number;
         row.reported_index = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
 
@@ -174,11 +174,11 @@ impl ClusterState {
 
         // A replica counts as removed once it is in neither the group nor the plan. Its node then deletes it.
         let is_here = |place: &ReplicaPlace| {
-            !is_noted || voters.contains(place) || others.contains(place) || planned.contains(place)
+            !is_current_plan || voters.contains(place) || others.contains(place) || planned.contains(place)
         };
         let removed: Vec<_> = known.iter().filter(|place| !is_here(place)).copied().collect();
 
-        if let Some(plan) = row.plan.as_mut().filter(|_| !is_noted) {
+        if let Some(plan) = row.plan.as_mut().filter(|_| !is_current_plan) {
             plan.others = known.into_iter().filter(|place| !plan.replicas.contains(place)).collect();
         } else if let Some(plan) = &mut row.plan {
             plan.others = others.iter().filter(|place| !plan.replicas.contains(place)).copied().collect();

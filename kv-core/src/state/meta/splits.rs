@@ -88,9 +88,9 @@ impl ClusterState {
     /// Records that `node` has copied the data for the child shard of a split.
     pub(super) fn mark_split_ready(&mut self, shard: ShardId, node: NodeId, changes: &mut Changes) {
         let Some(mut split) = self.splits.get(&shard).cloned() else { return };
-        let is_its_own = split.replicas.iter().any(|place| place.node == node);
+        let hosts_child = split.replicas.iter().any(|place| place.node == node);
         if let Err(at) = split.ready.binary_search(&node)
-            && is_its_own
+            && hosts_child
         {
             split.ready.insert(at, node);
             self.record_split(shard, Some(split), changes);

@@ -385,8 +385,8 @@ fn decode_notes(
     for split_child in split_children {
         split_child.restore = Restore::decode(reader)?;
     }
-    let is_right = level >= Level::BACKUP_NOTES && notes != BackupNotes::default();
-    if is_right { Ok(notes) } else { Err(CodecError("notes at level 3, or no flag for them")) }
+    let is_valid = level >= Level::BACKUP_NOTES && notes != BackupNotes::default();
+    if is_valid { Ok(notes) } else { Err(CodecError("notes at level 3, or no flag for them")) }
 }
 
 fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> {

@@ -41,17 +41,17 @@ impl StateHeader {
     /// generation that the state retains.
     #[must_use]
     pub fn generation_of(&self, revision: Revision) -> Option<Generation> {
-        let drawn_by = self.generations.iter().rev().find(|(_, begins_after)| *begins_after < revision);
-        drawn_by.map(|(generation, _)| *generation)
+        let assigned_in = self.generations.iter().rev().find(|(_, begins_after)| *begins_after < revision);
+        assigned_in.map(|(generation, _)| *generation)
     }
 
     /// Checks whether this state contains a watch's position, given as a generation and a revision that was assigned in
     /// or before that generation.
     #[must_use]
     pub fn fit(&self, generation: Option<Generation>, revision: Revision) -> Fit {
-        let mut from_there = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
-        let is_known = from_there.next().is_some() || generation.is_none();
-        match from_there.next() {
+        let mut remaining = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
+        let is_known = remaining.next().is_some() || generation.is_none();
+        match remaining.next() {
             // The next generation started after revision `end`, so any later revisions of the watch's generation are
             // not part of this history.
             Some((_, end)) if revision > *end => Fit::Never,

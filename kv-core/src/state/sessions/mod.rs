@@ -207,13 +207,13 @@ impl Sessions {
         self.bytes -= session.bytes;
         session.last_applied = at;
         // Look up the outcome before raising the floor, which may drop it.
-        let remembered = session.outcomes.get(stamp.sequence).cloned();
+        let cached = session.outcomes.get(stamp.sequence).cloned();
         session.raise_floor(stamp.floor);
 
-        let answer = if let Some(remembered) = remembered {
+        let answer = if let Some(cached) = cached {
             point!(SessionReplayed);
-            point!(SessionReplayedConflict if matches!(remembered, CachedOutcome::Conflict { .. }));
-            Some(remembered.into())
+            point!(SessionReplayedConflict if matches!(cached, CachedOutcome::Conflict { .. }));
+            Some(cached.into())
         } else if stamp.sequence < session.floor {
             point!(SessionFinished);
             Some(CommandOutcome::BelowSessionFloor)

@@ -129,8 +129,8 @@ impl From<AbortReason> for CachedOutcome {
 }
 
 impl From<CachedOutcome> for CommandOutcome {
-    fn from(remembered: CachedOutcome) -> Self {
-        match remembered {
+    fn from(cached: CachedOutcome) -> Self {
+        match cached {
             CachedOutcome::Written { revision, previous } => Self::Written { revision, previous },
             CachedOutcome::Conflict { current } => Self::Conflict { current },
             CachedOutcome::Counted { revision, number } => Self::Incremented { revision, number },

@@ -37,17 +37,17 @@ fn put_with_ttl(number: usize, millis: u64) -> Command {
 /// returned.
 fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usize) {
     assert!(replica.state.order(&mut (1 << 30)));
-    let mut merge = ScanMerger::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
+    let mut merger = ScanMerger::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
     let mut keys = Vec::new();
     let mut empty = 0;
-    while !merge.is_done() {
-        for request in merge.requests() {
+    while !merger.is_done() {
+        for request in merger.requests() {
             let tree = Tree::new(&replica.store, REPLICA);
             let (page, _) = replica.state.page(&tree, &request, request.arc, LogTime(0)).unwrap();
             empty += usize::from(page.entries.is_empty() && page.next.is_some());
-            merge.handle_page(page).unwrap();
+            merger.handle_page(page).unwrap();
         }
-        keys.extend(merge.next_page().into_iter().map(|found| found.key));
+        keys.extend(merger.next_page().into_iter().map(|found| found.key));
     }
     (keys, empty)
 }

@@ -56,12 +56,12 @@ fn a_session() {
         CachedOutcome::Written { revision: Revision(0), previous: Previous::Unavailable },
         CachedOutcome::Conflict { current: Revision(5) },
     ];
-    let mut remembered = SequenceMap::default();
+    let mut cached = SequenceMap::default();
     (3..)
         .map(Sequence)
         .zip(outcomes)
-        .for_each(|(sequence, outcome)| assert!(remembered.insert(sequence, outcome).is_none()));
-    let session = Session::restore(UserId::NOBODY, (LogIndex(9), 2), Sequence(3), remembered);
+        .for_each(|(sequence, outcome)| assert!(cached.insert(sequence, outcome).is_none()));
+    let session = Session::restore(UserId::NOBODY, (LogIndex(9), 2), Sequence(3), cached);
 
     let encoded = encode_session(&session);
     assert_eq!(

@@ -40,11 +40,11 @@ impl Model {
             let Some((floor, outcomes)) = self.sessions.get_mut(&stamp.session.0) else {
                 return CommandOutcome::SessionExpired;
             };
-            let remembered = outcomes.get(&stamp.sequence.0).cloned();
+            let cached = outcomes.get(&stamp.sequence.0).cloned();
             *floor = stamp.floor.0.max(*floor);
             outcomes.retain(|sequence, _| sequence >= floor);
-            if let Some(remembered) = remembered {
-                return remembered;
+            if let Some(cached) = cached {
+                return cached;
             }
             if stamp.sequence.0 < *floor {
                 return CommandOutcome::BelowSessionFloor;

@@ -52,13 +52,13 @@ fn keys_and_retries_overtake_more_waiting_messages_than_one_search_reads() {
 #[test]
 fn a_timer_that_is_larger_than_its_key_says_is_not_written_again() {
     let cases = [(Level::TOPIC_TIMERS, 0, true), (Level::FAIR_EXPIRY, 0, false), (Level::FAIR_EXPIRY, 100, true)];
-    for (level, bytes, starts_again) in cases {
+    for (level, bytes, is_rewritten) in cases {
         let mut replica = at_level(level);
         let timer = partition(0).slot(Slot::Timer { number: 0, bytes });
         set(&mut replica, timer.clone(), [&b"\xffTT1"[..], &[1; 109]].concat(), 1);
 
         assert_eq!(expire(&mut replica, u64::MAX).len(), 1);
-        assert_eq!(replica.get(&timer).is_some(), starts_again, "{level:?}, {bytes} bytes");
+        assert_eq!(replica.get(&timer).is_some(), is_rewritten, "{level:?}, {bytes} bytes");
     }
 }
 

@@ -76,8 +76,8 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         if let Some(number) = self.unread.take() {
             self.read(number)?;
         }
-        let lacks = || StoreError(format!("{} lacks a key of its index", self.file.file.path()));
-        let record = self.remaining.last().ok_or_else(lacks)?;
+        let missing_key_error = || StoreError(format!("{} lacks a key of its index", self.file.file.path()));
+        let record = self.remaining.last().ok_or_else(missing_key_error)?;
         if self.span.shares_buffers {
             return Ok(self.section.share(record));
         }
@@ -95,9 +95,9 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
 
             // The index holds the key of a single-record section, so defer the read. It is avoided entirely if a newer
             // file shadows the record, or if the scan ends first.
-            let place = self.file.index.handle(number);
-            if place.is_single {
-                self.unread = self.is_within(self.file.index.first_key(place)).then_some(number);
+            let handle = self.file.index.handle(number);
+            if handle.is_single {
+                self.unread = self.is_within(self.file.index.first_key(handle)).then_some(number);
             } else {
                 self.read(number)?;
             }

@@ -106,12 +106,12 @@ pub(super) struct IndexedFile<F> {
 
 impl<F: OpenFile> IndexedFile<F> {
     pub(super) fn extent(&self, number: usize) -> Extent {
-        let place = self.index.handle(number);
+        let handle = self.index.handle(number);
         Extent {
-            offset: place.offset,
-            bytes: place.bytes as usize,
-            record_bytes: self.index.record_bytes(place) as usize,
-            is_one_record: place.is_single,
+            offset: handle.offset,
+            bytes: handle.bytes as usize,
+            record_bytes: self.index.record_bytes(handle) as usize,
+            is_one_record: handle.is_single,
             read_ahead: 0..0,
         }
     }
@@ -119,9 +119,9 @@ impl<F: OpenFile> IndexedFile<F> {
     /// Verifies the bytes that were read for section `number` against the CRC in the index, and returns them as a
     /// `Section`.
     pub(super) fn check(&self, number: usize, bytes: Bytes) -> Result<Section, StoreError> {
-        let place = self.index.handle(number);
-        if crc32fast::hash(&bytes) != place.crc {
-            return Err(corruption_error(self.file.path(), place.offset));
+        let handle = self.index.handle(number);
+        if crc32fast::hash(&bytes) != handle.crc {
+            return Err(corruption_error(self.file.path(), handle.offset));
         }
         Ok(Section::new(bytes))
     }

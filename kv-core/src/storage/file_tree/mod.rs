@@ -306,8 +306,8 @@ impl<F: OpenFile> FileTree<F> {
 
             let heads = cursors.iter().enumerate().filter_map(|(position, cursor)| Some((position, cursor.key()?)));
             // If keys are equal, the later cursor wins, since it belongs to the newer file.
-            let stays = |key: &[u8], later: &[u8]| if span.reverse { key > later } else { key < later };
-            let first = heads.reduce(|first, later| if stays(first.1, later.1) { first } else { later });
+            let comes_before = |key: &[u8], later: &[u8]| if span.reverse { key > later } else { key < later };
+            let first = heads.reduce(|first, later| if comes_before(first.1, later.1) { first } else { later });
             let Some((newest, _)) = first else { break };
 
             // Advance the cursors of older files past this key too, because the newest record shadows theirs.

@@ -346,11 +346,11 @@ mod tests {
 
     #[test]
     fn a_damaged_row_is_an_error_once() {
-        let damages: [fn(&mut CachedRow); 2] =
+        let corruptions: [fn(&mut CachedRow); 2] =
             [|row| row.buffer = Bytes::from_static(b"key\x06"), |row| row.kind = RowKind::Absent];
-        for damage in damages {
+        for corrupt in corruptions {
             let mut cache = cache_with(&value(1));
-            cache.tables.values_mut().flat_map(|rows| rows.by_hash.values_mut()).for_each(damage);
+            cache.tables.values_mut().flat_map(|rows| rows.by_hash.values_mut()).for_each(corrupt);
             assert!(cache.get(1, b"key").is_err());
             assert_eq!(cache.get(1, b"key"), Ok(None));
         }

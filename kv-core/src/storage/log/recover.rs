@@ -332,7 +332,7 @@ impl Recovery {
             Pass::Measure(sizes) => return sizes.count_record(&record, &self.table),
             Pass::Load(last_table) => last_table.as_ref(),
         };
-        let is_given_up = |shard: ShardId, index: LogIndex| {
+        let is_discarded = |shard: ShardId, index: LogIndex| {
             last_table.is_some_and(|table| table.rows.get(&shard).is_none_or(|row| index <= row.boundary.index))
         };
 
@@ -345,7 +345,7 @@ impl Recovery {
             }
             // This entry gets truncated later, and so do the entries before it. It also overwrites any entries after
             // it.
-            Record::Entry { shard, entry } if is_given_up(shard, entry.index) => {
+            Record::Entry { shard, entry } if is_discarded(shard, entry.index) => {
                 self.entries.insert(shard, Entries::new(entry.index.0.saturating_add(1)));
             }
             Record::Entry { shard, entry } => {

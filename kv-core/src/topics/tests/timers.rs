@@ -181,11 +181,11 @@ fn the_pause_doubles_up_to_its_bound_and_the_last_failure_leaves_its_reason() {
         .run(TopicAction::Tune(Tuning { backoff_min: seconds(2), backoff_max: seconds(9), ..Tuning::default() }))
         .unwrap();
     shard.append(1, 1).unwrap();
-    for pause in [2, 4, 8, 9, HOUR] {
+    for delay in [2, 4, 8, 9, HOUR] {
         let claimed = shard.claim("g", 1);
         assert_eq!(offsets(&claimed), [0]);
         shard.fail("g", &claimed, Failure::default().because(&format!("x{}", "ä".repeat(150))));
-        shard.advance_clock(pause - 1);
+        shard.advance_clock(delay - 1);
         assert_eq!(shard.claim("g", 1).deliveries, []);
         shard.advance_clock(1);
     }
@@ -223,7 +223,7 @@ fn an_id_stores_once_within_its_window_even_at_a_full_partition() {
     assert_eq!(shard.publish("b", None, Some("other")), Err(Refusal::Full));
 
     shard.consume("g", 1);
-    assert_eq!(shard.publish("b", None, Some("other")).map(|told| told.is_duplicate), Ok(false));
+    assert_eq!(shard.publish("b", None, Some("other")).map(|publication| publication.is_duplicate), Ok(false));
     shard.advance_clock(1);
     assert_eq!(shard.publish("c", None, Some("id")), Err(Refusal::Full));
 }

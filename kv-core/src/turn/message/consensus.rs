@@ -108,8 +108,8 @@ impl Heartbeat {
             RaftMessageKind::HeartbeatResponse => true,
             _ => return None,
         };
-        let says_no_more = entries.is_empty() && context.is_empty();
-        says_no_more.then_some(Self { is_response, to: *to, from: *from, term: *term, commit: *commit })
+        let has_no_payload = entries.is_empty() && context.is_empty();
+        has_no_payload.then_some(Self { is_response, to: *to, from: *from, term: *term, commit: *commit })
     }
 }
 

@@ -173,7 +173,7 @@ impl<'a> Route<'a> {
                 Err(error) => error,
             };
 
-            let further = relay.failed(node, &error, clock::now());
+            let retry = relay.failed(node, &error, clock::now());
             if kind == OperationKind::ReadAnywhere && Remedy::of(error.kind()) == Remedy::AnotherNode {
                 self.shared.view.failed_reads.record(node, clock::now());
             }
@@ -188,7 +188,7 @@ impl<'a> Route<'a> {
                 _ => self.remember_leader(kind, row, node, false),
             }
 
-            match further {
+            match retry {
                 Retry::Immediately => {}
                 Retry::AfterBackoff(micros) => sleep(Duration::from_micros(micros)).await,
                 Retry::No => return Err(relay.give_up(error)),
@@ -262,15 +262,15 @@ pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Resu
     let end = Instant::now() + if is_grpc { DEADLINE_MAX } else { Duration::from_micros(left_micros) };
 
     while Instant::now() < end {
-        let Ok(room) = timeout_at(end, connection.reserve_value(bytes)).await else { break };
+        let Ok(reservation) = timeout_at(end, connection.reserve_value(bytes)).await else { break };
         if is_grpc {
             deadline = clock::now().plus_micros(left_micros);
         }
 
         let result = get(deadline).await;
-        let Some(lacking) = bytes_to_wait_for(connection, &result, bytes) else { return result };
-        drop((result, room));
-        bytes = lacking;
+        let Some(needed_bytes) = bytes_to_wait_for(connection, &result, bytes) else { return result };
+        drop((result, reservation));
+        bytes = needed_bytes;
         sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS)).await;
     }
     Err(no_memory_for_value())
@@ -322,9 +322,9 @@ mod tests {
         let message = [&[0], (put.len() as u32).to_be_bytes().as_slice(), &put].concat();
         body.send_data(message.into(), true).unwrap();
         let answer = answer.await.unwrap();
-        let told = |name| answer.headers()[name].to_str().unwrap().parse::<i32>().unwrap();
+        let header_value = |name| answer.headers()[name].to_str().unwrap().parse::<i32>().unwrap();
         assert_eq!(
-            (told("grpc-status"), told(PUSHBACK)),
+            (header_value("grpc-status"), header_value(PUSHBACK)),
             (Code::DeadlineExceeded.into(), -1),
             "{:?}",
             answer.headers()

@@ -80,9 +80,9 @@ impl Dial for TracedDial {
         Box::pin(async move {
             let channel =
                 self.dialer.connect_member(self.view.peer_addresses(node), address, PingFrequency::Frequent).await?;
-            let mut kept = lock(&self.dialer.for_traces);
-            kept.retain(|other, _| self.view.map().is_some_and(|map| map.node(*other).is_some()));
-            kept.insert(node, channel.clone());
+            let mut channels = lock(&self.dialer.for_traces);
+            channels.retain(|other, _| self.view.map().is_some_and(|map| map.node(*other).is_some()));
+            channels.insert(node, channel.clone());
             Ok(channel)
         })
     }

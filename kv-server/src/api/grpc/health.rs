@@ -43,11 +43,11 @@ impl Health for HealthService {
             let unknown = stream::iter([Ok(answer(ServingStatus::ServiceUnknown))]).chain(stream::pending());
             return Ok(Response::new(Box::pin(unknown.take_until(closing))));
         }
-        let mut told = None;
+        let mut last_sent = None;
         let changes = WatchStream::new(self.lifecycle.subscribe()).filter_map(move |unready| {
             let status = status(unready.as_deref());
             // Report only status changes, not changes in the reason for being unready.
-            ready((told.replace(status) != Some(status)).then(|| Ok(answer(status))))
+            ready((last_sent.replace(status) != Some(status)).then(|| Ok(answer(status))))
         });
         Ok(Response::new(Box::pin(changes.take_until(closing))))
     }

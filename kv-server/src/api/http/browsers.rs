@@ -73,15 +73,16 @@ pub(super) async fn enforce_origin_policy(
     if !is_for_page && !request.uri().path().starts_with(HTTP_DATA) {
         return next.run(request).await;
     }
-    let judged = match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
-        Some(sites) => check_origin(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
-        None if is_for_page => Err(Error::denied("this node does not serve the web UI; start it with --ui")),
-        // Don't return 404, which a script would take to mean that every key is absent.
-        None => Err(Error::denied("this node does not serve data over HTTP; start it with --http-data")),
-    };
+    let origin_check =
+        match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
+            Some(sites) => check_origin(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
+            None if is_for_page => Err(Error::denied("this node does not serve the web UI; start it with --ui")),
+            // Don't return 404, which a script would take to mean that every key is absent.
+            None => Err(Error::denied("this node does not serve data over HTTP; start it with --http-data")),
+        };
     let is_preflight =
         request.method() == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let (mut response, origin) = match judged {
+    let (mut response, origin) = match origin_check {
         Ok(Some(origin)) if is_preflight => ((StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response(), Some(origin)),
         Ok(origin) => (Problem::replace_denial_body(next.run(request).await), origin),
         Err(error) => (Problem::from(error).into_response(), None),

@@ -154,8 +154,8 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
     let published = call.gateway.publish(&call.caller, publish).await?;
 
     let mut answer = json!({ "partition": published.partition, "offset": published.offset });
-    for (name, is_so) in [("delayed", published.is_delayed), ("duplicate", published.is_duplicate)] {
-        if is_so {
+    for (name, is_set) in [("delayed", published.is_delayed), ("duplicate", published.is_duplicate)] {
+        if is_set {
             answer[name] = json!(true);
         }
     }

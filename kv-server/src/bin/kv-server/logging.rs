@@ -64,7 +64,7 @@ fn is_directive(word: &str) -> bool {
 
 /// Starts logging to stderr, as text if stderr is a terminal and otherwise as JSON.
 pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
-    let mistake = |what: &str| {
+    let config_error = |what: &str| {
         let message = format!(
             "the log level `{level}` is unknown: {what}; it must be error, warn, info or debug, or a filter such as \
              info,kv_server=debug"
@@ -73,11 +73,11 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     };
     // `EnvFilter` would treat any other word as a module name, and nothing would be logged.
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
-        return Err(mistake(&format!("`{word}` is not a log level")));
+        return Err(config_error(&format!("`{word}` is not a log level")));
     }
     let flag_filter = with_moved_modules(level);
     let (filter, handle) =
-        reload::Layer::new(EnvFilter::try_new(&flag_filter).map_err(|error| mistake(&error.to_string()))?);
+        reload::Layer::new(EnvFilter::try_new(&flag_filter).map_err(|error| config_error(&error.to_string()))?);
     let filtered = Registry::default().with(filter);
     let logs = tracing_subscriber::fmt::layer().with_writer(|| output::Log);
     if std::io::stderr().is_terminal() {

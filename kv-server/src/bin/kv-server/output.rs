@@ -99,10 +99,10 @@ pub(crate) fn print_error(line: impl Display) {
     print(&STDERR, &tokens::redact(shown_lines(&format!("{line}\n")).as_bytes()));
 }
 
-fn print(outlet: &OutputQueue, line: &[u8]) {
+fn print(queue: &OutputQueue, line: &[u8]) {
     CAPTURED.with_borrow_mut(|captured| match captured {
         Some(text) => text.push_str(&String::from_utf8_lossy(line)),
-        None => outlet.push(line, PRINTED_BYTES_MAX),
+        None => queue.push(line, PRINTED_BYTES_MAX),
     });
 }
 
@@ -116,10 +116,10 @@ pub(crate) async fn captured<T>(future: impl Future<Output = T>) -> (T, String) 
 
 /// Waits until all output queued so far has been written or dropped.
 pub(crate) async fn flushed() {
-    for outlet in [&STDOUT, &STDERR] {
+    for queue in [&STDOUT, &STDERR] {
         loop {
-            let flushed = outlet.written_async.notified();
-            if outlet.lock().is_written() {
+            let flushed = queue.written_async.notified();
+            if queue.lock().is_written() {
                 break;
             }
             flushed.await;
@@ -133,9 +133,9 @@ pub(crate) struct FlushOnExit;
 impl Drop for FlushOnExit {
     fn drop(&mut self) {
         let until = Instant::now() + EXIT_WAIT;
-        for outlet in [&STDOUT, &STDERR] {
+        for queue in [&STDOUT, &STDERR] {
             let left = until.saturating_duration_since(Instant::now());
-            let waits = outlet.flushed.wait_timeout_while(outlet.lock(), left, |waiting| !waiting.is_written());
+            let waits = queue.flushed.wait_timeout_while(queue.lock(), left, |waiting| !waiting.is_written());
             // The process is exiting, so it doesn't matter whether the wait timed out.
             drop(waits);
         }
@@ -334,7 +334,7 @@ mod tests {
                 return Err(ErrorKind::BrokenPipe.into());
             }
             self.taken.extend(&bytes[..count]);
-            self.capacity = self.capacity.map(|room| room - count);
+            self.capacity = self.capacity.map(|remaining| remaining - count);
             Ok(count)
         }
 

@@ -84,8 +84,11 @@ fn print_banner(host: &Host, config: &Config) {
     let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
     let keys = if config.http_data { "  with keys under /v1/" } else { "" };
     print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
-    for further in host.members().skip(1).map(Server::addresses) {
-        print_line(format_args!("clients {}  peers {}  of an additional member", further.client, further.peer));
+    for member_addresses in host.members().skip(1).map(Server::addresses) {
+        print_line(format_args!(
+            "clients {}  peers {}  of an additional member",
+            member_addresses.client, member_addresses.peer
+        ));
     }
     if config.ui {
         print_line(format_args!("page {}://{http}/", if config.tls.is_some() { "https" } else { "http" }));

@@ -149,7 +149,7 @@ impl MemoryBudget {
 
     /// Publishes the memory budget and the limits derived from it as metrics.
     pub(crate) fn publish(&self, metrics: &Metrics) {
-        let tell = |name, text, bytes: usize| metrics.custom_gauge(name, text).set(bytes as f64);
+        let set_gauge = |name, text, bytes: usize| metrics.custom_gauge(name, text).set(bytes as f64);
         let settings = &self.settings;
         if self.scale_permille < 1_000 {
             tracing::info!(
@@ -158,43 +158,47 @@ impl MemoryBudget {
             );
         }
 
-        tell(
+        set_gauge(
             "kv_memory_budget_bytes",
             "Memory budget of the node, from which its memory limits are derived.",
             self.budget_bytes,
         );
-        tell(
+        set_gauge(
             "kv_memory_tables_max_bytes",
             "Limit on in-memory changes that are not checkpointed yet. Above it, writes are rejected.",
             settings.tables_bytes_max,
         );
-        tell(
+        set_gauge(
             "kv_memory_log_max_bytes",
             "Limit on log entries kept in memory for followers.",
             settings.kept_node_bytes_max,
         );
-        tell(
+        set_gauge(
             "kv_memory_watch_history_max_bytes",
             "Limit on recent changes kept for watches. A watch that falls further behind loses its history.",
             settings.watch_history_bytes,
         );
-        tell("kv_memory_index_cache_max_bytes", "Cache size of sled, which stores small indexes.", SLED_CACHE_BYTES);
-        tell(
+        set_gauge(
+            "kv_memory_index_cache_max_bytes",
+            "Cache size of sled, which stores small indexes.",
+            SLED_CACHE_BYTES,
+        );
+        set_gauge(
             "kv_memory_index_filter_max_bytes",
             "Limit on checkpoint file indexes, including filters. Near the limit, indexes get sparser.",
             self.index_bytes,
         );
-        tell(
+        set_gauge(
             "kv_memory_unread_max_bytes",
             "Limit on unread responses. Above it, the client with the most unread bytes is disconnected.",
             self.unread_bytes_max,
         );
-        tell(
+        set_gauge(
             "kv_memory_answers_max_bytes",
             "Limit on the value bytes read in one event loop turn. Above it, reads are rejected.",
             settings.answer_bytes_max,
         );
-        tell(
+        set_gauge(
             "kv_memory_inbox_max_bytes",
             "Limit on requests and peer messages queued for the event loop.",
             self.inbox.requests_bytes_max + self.inbox.peer_bytes_max,

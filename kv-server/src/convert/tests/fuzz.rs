@@ -87,7 +87,7 @@ fn a_peers_frame() {
     let target = Target { name: "peer", runs: 40_000, bytes_max: 12 * 1024, seeds };
     target.run(|input| {
         let bytes = Bytes::copy_from_slice(input);
-        let said = with_memory_limit(PEER_MEMORY_FACTOR, input.len(), || {
+        let outcome = with_memory_limit(PEER_MEMORY_FACTOR, input.len(), || {
             let content = match frame::decode::<v1::Envelope>(bytes) {
                 Ok(envelope) => envelope.content,
                 Err(status) => return Err(decode_error_kind(&status)),
@@ -102,7 +102,7 @@ fn a_peers_frame() {
             Ok(messages.into_iter().collect::<Result<Vec<_>, Error>>())
         });
 
-        let messages = match said {
+        let messages = match outcome {
             Ok(Ok(messages)) => messages,
             Ok(Err(error)) => return error.message().to_owned(),
             Err(what) => return what,
@@ -113,8 +113,8 @@ fn a_peers_frame() {
             .take(3)
             .map(|message| match message {
                 FromPeer::Node(message) => {
-                    let again = peers::read(message_to_wire(message.clone()));
-                    assert!(matches!(again, Ok(FromPeer::Node(again)) if again == message));
+                    let round_tripped = peers::read(message_to_wire(message.clone()));
+                    assert!(matches!(round_tripped, Ok(FromPeer::Node(round_tripped)) if round_tripped == message));
                     format!("{:?}", message.lane())
                 }
                 FromPeer::Bootstrap(_) => "founding".to_owned(),

@@ -173,8 +173,8 @@ impl TreeFile {
         let file = self.shared.files.open(&self.path);
         // A compaction retains a file's handle before it reuses the path. So if no handle is retained now, the path
         // still referred to this file when it was opened.
-        if let Some(kept) = self.retained_handle.get() {
-            return Ok(Arc::clone(kept));
+        if let Some(retained) = self.retained_handle.get() {
+            return Ok(Arc::clone(retained));
         }
         let file = file?;
         page_cache::expect_random_reads(&file);

@@ -102,14 +102,14 @@ impl TreeFile {
     /// # Errors
     /// Fails if the file can't be opened, or if the system can't tell whether the read would block.
     fn read_cached(&self, extent: &Extent) -> io::Result<Option<Bytes>> {
-        let lacks = &self.shared.cached_reads_unsupported;
-        if lacks.load(Ordering::Relaxed) {
+        let unsupported = &self.shared.cached_reads_unsupported;
+        if unsupported.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let file = self.open()?;
         let mut bytes = vec![0; extent.bytes];
         let read = page_cache::read_cached(&file, &mut bytes, extent.offset);
-        Ok(read.inspect_err(|_| lacks.store(true, Ordering::Relaxed))?.then(|| self.record_read(bytes)))
+        Ok(read.inspect_err(|_| unsupported.store(true, Ordering::Relaxed))?.then(|| self.record_read(bytes)))
     }
 
     fn record_read(&self, bytes: Vec<u8>) -> Bytes {

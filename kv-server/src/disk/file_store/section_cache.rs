@@ -186,14 +186,14 @@ mod tests {
     fn extra_bytes_are_used_and_given_back() {
         let cache = SectionCache::new();
         let section = Bytes::from(vec![0; BASE_BYTES / 4 - ENTRY_BYTES]);
-        let kept = || Vec::from_iter((0..7).filter(|file| cache.get((*file, 0)).is_some()));
+        let cached = || Vec::from_iter((0..7).filter(|file| cache.get((*file, 0)).is_some()));
 
         cache.set_extra_bytes(BASE_BYTES as u64 / 2);
         (0..7).for_each(|file| cache.put((file, 0), section.clone()));
-        assert_eq!(kept(), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(cached(), [1, 2, 3, 4, 5, 6]);
 
         cache.set_extra_bytes(0);
-        assert_eq!(kept(), [3, 4, 5, 6]);
+        assert_eq!(cached(), [3, 4, 5, 6]);
     }
 
     #[test]

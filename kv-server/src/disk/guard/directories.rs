@@ -168,10 +168,10 @@ impl Directories {
         if if_present(path.lstat())?.is_none() {
             return Ok(());
         }
-        let kept = set_aside(&self.root, path)?;
+        let new_path = set_aside(&self.root, path)?;
         tracing::warn!(
             file = %shown_path(path.relative()),
-            now = %shown_path(kept.display_path()),
+            now = %shown_path(new_path.display_path()),
             "a file that this node did not write was in the way, and was moved aside; delete it if you don't need it"
         );
         Ok(())

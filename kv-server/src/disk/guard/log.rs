@@ -384,13 +384,13 @@ mod tests {
 
     const BLOCK_BYTES: u64 = 8_192;
 
-    /// Returns whether a write at `offset` detects corruption, after `harm` was applied to the file and its pages were
+    /// Returns whether a write at `offset` detects corruption, after `tamper` was applied to the file and its pages were
     /// evicted from the page cache.
-    fn detects_corruption(offset: u64, harm: impl Fn(&File)) -> bool {
+    fn detects_corruption(offset: u64, tamper: impl Fn(&File)) -> bool {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();
         let mut segment = Segment::new(2 * BLOCK_BYTES, Sample::read(&file, 0).ok());
-        harm(&file);
+        tamper(&file);
         file.sync_all().unwrap();
         fadvise(&file, 0, None, Advice::DontNeed).unwrap();
 

@@ -148,7 +148,7 @@ impl FileGuard {
 
     /// Returns a description of a lost file that has not been restored yet, if there is one.
     pub(crate) fn unrepaired(&self) -> Option<String> {
-        lock(&self.losses).unrepaired.first_key_value().map(|(path, fate)| describe(path, fate))
+        lock(&self.losses).unrepaired.first_key_value().map(|(path, loss_kind)| describe(path, loss_kind))
     }
 
     /// Describes the most relevant file problem: an unrepaired loss, otherwise a moved data directory, otherwise a
@@ -221,7 +221,7 @@ impl FileGuard {
 
     /// Records the result of probing a needed file: either registers the file as lost or clears an earlier loss.
     fn record(&self, path: &DataPath, probe: Probe) {
-        let fate = match probe {
+        let loss_kind = match probe {
             Probe::Own => return self.clear_loss(path),
             Probe::Changed => "truncated or overwritten",
             Probe::Absent => "deleted",
@@ -229,14 +229,14 @@ impl FileGuard {
         };
 
         let mut losses = lock(&self.losses);
-        if losses.unrepaired.insert(path.relative().to_owned(), fate).is_some() {
+        if losses.unrepaired.insert(path.relative().to_owned(), loss_kind).is_some() {
             return;
         }
         self.has_missing_files.store(true, Ordering::Relaxed);
         self.lost_total.inc();
         self.missing.inc();
 
-        let description = describe(path.relative(), fate);
+        let description = describe(path.relative(), loss_kind);
         tracing::error!(
             loss = description,
             directory = %shown_path(self.root().display_path()),
@@ -249,8 +249,8 @@ impl FileGuard {
     /// Moves a recorded loss to the file's new path after a rename, so that it is not reported twice.
     fn record_rename(&self, from: &DataPath, to: &DataPath) {
         let mut losses = lock(&self.losses);
-        if let Some(fate) = losses.unrepaired.remove(from.relative()) {
-            losses.unrepaired.insert(to.relative().to_owned(), fate);
+        if let Some(loss_kind) = losses.unrepaired.remove(from.relative()) {
+            losses.unrepaired.insert(to.relative().to_owned(), loss_kind);
         }
     }
 
@@ -377,6 +377,6 @@ impl FileGuard {
     }
 }
 
-fn describe(path: &Path, fate: &str) -> String {
-    format!("the data file {} was {fate}", shown_path(path))
+fn describe(path: &Path, loss_kind: &str) -> String {
+    format!("the data file {} was {loss_kind}", shown_path(path))
 }

@@ -25,8 +25,8 @@ pub(super) fn next_directory(data: &Path) -> PathBuf {
 /// last component of its path.
 pub(super) fn preserve(data: &Path, parts: &[PathBuf], place: &Path) -> Result<(), DiskError> {
     let set_aside = data.join(SET_ASIDE);
-    let made = fs::create_dir_all(&set_aside).and_then(|()| fs::create_dir(place));
-    made.map_err(|error| disk_error("make", place, &error))?;
+    let created = fs::create_dir_all(&set_aside).and_then(|()| fs::create_dir(place));
+    created.map_err(|error| disk_error("make", place, &error))?;
 
     let copied = parts.iter().try_for_each(|part| {
         // Checkpoint files are immutable, so a hard link preserves them without using extra space. The WAL is modified

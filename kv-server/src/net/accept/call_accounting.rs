@@ -290,7 +290,7 @@ impl RequestBody {
     /// Parses the gRPC framing of newly received bytes and updates the memory accounting. Complete messages are decoded
     /// immediately, so only a trailing partial message is charged.
     fn take(&mut self, mut piece: &[u8]) {
-        let mut whole_bytes = 0;
+        let mut complete_bytes = 0;
         while !piece.is_empty() {
             // A message's length prefix can also be split across several chunks.
             if self.missing == 0 {
@@ -305,7 +305,7 @@ impl RequestBody {
                     self.prefix_bytes = 0;
                     if self.missing == 0 {
                         self.complete_messages += 1;
-                        whole_bytes += PREFIX_BYTES;
+                        complete_bytes += PREFIX_BYTES;
                     }
                 }
                 continue;
@@ -317,12 +317,12 @@ impl RequestBody {
             piece = &piece[taken..];
             if self.missing == 0 {
                 self.complete_messages += 1;
-                whole_bytes += PREFIX_BYTES + self.received;
+                complete_bytes += PREFIX_BYTES + self.received;
             }
         }
 
-        if whole_bytes > 0 {
-            self.call.connection().count_complete(whole_bytes);
+        if complete_bytes > 0 {
+            self.call.connection().count_complete(complete_bytes);
         }
         let counts = if self.missing == 0 { 0 } else { self.received };
         self.count(counts);

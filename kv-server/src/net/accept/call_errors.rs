@@ -267,8 +267,8 @@ mod tests {
         (status.code(), detail.kind(), detail.outcome())
     }
 
-    async fn termination_detail(ends: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
-        error_detail(ends.run(std::future::pending()).await.headers())
+    async fn termination_detail(monitor: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
+        error_detail(monitor.run(std::future::pending()).await.headers())
     }
 
     #[tokio::test]
@@ -290,11 +290,14 @@ mod tests {
             (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied)
         );
 
-        let patient = call("Put", None);
-        patient.call.set_begun();
-        patient.closing.cancel();
-        patient.call.connection().close();
-        assert_eq!(termination_detail(&patient).await, (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown));
+        let without_deadline = call("Put", None);
+        without_deadline.call.set_begun();
+        without_deadline.closing.cancel();
+        without_deadline.call.connection().close();
+        assert_eq!(
+            termination_detail(&without_deadline).await,
+            (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown)
+        );
     }
 
     #[tokio::test]
@@ -343,9 +346,9 @@ mod tests {
         let detail = from_details(Status::from_header_map(&headers).unwrap().details()).unwrap();
         assert_eq!(detail.message, "too long");
         write.call.set_begun();
-        for (code, told_as) in [(Code::Unavailable, Code::Unknown), (Code::Cancelled, Code::DeadlineExceeded)] {
+        for (code, expected_code) in [(Code::Unavailable, Code::Unknown), (Code::Cancelled, Code::DeadlineExceeded)] {
             let headers = failed(&Status::new(code, "gone"));
-            assert_eq!((error_detail(&headers).0, error_detail(&headers).2), (told_as, v1::Outcome::Unknown));
+            assert_eq!((error_detail(&headers).0, error_detail(&headers).2), (expected_code, v1::Outcome::Unknown));
             assert_eq!(headers[PUSHBACK], "-1");
         }
         let own = error_to_status(&Error::invalid("fix it"));

@@ -118,8 +118,9 @@ impl AsyncRead for Connection {
         }
 
         let before = into.filled().len();
-        let had_kept = connection.rate_limiter.as_mut().is_some_and(|rate_limiter| rate_limiter.take_buffered(into));
-        let read = if had_kept {
+        let had_buffered =
+            connection.rate_limiter.as_mut().is_some_and(|rate_limiter| rate_limiter.take_buffered(into));
+        let read = if had_buffered {
             Poll::Ready(Ok(()))
         } else if let Some(byte) = connection.peeked.take_if(|_| into.remaining() > 0) {
             into.put_slice(&[byte]);

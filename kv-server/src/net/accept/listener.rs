@@ -279,8 +279,8 @@ mod tests {
         assert!(refused.message.contains("--insecure"), "{refused}");
         assert!(bind("clients", "0.0.0.0:0", true).is_ok());
         let first = bind("clients", "127.0.0.1:0", false).unwrap();
-        let again = bind("clients", &first.local_addr().unwrap().to_string(), false).unwrap_err();
-        assert_eq!(again.trouble, Trouble::Address);
+        let in_use = bind("clients", &first.local_addr().unwrap().to_string(), false).unwrap_err();
+        assert_eq!(in_use.trouble, Trouble::Address);
         // 192.0.2.1 is reserved for documentation, so no machine has it. The host name below is too long for a DNS
         // lookup.
         let elsewhere = bind("clients", "192.0.2.1:0", true).unwrap_err();

@@ -30,8 +30,8 @@ impl ReadBuffer {
     }
 
     pub(super) fn record_read(&mut self, bytes: usize) {
-        let whole_bytes = self.connection.complete_bytes();
-        if std::mem::replace(&mut self.complete_bytes, whole_bytes) != whole_bytes {
+        let complete_bytes = self.connection.complete_bytes();
+        if std::mem::replace(&mut self.complete_bytes, complete_bytes) != complete_bytes {
             self.read_bytes = 0;
         }
         self.read_bytes += bytes;

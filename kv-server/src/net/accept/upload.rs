@@ -51,7 +51,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_further_bytes_of_a_slow_message_are_progress() {
         let mut upload = UploadProgress::default();
-        for (case, pause_ms, bytes, whole_bytes, expected) in [
+        for (case, pause_ms, bytes, complete_bytes, expected) in [
             ("the first bytes", 0, 5_000, 0, false),
             ("too soon", 50, 5_000, 0, false),
             ("slow", 50, 5_000, 0, true),
@@ -59,7 +59,7 @@ mod tests {
             ("the next message", 500, 5_000, 15_000, false),
         ] {
             tokio::time::advance(Duration::from_millis(pause_ms)).await;
-            assert_eq!(upload.record_read(bytes, whole_bytes), expected, "{case}");
+            assert_eq!(upload.record_read(bytes, complete_bytes), expected, "{case}");
         }
     }
 }

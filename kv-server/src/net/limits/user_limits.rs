@@ -60,9 +60,9 @@ impl TokenBucket {
     fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
         let mut left = self.refill(now);
         let wanted = wanted as i128;
-        let lacking = wanted.min(self.limit) * MILLION - left.0;
-        if lacking > 0 {
-            return Err((lacking / self.limit / 1_000 + 1).min(WAIT_MILLIS_MAX) as u64);
+        let deficit = wanted.min(self.limit) * MILLION - left.0;
+        if deficit > 0 {
+            return Err((deficit / self.limit / 1_000 + 1).min(WAIT_MILLIS_MAX) as u64);
         }
         left.0 -= wanted * MILLION;
         Ok(())
@@ -154,13 +154,13 @@ mod tests {
     /// Returns the number of operations that a client completes in 100 seconds if it honours every retry delay.
     fn served(limits: Limits, request_bytes: usize, answer_bytes: usize) -> u32 {
         let clock = &Cell::new(Time(0));
-        let meter = UserRateLimiter::new(limits, clock);
+        let limiter = UserRateLimiter::new(limits, clock);
         let mut served = 0;
         let mut waited = 0;
         while waited < 100_000 {
-            match meter.take(request_bytes).map_err(|error| error.retry_after_ms().unwrap()) {
+            match limiter.take(request_bytes).map_err(|error| error.retry_after_ms().unwrap()) {
                 Ok(()) => {
-                    meter.charge_bytes(answer_bytes);
+                    limiter.charge_bytes(answer_bytes);
                     served += 1;
                 }
                 Err(ms) => {
@@ -175,20 +175,20 @@ mod tests {
     #[test]
     fn an_opening_takes_one_operation_for_each_shard() {
         let clock = &Cell::new(Time(0));
-        let meter = UserRateLimiter::new(Limits { operations: 10, ..Limits::default() }, clock);
-        meter.take(0).unwrap();
-        meter.charge_snapshot_open(7);
-        assert_eq!((0..10).filter(|_| meter.take(0).is_ok()).count(), 3);
+        let limiter = UserRateLimiter::new(Limits { operations: 10, ..Limits::default() }, clock);
+        limiter.take(0).unwrap();
+        limiter.charge_snapshot_open(7);
+        assert_eq!((0..10).filter(|_| limiter.take(0).is_ok()).count(), 3);
     }
 
     #[test]
     fn an_idle_user_pays_its_debt() {
         for (seconds, is_served) in [(90, false), (101, true)] {
             let clock = &Cell::new(Time(0));
-            let meter = UserRateLimiter::new(Limits { bytes: 1_000, ..Limits::default() }, clock);
-            meter.charge_bytes(100_000);
+            let limiter = UserRateLimiter::new(Limits { bytes: 1_000, ..Limits::default() }, clock);
+            limiter.charge_bytes(100_000);
             clock.set(Time(seconds * 1_000_000));
-            assert_eq!(meter.take(1).is_ok(), is_served);
+            assert_eq!(limiter.take(1).is_ok(), is_served);
         }
     }
 

@@ -345,7 +345,7 @@ impl Poll {
         let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
         let mailbox = Arc::clone(&self.mailbox);
         let bytes = events.map(|event| size_of::<Event>() + event.bytes()).sum();
-        let mail = match mailbox.backlog.add(bytes, &mut self.deferrals) {
+        let item = match mailbox.backlog.add(bytes, &mut self.deferrals) {
             Some(kept) => MailboxItem::Answer(self.id, result, kept),
             None => MailboxItem::Retry(self),
         };
@@ -356,7 +356,7 @@ impl Poll {
         if mailbox.is_closed.load(Ordering::Relaxed) {
             return;
         }
-        waiting.0.push_back(mail);
+        waiting.0.push_back(item);
         let waker = waiting.1.take();
         drop(waiting);
         if let Some(waker) = waker {

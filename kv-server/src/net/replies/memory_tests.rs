@@ -23,18 +23,18 @@ fn above_the_limit_the_fullest_stream_is_closed_and_its_memory_freed() {
     let memory = memory(16);
     let few = ConnectionState::open(&memory, None);
     let most = ConnectionState::open(&memory, None);
-    let (patient, mut messages) = ResponseSender::new(&few);
+    let (modest_sender, mut messages) = ResponseSender::new(&few);
     let (small, _small) = ResponseSender::new(&most);
     let (large, _large) = ResponseSender::new(&most);
-    fill(&patient, 6);
+    fill(&modest_sender, 6);
     fill(&small, 2);
     fill(&large, 7);
     assert!(!large.is_closed(), "all is within the bound");
-    fill(&patient, 1);
+    fill(&modest_sender, 1);
     fill(&small, 2);
     assert!(large.is_closed());
     assert!(!small.is_closed());
-    assert!(!patient.is_closed());
+    assert!(!modest_sender.is_closed());
     assert!(memory.bytes() < 12 * MIB, "{} bytes", memory.bytes());
     drop((large, _large, small, _small));
     while messages.try_next().is_some() {}

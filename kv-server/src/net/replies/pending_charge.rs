@@ -32,15 +32,15 @@ impl PendingCharge {
     /// Charges the user for the bytes read and for the shards pinned by a new snapshot, and writes the operation's
     /// outcome to the audit log.
     pub(crate) fn settle(self, result: &Result<Answered, Error>) {
-        if let Some(meter) = &self.rate_limiter {
-            meter.charge_bytes(match result {
+        if let Some(rate_limiter) = &self.rate_limiter {
+            rate_limiter.charge_bytes(match result {
                 Ok(answer) => read_bytes(answer),
                 Err(error) => error.current_entry().map_or(0, |entry| entry.value.as_bytes().len()),
             });
             if self.opens_snapshot
                 && let Ok(Answered::Snapshot(v1::SnapshotResult { state: Some(State::Table(table)) })) = result
             {
-                meter.charge_snapshot_open(table.parts.len());
+                rate_limiter.charge_snapshot_open(table.parts.len());
             }
         }
 

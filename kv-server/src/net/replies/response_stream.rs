@@ -114,7 +114,7 @@ impl ResponseSender {
     /// While memory is low, a stream only gets one large scan page or set of changes at a time. Additional ones are
     /// replaced with an overload error, as is a get for whose value there is no memory.
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
-        let is_of_a_range = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
+        let is_range_result = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
         let value_bytes = match &result {
             Ok(Answer::Got { entry: Some(entry), .. } | Answer::GotTtl { entry: Some(entry), .. }) => {
                 entry.value.as_bytes().len()
@@ -134,7 +134,7 @@ impl ResponseSender {
             } else {
                 result = answer_to_result(operation, Err(no_memory_for_value()));
             }
-        } else if is_of_a_range {
+        } else if is_range_result {
             let bytes = result.encoded_len();
             let connection = &self.queue.connection;
             let unsent = waiting.read_bytes + waiting.bytes + connection.held_bytes();
@@ -172,13 +172,13 @@ impl ResponseSender {
         // The results almost always fit into one message, in which case nothing is moved.
         while !message.is_empty() {
             let mut bytes = 0;
-            let is_too_much = |result: &v1::Result| {
+            let exceeds_limit = |result: &v1::Result| {
                 let more = result.encoded_len() + 8;
-                let is_too_much = bytes > 0 && bytes + more > BATCH_BYTES_MAX;
-                bytes += if is_too_much { 0 } else { more };
-                is_too_much
+                let exceeds_limit = bytes > 0 && bytes + more > BATCH_BYTES_MAX;
+                bytes += if exceeds_limit { 0 } else { more };
+                exceeds_limit
             };
-            let count = message.iter().position(is_too_much).unwrap_or(message.len());
+            let count = message.iter().position(exceeds_limit).unwrap_or(message.len());
             let rest = message.split_off(count);
             self.queue.send(&mut waiting, message, None, bytes);
             message = rest;

@@ -152,8 +152,8 @@ impl BootstrapDriver {
                         self.shared.lifecycle.set_unready(Some(reason));
                     }
                     BootstrapOutput::Stop(sentence) => {
-                        let is_mistake = self.bootstrapper.is_misconfigured();
-                        let trouble = if is_mistake { Trouble::Configuration } else { Trouble::DataDirectory };
+                        let is_misconfigured = self.bootstrapper.is_misconfigured();
+                        let trouble = if is_misconfigured { Trouble::Configuration } else { Trouble::DataDirectory };
                         self.shared.stop.fail(trouble, sentence);
                     }
                 }

@@ -69,8 +69,11 @@ mod tests {
         for second in 1..=120 {
             let expected = if second <= 90 { 500 } else { 1_000 };
             used += Duration::from_millis(expected.into());
-            let told = meter.record(began + PERIOD * second, used);
-            assert!(matches!(told, Some(Input::CpuUsage { thousandths }) if thousandths == expected), "{told:?}");
+            let reported = meter.record(began + PERIOD * second, used);
+            assert!(
+                matches!(reported, Some(Input::CpuUsage { thousandths }) if thousandths == expected),
+                "{reported:?}"
+            );
             assert_eq!(meter.share_of_minute() > 0.0, second >= 60);
         }
         assert_eq!(meter.share_of_minute(), 0.75);

@@ -58,7 +58,7 @@ impl Readiness {
         // If peers connected to this node expecting the member that it replaces, its address is known to be correct.
         let is_address_confirmed =
             unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
-        let uncalled =
+        let no_inbound_peer =
             no_inbound_peer_reason(shared, node, &shards, unready.is_some()).filter(|_| !is_address_confirmed);
 
         // Clients reject an invalid certificate, and a node with missing files rejects their writes. In both cases, the
@@ -66,7 +66,7 @@ impl Readiness {
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.invalid_reason());
         let ineligible = shared.guard.unrepaired().or(uncertified);
         let declined_leadership = std::mem::replace(&mut self.declines_leadership, ineligible.is_some());
-        shared.lifecycle.set_unready(ineligible.or(uncalled).or(unready));
+        shared.lifecycle.set_unready(ineligible.or(no_inbound_peer).or(unready));
         (declined_leadership != self.declines_leadership).then_some(Input::DeclineLeadership(self.declines_leadership))
     }
 
@@ -76,9 +76,9 @@ impl Readiness {
         if self.has_been_ready && shards.iter().any(|shard| not_serving_reason(shard).is_none()) {
             return None;
         }
-        let serves_not = shards.iter().find_map(|shard| Some((shard.shard, not_serving_reason(shard)?)));
+        let not_serving = shards.iter().find_map(|shard| Some((shard.shard, not_serving_reason(shard)?)));
         let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
-        let unready = match serves_not.or_else(lags) {
+        let unready = match not_serving.or_else(lags) {
             Some((shard, what)) => Some(format!("the replica of shard {shard} {what}")),
             None => (!has_addresses).then(|| "the map is missing node addresses".to_owned()),
         };

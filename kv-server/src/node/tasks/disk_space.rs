@@ -48,29 +48,29 @@ impl FreeSpaceSample {
 /// Periodically measures the free space on the data directory's disk and reports it to the core.
 pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
     // Only the first of several consecutive failures is logged.
-    let mut is_told = true;
+    let mut logs_next_failure = true;
     let mut last_report: Option<FreeSpaceSample> = None;
-    let mut lacked_inodes = false;
+    let mut was_low_on_inodes = false;
 
     // The node must know its free space before it accepts its first write, so the first check blocks the event loop.
     let mut measured = data.disk_space();
     loop {
         match measured {
             Ok(disk) => {
-                is_told = true;
+                logs_next_failure = true;
                 metrics.set_disk_size(disk.f_blocks.saturating_mul(disk.f_frsize));
 
-                let lacks_inodes = is_low_on_inodes(disk.f_files, disk.f_favail);
-                if lacks_inodes && !lacked_inodes {
+                let low_on_inodes = is_low_on_inodes(disk.f_files, disk.f_favail);
+                if low_on_inodes && !was_low_on_inodes {
                     tracing::warn!(
                         free_inodes = disk.f_favail,
                         path = %shown_path(data.display_path()),
                         "the disk has run out of inodes, and counts as full; remove files of other programs"
                     );
                 }
-                lacked_inodes = lacks_inodes;
+                was_low_on_inodes = low_on_inodes;
                 let bytes =
-                    if lacks_inodes { 0 } else { faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize)) };
+                    if low_on_inodes { 0 } else { faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize)) };
 
                 let report = FreeSpaceSample { free_bytes: bytes, at: Instant::now() };
                 if last_report.is_none_or(|last| report.is_due_after(last)) {
@@ -80,7 +80,7 @@ pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics
                 sleep(interval(bytes)).await;
             }
             Err(error) => {
-                if std::mem::take(&mut is_told) {
+                if std::mem::take(&mut logs_next_failure) {
                     tracing::warn!(%error, path = %shown_path(data.display_path()), "the free space can't be determined");
                 }
                 sleep(INTERVAL_MAX).await;

@@ -88,7 +88,7 @@ async fn a_caller_gives_up_when_nothing_gets_through_whether_or_not_it_can_write
     for (pings, pipe_bytes, secs) in
         [(PingFrequency::Frequent, 8, 3), (PingFrequency::Frequent, 1 << 20, 3), (PingFrequency::Rare, 8, 15)]
     {
-        let (sending, _deaf) = pair(pipe_bytes, pings).await;
+        let (sending, _never_read) = pair(pipe_bytes, pings).await;
         let began = Instant::now();
         let ended = sending.send(stream::iter([batch(100)]).chain(stream::pending())).await;
         assert_eq!((ended.unwrap_err().code(), began.elapsed().as_secs()), (Code::Unavailable, secs));

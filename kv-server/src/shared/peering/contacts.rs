@@ -154,9 +154,9 @@ impl PeerContacts {
         if now.micros_since(outage.since) >= OUTAGE_GRACE_MICROS && !std::mem::replace(&mut outage.has_warned, true) {
             return FailureLogLevel::Warning;
         }
-        let is_news = outage.logged.len() < REASONS_MAX
+        let is_new_reason = outage.logged.len() < REASONS_MAX
             && outage.logged.insert(format!("{} {}", failure.address, failure.reason));
-        if is_news { FailureLogLevel::Info } else { FailureLogLevel::Silent }
+        if is_new_reason { FailureLogLevel::Info } else { FailureLogLevel::Silent }
     }
 
     /// Returns the peers that this node can't connect to, with one entry for each address it tried.
@@ -247,12 +247,22 @@ mod tests {
     fn an_absence_is_news_once_for_each_reason_and_a_warning_once_it_lasts() {
         let contacts = PeerContacts::default();
         let addresses = ["a:1".to_owned()];
-        let said = |reason, at| contacts.update_outage(&unreachable_peer("a:1", reason), &addresses, false, second(at));
-        assert_eq!([said("refused", 0), said("refused", 1)], [FailureLogLevel::Info, FailureLogLevel::Silent]);
-        assert_eq!([said("no answer", 2), said("refused", 29)], [FailureLogLevel::Info, FailureLogLevel::Silent]);
-        assert_eq!([said("refused", 30), said("refused", 90)], [FailureLogLevel::Warning, FailureLogLevel::Silent]);
+        let log_level =
+            |reason, at| contacts.update_outage(&unreachable_peer("a:1", reason), &addresses, false, second(at));
+        assert_eq!(
+            [log_level("refused", 0), log_level("refused", 1)],
+            [FailureLogLevel::Info, FailureLogLevel::Silent]
+        );
+        assert_eq!(
+            [log_level("no answer", 2), log_level("refused", 29)],
+            [FailureLogLevel::Info, FailureLogLevel::Silent]
+        );
+        assert_eq!(
+            [log_level("refused", 30), log_level("refused", 90)],
+            [FailureLogLevel::Warning, FailureLogLevel::Silent]
+        );
         contacts.record_connected(NodeId(2), "a:1");
-        assert_eq!(said("refused", 91), FailureLogLevel::Info);
+        assert_eq!(log_level("refused", 91), FailureLogLevel::Info);
         let expected = contacts.update_outage(&unreachable_peer("a:1", "refused"), &addresses, true, second(900));
         assert_eq!(expected, FailureLogLevel::Silent, "a drained node may be off");
     }

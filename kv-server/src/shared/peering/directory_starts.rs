@@ -119,11 +119,11 @@ impl DirectoryStarts {
         let _closed = known.wait_for(|known| known.is_over(peer, start)).await;
     }
 
-    /// Waits until this node's start number exceeds `told`, and returns the new number.
-    pub(crate) async fn until_number_exceeds(&self, told: u64) -> u64 {
+    /// Waits until this node's start number exceeds `last_reported`, and returns the new number.
+    pub(crate) async fn until_number_exceeds(&self, last_reported: u64) -> u64 {
         let mut known = self.known.subscribe();
-        let counted = known.wait_for(|known| known.own().start.number > told).await;
-        counted.map_or(told, |known| known.own().start.number)
+        let counted = known.wait_for(|known| known.own().start.number > last_reported).await;
+        counted.map_or(last_reported, |known| known.own().start.number)
     }
 
     /// Waits for any write in progress and prevents further writes, because another process may take over the data
@@ -158,7 +158,7 @@ impl DirectoryStarts {
     pub(crate) async fn check_peer(
         &self,
         peer: NodeId,
-        met: &Introduction,
+        introduced: &Introduction,
         view: &ClusterView,
         stop: &StopSignal,
     ) -> Result<(), Refusal> {
@@ -170,7 +170,7 @@ impl DirectoryStarts {
             starts.make_room(|known| known == peer || map.node(known).is_some());
         }
 
-        if starts.meet(peer, met, answers.is_some() && answers == known)? {
+        if starts.meet(peer, introduced, answers.is_some() && answers == known)? {
             match self.store(&starts).await {
                 // If the disk is full, the start is only kept in memory until this node exits.
                 Ok(_) => drop(self.known.send_replace(starts)),
@@ -222,13 +222,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut files = RealFiles::at(directory.path());
         let mut starts = Starts::default();
-        let met = Introduction { start: Start { number: u64::MAX / 2, run: 1 }, earlier: Vec::new() };
+        let introduced = Introduction { start: Start { number: u64::MAX / 2, run: 1 }, earlier: Vec::new() };
         for (peers, bytes) in [(100, 8 << 10), (101, 64 << 10), (1_024, 64 << 10)] {
             let mut peers = (0..peers).map(|peer| NodeId(u64::MAX - peer));
-            assert!(peers.clone().all(|peer| starts.meet(peer, &met, false).is_ok()));
+            assert!(peers.clone().all(|peer| starts.meet(peer, &introduced, false).is_ok()));
             starts.store(&mut files).unwrap();
             let stored = Starts::load(&mut files).unwrap().unwrap();
-            assert!(peers.all(|peer| stored.known(peer) == Some(met.start)));
+            assert!(peers.all(|peer| stored.known(peer) == Some(introduced.start)));
             assert_eq!(directory.path().join("starts").metadata().unwrap().len(), bytes);
         }
     }

@@ -24,7 +24,7 @@ pub(crate) struct Invitations {
 impl Invitations {
     /// Invites a host for one hour, or renews its existing invitation.
     pub(crate) fn add(&self, host: &str, now: Time) -> Result<(), Error> {
-        let host = Authority::host(host).map_err(|mistake| Error::invalid(mistake.message))?;
+        let host = Authority::host(host).map_err(|error| Error::invalid(error.message))?;
         let mut hosts = lock(&self.hosts);
         hosts.retain(|known, until| *until > now && *known != host);
         if hosts.len() >= HOSTS_MAX {

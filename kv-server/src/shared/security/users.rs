@@ -72,11 +72,12 @@ impl KnownUsers {
 
     /// Starts enforcing the given user table. Users whose limits are unchanged keep their rate limiter state.
     pub(super) fn enforce(&self, users: Arc<Users>) {
-        let mut meters = lock(&self.rate_limiters);
-        let mut before = std::mem::take(&mut *meters);
+        let mut rate_limiters = lock(&self.rate_limiters);
+        let mut before = std::mem::take(&mut *rate_limiters);
         for user in users.iter().filter(|user| user.limits != Limits::default()) {
-            let kept = before.remove(&user.id).filter(|meter| meter.limits == user.limits);
-            meters.insert(user.id, kept.unwrap_or_else(|| Arc::new(UserRateLimiter::new(user.limits, NodeClock))));
+            let existing = before.remove(&user.id).filter(|limiter| limiter.limits == user.limits);
+            rate_limiters
+                .insert(user.id, existing.unwrap_or_else(|| Arc::new(UserRateLimiter::new(user.limits, NodeClock))));
         }
         match users.version() {
             0 => tracing::warn!(

@@ -90,8 +90,8 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
 #[ignore = "slow"]
 async fn each_prefix_has_a_cache_of_its_own_size() {
     let (cluster, writer) = cluster().await;
-    let room_for_one = 300;
-    let builder = cached(&cluster).near_cache("flags/", 1 << 20).near_cache("near/few/", room_for_one);
+    let one_entry_bytes = 300;
+    let builder = cached(&cluster).near_cache("flags/", 1 << 20).near_cache("near/few/", one_entry_bytes);
     let client = builder.connect().await.unwrap();
     writer.put("flags/a", "1").await.unwrap();
 

@@ -65,13 +65,13 @@ async fn gets_scans_and_watches_show_the_revisions_of_the_commit() {
 
     // Resuming from each event's token must yield the next event, even among keys that were committed by the same Raft
     // entry.
-    let mut told = Vec::new();
+    let mut watched = Vec::new();
     for _ in 0..12 {
-        told.push(seen(put(&mut watching).await));
+        watched.push(seen(put(&mut watching).await));
         watching = client.watch_prefix("spread/").after(watching.token()).await.unwrap();
     }
-    told.sort();
-    assert_eq!(told, written);
+    watched.sort();
+    assert_eq!(watched, written);
 }
 
 #[tokio::test]

@@ -105,25 +105,25 @@ async fn a_job_that_ends_during_an_outage_does_not_run_again() {
 async fn a_lost_delivery_cancels_its_handler_and_a_settled_one_does_not() {
     let kv = MemoryKv::new();
     let topic = queue(&kv, &["settled", "lost"]).await;
-    let said = Arc::new(Mutex::new(Vec::new()));
-    let shared = Arc::new((kv.client(), topic.clone(), Arc::clone(&said)));
+    let reported = Arc::new(Mutex::new(Vec::new()));
+    let shared = Arc::new((kv.client(), topic.clone(), Arc::clone(&reported)));
     let work = topic.consume("g").work(move |job| {
         let shared = Arc::clone(&shared);
         async move {
-            let (client, topic, said) = &*shared;
+            let (client, topic, reported) = &*shared;
             if job.offset == 0 {
                 client.transact(Transaction::new().ack(&job)).await?;
             } else {
                 topic.group("g").rewind(Start::Oldest).await?;
             }
             let is_cancelled = tokio::time::timeout(60 * SECOND, job.cancelled()).await.is_ok();
-            said.lock().unwrap().push(is_cancelled);
+            reported.lock().unwrap().push(is_cancelled);
             if is_cancelled { Err("cancelled".into()) } else { Ok(()) }
         }
     });
 
     assert_eq!(outcome_counts(work.grace(SECOND).limit(2).await.unwrap()), [1, 0, 0, 1]);
-    assert_eq!(*said.lock().unwrap(), [false, true]);
+    assert_eq!(*reported.lock().unwrap(), [false, true]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,9 +25,9 @@ fn run(arguments: &[&str]) -> Output {
 /// Runs kv-server with the given arguments, and asserts that it exits with `code` and that its stderr contains `says`.
 pub(crate) fn assert_refused(arguments: &[&str], code: i32, says: &str) {
     let ran = run(arguments);
-    let said = String::from_utf8_lossy(&ran.stderr);
-    assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {said}");
-    assert!(said.contains(says), "{arguments:?}: {said}");
+    let output = String::from_utf8_lossy(&ran.stderr);
+    assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {output}");
+    assert!(output.contains(says), "{arguments:?}: {output}");
 }
 
 #[test]
@@ -48,9 +48,9 @@ fn the_name_of_a_file_is_escaped_in_errors() {
         "certificates PATH --host localhost".to_owned(),
     ] {
         let arguments: Vec<_> = line.split(' ').map(|word| if word == "PATH" { path } else { word }).collect();
-        let said = String::from_utf8(run(&arguments).stderr).unwrap();
-        assert!(said.contains(r"a\x1b[2J\nb"), "{line}: {said}");
-        assert!(!said.contains('\x1b'), "{line}: {said}");
+        let output = String::from_utf8(run(&arguments).stderr).unwrap();
+        assert!(output.contains(r"a\x1b[2J\nb"), "{line}: {output}");
+        assert!(!output.contains('\x1b'), "{line}: {output}");
     }
     assert_refused(&["serve", "a\rb"], 2, r"a\rb");
 }
@@ -121,22 +121,22 @@ fn no_error_shows_a_token() {
         from_variable("--insecure").unwrap(),
         from_variable("--help").unwrap(),
     ] {
-        let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
-        assert_eq!(ran.status.code(), Some(2), "{said}");
-        assert!(said.contains("kv_<hidden>"), "{said}");
-        assert!(!said.contains(&digits[..16]), "{said}");
+        let output = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+        assert_eq!(ran.status.code(), Some(2), "{output}");
+        assert!(output.contains("kv_<hidden>"), "{output}");
+        assert!(!output.contains(&digits[..16]), "{output}");
     }
 }
 
 #[test]
 fn the_version_names_commit_and_data_format() {
     let ran = run(&["--version"]);
-    let said = String::from_utf8(ran.stdout).unwrap();
+    let output = String::from_utf8(ran.stdout).unwrap();
     assert!(ran.status.success());
-    assert!(said.starts_with(concat!("kv-server ", env!("CARGO_PKG_VERSION"))), "{said}");
+    assert!(output.starts_with(concat!("kv-server ", env!("CARGO_PKG_VERSION"))), "{output}");
     // The binary includes its commit hash only if it was built in a git checkout.
     let commit = option_env!("KV_COMMIT").unwrap_or("unknown");
-    assert!(said.contains(&format!("(commit {commit}, data format 5)")), "{said}");
+    assert!(output.contains(&format!("(commit {commit}, data format 5)")), "{output}");
 }
 
 #[test]
@@ -150,8 +150,8 @@ fn the_help_lists_the_exit_codes() {
         (Trouble::Address, "can't listen on an address"),
         (Trouble::Disk, "the disk failed"),
     ];
-    for (trouble, what) in ways {
-        assert!(help.contains(&format!("\n  {}  {what}", trouble.exit_code())), "{what} is not in {help}");
+    for (failure_kind, what) in ways {
+        assert!(help.contains(&format!("\n  {}  {what}", failure_kind.exit_code())), "{what} is not in {help}");
     }
 }
 
@@ -195,8 +195,8 @@ impl Running {
     }
 
     pub(crate) fn signal(&self, signal: &str) {
-        let told = Command::new("kill").args([signal, &self.0.id().to_string()]).status().unwrap();
-        assert!(told.success());
+        let kill_status = Command::new("kill").args([signal, &self.0.id().to_string()]).status().unwrap();
+        assert!(kill_status.success());
     }
 
     /// Waits for the process to exit without blocking other tasks, and returns its exit code.
@@ -340,9 +340,9 @@ async fn a_node_without_a_founded_cluster_stops_at_once() {
     let (mut running, _, errors) = Running::serve(&[&fixed[..], &["--data", data.to_str().unwrap()]].concat());
     running.terminate();
     assert_eq!(tokio::time::timeout(TIMEOUT, running.wait_for_exit()).await.unwrap(), Some(0));
-    let said: Vec<_> = errors.collect();
-    assert!(said.iter().any(|line| line.contains("its cluster is not bootstrapped yet")), "{said:?}");
-    assert!(!said.iter().any(|line| line.contains("in time")), "it has waited: {said:?}");
+    let output: Vec<_> = errors.collect();
+    assert!(output.iter().any(|line| line.contains("its cluster is not bootstrapped yet")), "{output:?}");
+    assert!(!output.iter().any(|line| line.contains("in time")), "it has waited: {output:?}");
 }
 
 /// Returns two loopback addresses whose ports were free at the time of the call.
@@ -360,8 +360,9 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
     let one = path("one");
     let lost = path("lost");
     let cluster = format!("1={first}");
-    let founds = ["--node", "1", "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2", "--data", &one];
-    let (_first, _) = Running::serve_into(&founds, Stdio::null());
+    let bootstrap_args =
+        ["--node", "1", "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2", "--data", &one];
+    let (_first, _) = Running::serve_into(&bootstrap_args, Stdio::null());
     let joins = ["--join", &first, "--peer", &second, "--client", "127.0.0.1:0", "--data"];
     let data = path("two");
     for value in ["a", "b"] {

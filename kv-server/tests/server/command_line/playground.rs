@@ -129,11 +129,11 @@ fn the_playground_prints_what_the_manual_shows() {
 fn the_prompt_greets_as_the_manual_shows() {
     // With empty input, the prompt prints its banner and exits immediately.
     let ran = run(&["playground"]);
-    let greeting = String::from_utf8(ran.stdout).unwrap();
-    assert!(ran.status.success(), "{greeting}");
-    assert!(greeting.lines().count() > 3, "{greeting}");
+    let banner = String::from_utf8(ran.stdout).unwrap();
+    assert!(ran.status.success(), "{banner}");
+    assert!(banner.lines().count() > 3, "{banner}");
     let shown: Vec<_> = shape(&sample("kv-server ")).into_iter().take_while(|line| !line.starts_with("kv>")).collect();
-    assert_eq!(shape(greeting.trim_end_matches("kv> ").trim_end()), shown);
+    assert_eq!(shape(banner.trim_end_matches("kv> ").trim_end()), shown);
 }
 
 /// Returns the block of sample output in the manual's playground section that starts with `beginning`.

@@ -76,7 +76,7 @@ async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
         file.write_all_at(b"rot", 5_000).unwrap();
     }
     read_all(&client, &keys, 12_000).await;
-    let is_rotten = |path: &PathBuf| fs::read(path).is_ok_and(|bytes| bytes[5_000..].starts_with(b"rot"));
-    until(async || !data_files(&cluster, 1).iter().any(is_rotten)).await;
+    let is_corrupt = |path: &PathBuf| fs::read(path).is_ok_and(|bytes| bytes[5_000..].starts_with(b"rot"));
+    until(async || !data_files(&cluster, 1).iter().any(is_corrupt)).await;
     read_all(&client, &keys, 12_000).await;
 }

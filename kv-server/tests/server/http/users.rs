@@ -6,8 +6,8 @@ use kv_server::testing::{TestCluster, until};
 use crate::http::support::{Caller, with_data};
 
 pub(super) async fn add_user(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
-    let made = cluster.client().await.unwrap().admin().add_user(name, rights).await.unwrap();
-    Caller::of(cluster, 1).with(&format!("authorization: Bearer {}", made.token.reveal()))
+    let created = cluster.client().await.unwrap().admin().add_user(name, rights).await.unwrap();
+    Caller::of(cluster, 1).with(&format!("authorization: Bearer {}", created.token.reveal()))
 }
 
 #[tokio::test]

@@ -108,18 +108,18 @@ async fn a_node_that_joins_at_the_port_for_clients_is_told_the_one_for_peers() {
 #[tokio::test]
 async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
     let cluster = start(1, |_| {}).await;
-    let founder = cluster.addresses(1).unwrap().peer.to_string();
+    let initial_member = cluster.addresses(1).unwrap().peer.to_string();
     let data = cluster.data(2);
     // The id used in the first attempt must not block a second attempt with a different id.
     for node in [NodeId(7), NodeId(8)] {
         let (own, listeners) = listeners();
-        let config = Config::new(node, [(NodeId(1), founder.clone()), (node, own)].into(), &data);
+        let config = Config::new(node, [(NodeId(1), initial_member.clone()), (node, own)].into(), &data);
         let refused = Server::start_with(config, listeners).unwrap();
         let Ending::Failed(failure) = timeout(TIMEOUT, refused.ended()).await.unwrap() else { panic!("it is refused") };
         assert!(failure.message.contains("with --join"), "{failure}");
     }
     let (own, listeners) = listeners();
-    let joined = Server::start_with(Config::joining(vec![founder], own, &data), listeners).unwrap();
+    let joined = Server::start_with(Config::joining(vec![initial_member], own, &data), listeners).unwrap();
     until(async || joined.unready().is_none()).await;
     assert_eq!(joined.node(), Some(NodeId(2)));
 }

@@ -86,7 +86,7 @@ fn a_write_follows_only_the_latest_write_and_only_if_that_was_admitted() {
 #[test]
 fn a_chain_ends_at_a_write_that_may_be_repeated_or_may_still_land() {
     paused(async {
-        for (rights, kind, outcome, goes_on) in [
+        for (rights, kind, outcome, continues) in [
             (ALL, ErrorKind::Overloaded, Outcome::NotApplied, false),
             (ALL, ErrorKind::Unavailable, Outcome::NotApplied, false),
             (ALL, ErrorKind::Timeout, Outcome::NotApplied, false),
@@ -99,9 +99,9 @@ fn a_chain_ends_at_a_write_that_may_be_repeated_or_may_still_land() {
             let mut socket = server.login(rights).await;
             server.kv.fail(Failure::new(kind).increments().outcome(outcome));
 
-            let rest = if goes_on { "ok 0" } else { "Unavailable 0" };
+            let rest = if continues { "ok 0" } else { "Unavailable 0" };
             assert_eq!(increments(&mut socket, &[5; 3]).await[1..], [rest; 2], "{kind:?}");
-            assert_eq!(server.client.get(KEY).await.unwrap().is_some(), goes_on, "{kind:?}");
+            assert_eq!(server.client.get(KEY).await.unwrap().is_some(), continues, "{kind:?}");
         }
     });
 }

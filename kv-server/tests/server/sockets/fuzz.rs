@@ -69,9 +69,9 @@ fn a_ticket_or_a_message() {
             Some(b'a') => (ALL, vec![message_of(&rest)]),
             _ => (ADA, vec![message_of(&rest)]),
         };
-        let mut said = String::new();
-        paused(async { said = run(rights, rights, &messages).await });
-        said
+        let mut summary = String::new();
+        paused(async { summary = run(rights, rights, &messages).await });
+        summary
     });
 }
 
@@ -91,20 +91,20 @@ fn the_bytes_of_a_connection() {
 
     Target { name: "socket_bytes", runs: 300, bytes_max: 1024, seeds }.run(|input| {
         let (mode, bytes) = mode(input);
-        let mut said = String::new();
+        let mut summary = String::new();
         paused(async {
             let server = TestServer::start().await;
             let mut socket = if mode == b'h' { server.login(ADA).await } else { server.dial().await };
             socket.write(bytes).await;
             if mode != b'h' {
-                said = socket.http("").await.lines().next().unwrap().to_owned();
+                summary = socket.http("").await.lines().next().unwrap().to_owned();
             }
-            if mode == b'h' || said.starts_with("HTTP/1.1 101") {
+            if mode == b'h' || summary.starts_with("HTTP/1.1 101") {
                 socket.listen(MOMENT).await;
-                said += &format!("{:?} {:?}", socket.answers.front().map(summarize), socket.close_code);
+                summary += &format!("{:?} {:?}", socket.answers.front().map(summarize), socket.close_code);
             }
         });
-        said
+        summary
     });
 }
 
@@ -169,7 +169,7 @@ async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
     }
 
     let before = contents(&server).await;
-    let mut said = String::new();
+    let mut summary = String::new();
     let mut received = String::new();
     for message in messages {
         socket.write(&frame(TEXT, message.as_bytes())).await;
@@ -177,7 +177,7 @@ async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
         received += &answer.to_string();
         // Only calls that pass validation are worth mutating further.
         if summarize(&answer) != "Invalid" {
-            said += &format!("{} {} ", message.parse::<Value>().unwrap()["method"], summarize(&answer));
+            summary += &format!("{} {} ", message.parse::<Value>().unwrap()["method"], summarize(&answer));
         }
     }
     socket.listen(MOMENT).await;
@@ -189,7 +189,7 @@ async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
         check_reads(&rights, &received);
         check_writes(&rights, &server, &before).await;
     }
-    said
+    summary
 }
 
 /// The state of the store, as a set of (key, revision, whether the key has a TTL).

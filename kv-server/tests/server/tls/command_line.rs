@@ -15,29 +15,29 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn certificates_are_made_as_the_manual_shows() {
     let directory = tempfile::tempdir().unwrap();
-    let made = directory.path().join("certs");
+    let certs = directory.path().join("certs");
     let certificates = |more: &str| {
         run(directory.path(), &format!("certificates certs {more}").split_whitespace().collect::<Vec<_>>())
     };
     for wrong in ["", "--host a --host b:7201", "--host a,", "--user ../a", "--user kv-node"] {
         assert_eq!(certificates(wrong).0, 2, "{wrong}");
-        assert!(!made.exists(), "{wrong}");
+        assert!(!certs.exists(), "{wrong}");
     }
     let (code, output) = certificates("--host host1 --host host2 --host host3");
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/security.md")).unwrap();
     assert_eq!((code, output.lines().count()), (0, 6), "{output}");
     assert!(output.lines().all(|line| page.contains(line.split(" until ").next().unwrap())), "{output}");
     assert_eq!(
-        ["", "ca.key", "node-host1.key", "user-admin.key"].map(|name| mode(&made.join(name))),
+        ["", "ca.key", "node-host1.key", "user-admin.key"].map(|name| mode(&certs.join(name))),
         [0o700, 0o600, 0o600, 0o600]
     );
 
-    let read = || ["ca.pem", "user-admin.pem", "node-host1.pem"].map(|name| fs::read(made.join(name)).unwrap());
+    let read = || ["ca.pem", "user-admin.pem", "node-host1.pem"].map(|name| fs::read(certs.join(name)).unwrap());
     let before = read();
     assert_eq!(certificates("--host host1,10.0.0.1").0, 0);
     assert!(read()[..2] == before[..2]);
     assert!(read()[2] != before[2]);
-    fs::remove_file(made.join("ca.key")).unwrap();
+    fs::remove_file(certs.join("ca.key")).unwrap();
     assert!(certificates("--host host4").1.contains("ca.key can't be read"));
     assert!(read()[0] == before[0]);
 }

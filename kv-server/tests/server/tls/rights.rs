@@ -201,14 +201,14 @@ async fn a_node_speaks_only_for_its_own_host() {
         level: kv_core::level::Level::NEWEST.0,
         ..Default::default()
     };
-    let greet = async |caller: &Caller| {
-        let greeting = tokio_stream::once(v1::Envelope { content: Some(Content::Hello(hello.clone())) });
-        let answers = PeerClient::new(caller.channel(ports.peer).await).exchange(greeting).await;
+    let handshake = async |caller: &Caller| {
+        let hello_stream = tokio_stream::once(v1::Envelope { content: Some(Content::Hello(hello.clone())) });
+        let answers = PeerClient::new(caller.channel(ports.peer).await).exchange(hello_stream).await;
         answers.unwrap().into_inner().message().await.unwrap().unwrap().content.unwrap()
     };
-    assert!(matches!(greet(&member).await, Content::Welcome(_)));
+    assert!(matches!(handshake(&member).await, Content::Welcome(_)));
     assert!(
-        matches!(greet(&stranger).await, Content::Refusal(refusal) if refusal.message.contains("does not name the host"))
+        matches!(handshake(&stranger).await, Content::Refusal(refusal) if refusal.message.contains("does not name the host"))
     );
 
     // The weight is 0, so a request that passes authorization is still rejected as invalid, and no node joins.

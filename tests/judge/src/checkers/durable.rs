@@ -36,9 +36,9 @@ struct TermFacts {
 #[must_use]
 pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) {
     let (reported, contradiction) = durability_answers(operations);
-    let truth = contradiction.map(|(by, place)| {
+    let durability_status = contradiction.map(|(by, op_index)| {
         let why = "wait_durable called one write durable and lost".into();
-        Status::violated(why, &[&operations[by], &operations[place]], operations.len())
+        Status::violated(why, &[&operations[by], &operations[op_index]], operations.len())
     });
     let answers =
         operations.iter().filter(|operation| matches!(operation.answer(), Some(Answer::Durability(_)))).count();
@@ -51,11 +51,11 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
             is_kept.then(|| Status::violated(why, &[operation, &operations[by]], operations.len()))
         })
     };
-    let truth = truth.or_else(lost_and_kept).unwrap_or(match answers {
+    let durability_status = durability_status.or_else(lost_and_kept).unwrap_or(match answers {
         0 => Status::NotApplicable("wait_durable was not called"),
         _ => Status::Held(counted(answers, "answer")),
     });
-    (check_lost_suffix(operations, terms, settings), truth)
+    (check_lost_suffix(operations, terms, settings), durability_status)
 }
 
 /// The first definite `wait_durable` response for each token with its operation's index, and the indexes of two
@@ -65,17 +65,17 @@ type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, us
 fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
     let mut reported: HashMap<Token, (Durability, usize)> = HashMap::new();
     let mut contradiction = None;
-    for (place, operation) in operations.iter().enumerate() {
-        let (Call::WaitDurable { token }, Some(Answer::Durability(told))) = (&operation.call, operation.answer())
+    for (op_index, operation) in operations.iter().enumerate() {
+        let (Call::WaitDurable { token }, Some(Answer::Durability(durability))) = (&operation.call, operation.answer())
         else {
             continue;
         };
-        if *told == Durability::Unknown {
+        if *durability == Durability::Unknown {
             continue;
         }
-        let (first, by) = *reported.entry(*token).or_insert((*told, place));
-        if first != *told {
-            contradiction.get_or_insert((by, place));
+        let (first, by) = *reported.entry(*token).or_insert((*durability, op_index));
+        if first != *durability {
+            contradiction.get_or_insert((by, op_index));
         }
     }
     (reported, contradiction)
@@ -88,32 +88,32 @@ fn facts_by_term(
     let mut terms: BTreeMap<(ShardId, Term), TermFacts> = BTreeMap::new();
     let mut by_value: HashMap<&Name, Token> = HashMap::new();
 
-    for (place, operation) in operations.iter().enumerate() {
+    for (op_index, operation) in operations.iter().enumerate() {
         let Some(token) = token_of(operation) else { continue };
         let term_facts = terms.entry((token.shard, token.term)).or_default();
         if let Some(Answer::Accepted { .. }) = operation.answer() {
-            term_facts.accepted.push((token.index, place));
+            term_facts.accepted.push((token.index, op_index));
             if let Call::Write { value: Some(value), .. } = &operation.call {
                 by_value.insert(value, token);
             }
         } else {
-            term_facts.kept.push((token.index, place));
+            term_facts.kept.push((token.index, op_index));
         }
     }
 
-    for (token, (told, place)) in reported {
+    for (token, (durability, op_index)) in reported {
         let term_facts = terms.entry((token.shard, token.term)).or_default();
-        match told {
-            Durability::Durable => term_facts.kept.push((token.index, *place)),
+        match durability {
+            Durability::Durable => term_facts.kept.push((token.index, *op_index)),
             _ if term_facts.first_lost.is_none_or(|(first, _)| token.index < first) => {
-                term_facts.first_lost = Some((token.index, *place));
+                term_facts.first_lost = Some((token.index, *op_index));
             }
             _ => {}
         }
     }
 
     // An async write whose value was observed is durable, whether or not its client called `wait_durable`.
-    for (place, operation) in operations.iter().enumerate() {
+    for (op_index, operation) in operations.iter().enumerate() {
         let seen = match operation.answer() {
             Some(Answer::Read { entry: Some(seen), .. } | Answer::Written { previous: Previous::Entry(seen), .. }) => {
                 seen
@@ -121,7 +121,7 @@ fn facts_by_term(
             _ => continue,
         };
         if let Some(token) = by_value.get(&seen.value) {
-            terms.entry((token.shard, token.term)).or_default().kept.push((token.index, place));
+            terms.entry((token.shard, token.term)).or_default().kept.push((token.index, op_index));
         }
     }
 
@@ -134,13 +134,15 @@ fn facts_by_term(
 pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     let mut kept = HashMap::new();
     for mut term_facts in facts_by_term(operations, &durability_answers(operations).0).into_values() {
-        let event = |place: usize| operations[place].completed.as_ref().map_or(u64::MAX, |(at, _)| at.event);
+        let event = |op_index: usize| operations[op_index].completed.as_ref().map_or(u64::MAX, |(at, _)| at.event);
         term_facts.kept.sort_unstable();
         term_facts.accepted.sort_unstable();
         let mut first: Option<usize> = None;
         for (index, accepted) in term_facts.accepted.into_iter().rev() {
-            while let Some((_, place)) = term_facts.kept.pop_if(|(kept, _)| *kept >= index) {
-                first = Some(first.map_or(place, |first| if event(first) <= event(place) { first } else { place }));
+            while let Some((_, op_index)) = term_facts.kept.pop_if(|(kept, _)| *kept >= index) {
+                first = Some(
+                    first.map_or(op_index, |first| if event(first) <= event(op_index) { first } else { op_index }),
+                );
             }
             kept.extend(first.map(|first| (accepted, first)));
         }
@@ -152,7 +154,7 @@ pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
 /// index in two terms, or a higher index in a lower term.
 fn find_log_conflict(operations: &[Operation], terms: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
     let kept = terms.iter().flat_map(|((shard, term), term_facts)| {
-        term_facts.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
+        term_facts.kept.iter().map(move |(index, op_index)| (*shard, *index, *term, *op_index))
     });
     let mut kept: Vec<_> = kept.collect();
     kept.sort_unstable();
@@ -193,7 +195,7 @@ fn check_lost_suffix(
         }
 
         let after: Vec<_> =
-            term_facts.accepted.iter().filter(|(index, _)| *index >= first).map(|(_, place)| *place).collect();
+            term_facts.accepted.iter().filter(|(index, _)| *index >= first).map(|(_, op_index)| *op_index).collect();
         if after.len() as u64 > settings.async_commands_max {
             let why = format!(
                 "shard {shard} lost {} writes that its leader of term {term} had acknowledged, from index {first} on, and may lose {} at \
@@ -201,7 +203,7 @@ fn check_lost_suffix(
                 after.len(),
                 settings.async_commands_max
             );
-            let ends = [after.first(), after.last()].into_iter().flatten().map(|place| &operations[*place]);
+            let ends = [after.first(), after.last()].into_iter().flatten().map(|op_index| &operations[*op_index]);
             let shown: Vec<_> = ends.chain([&operations[lost]]).collect();
             return Status::violated(why, &shown, operations.len());
         }

@@ -64,18 +64,18 @@ struct Store {
 
 /// Generates a synthetic run with the given parameters.
 #[must_use]
-pub fn run(shape: RunParams) -> Run {
+pub fn run(params: RunParams) -> Run {
     let mut store = Store {
-        rng: fastrand::Rng::with_seed(shape.seed),
-        held: vec![None; shape.keys.max(1) as usize],
+        rng: fastrand::Rng::with_seed(params.seed),
+        held: vec![None; params.keys.max(1) as usize],
         revisions: vec![0; SHARDS as usize],
         indexes: vec![0; SHARDS as usize],
     };
-    let keys: Vec<Name> = (0..shape.keys.max(1)).map(|key| Name::of(format!("k{key}").as_bytes())).collect();
+    let keys: Vec<Name> = (0..params.keys.max(1)).map(|key| Name::of(format!("k{key}").as_bytes())).collect();
 
     let mut history = History::default();
     let mut queue: BinaryHeap<Reverse<(u64, ScheduledEvent)>> = BinaryHeap::new();
-    queue.extend((0..shape.clients.max(1)).map(|client| Reverse((client * 7, ScheduledEvent::Call(client)))));
+    queue.extend((0..params.clients.max(1)).map(|client| Reverse((client * 7, ScheduledEvent::Call(client)))));
     let mut opens: Vec<PendingOperation> = Vec::new();
     let mut event = 0;
     let mut last_micros = 0;
@@ -83,14 +83,14 @@ pub fn run(shape: RunParams) -> Run {
     while let Some(Reverse((micros, due))) = queue.pop() {
         last_micros = micros;
         match due {
-            ScheduledEvent::Call(_) if opens.len() as u64 >= shape.operations => {}
+            ScheduledEvent::Call(_) if opens.len() as u64 >= params.operations => {}
             ScheduledEvent::Call(client) => {
                 event += 1;
                 let key = store.rng.usize(0..keys.len());
                 let call = store.call(opens.len(), &keys[key], key);
                 let id = history.invoke(client, call.clone(), Moment { event, micros });
 
-                let is_unknown = matches!(call, Call::Write { .. }) && store.rng.u64(0..100) < shape.unknown_percent;
+                let is_unknown = matches!(call, Call::Write { .. }) && store.rng.u64(0..100) < params.unknown_percent;
                 let takes_effect = !is_unknown || store.rng.bool();
                 let until = if is_unknown { DEADLINE_MICROS } else { store.rng.u64(LATENCY_MICROS) };
                 // A write with an unknown outcome may take effect after its client timed out.
@@ -126,7 +126,7 @@ pub fn run(shape: RunParams) -> Run {
     let about = RunMetadata {
         program: "check --generate".into(),
         version: env!("CARGO_PKG_VERSION").into(),
-        seed: shape.seed,
+        seed: params.seed,
         workload: "made-up".into(),
         nodes: ["n1", "n2", "n3"].map(Into::into).to_vec(),
         shards: SHARDS,

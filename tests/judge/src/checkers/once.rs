@@ -57,10 +57,10 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
 
     let lost: HashMap<_, _> =
         operations.iter().filter_map(|operation| Some((lost_token(operation)?, operation))).collect();
-    let mut judged = 0;
-    for (place, operation) in operations.iter().enumerate() {
+    let mut checked = 0;
+    for (op_index, operation) in operations.iter().enumerate() {
         let Some(seen) = seen_by(operation) else { continue };
-        judged += 1;
+        checked += 1;
         let Some(put) = puts.get_mut(&seen.value) else {
             return Status::violated("it saw a value that nobody wrote".into(), &[operation], operations.len());
         };
@@ -80,7 +80,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
         }
 
         // Each put has a unique value, so the same value at two revisions means that the put was applied twice.
-        let (first, by) = *put.seen.get_or_insert((seen.revision, place));
+        let (first, by) = *put.seen.get_or_insert((seen.revision, op_index));
         if first != seen.revision {
             let why =
                 format!("the write took effect twice: its value was seen at revisions {first} and {}", seen.revision);
@@ -88,9 +88,9 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
         }
     }
 
-    match judged {
+    match checked {
         0 => Status::NotApplicable("no value was seen"),
-        _ => Status::Held(format!("{}, {}", counted(puts.len(), "put"), counted(judged, "observed value"))),
+        _ => Status::Held(format!("{}, {}", counted(puts.len(), "put"), counted(checked, "observed value"))),
     }
 }
 
@@ -118,8 +118,8 @@ fn seen_by(operation: &Operation) -> Option<&ObservedEntry> {
 /// second as a retry of the first, so the second would be lost.
 fn find_reused_session_number(operations: &[Operation]) -> Option<Status> {
     let mut stamps: Vec<(Stamp, usize)> = Vec::new();
-    for (place, operation) in operations.iter().enumerate() {
-        stamps.extend(operation.stamps.iter().map(|stamp| (*stamp, place)));
+    for (op_index, operation) in operations.iter().enumerate() {
+        stamps.extend(operation.stamps.iter().map(|stamp| (*stamp, op_index)));
     }
     stamps.sort_unstable();
     let pair = stamps.windows(2).find(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1)?;

@@ -37,32 +37,31 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
         return Status::NotApplicable("nobody was told anything of a key");
     }
 
-    let kept_early = durable::known_durable_writes(operations);
-    let mut given_up: Vec<usize> = Vec::new();
-    for (key, places) in index.by_key.iter().enumerate() {
-        let mut own: Vec<_> = places.iter().map(|place| normalized(&operations[*place], settings)).collect();
-        own.extend(
-            places
-                .iter()
-                .filter_map(|place| synthetic_wait_durable(*place, &operations[*kept_early.get(place)?], operations)),
-        );
-        let steps_max = if given_up.len() < UNDECIDED_KEYS_MAX { steps_max } else { steps_max.min(REDUCED_STEPS_MAX) };
+    let known_durable = durable::known_durable_writes(operations);
+    let mut undecided_keys: Vec<usize> = Vec::new();
+    for (key, op_indexes) in index.by_key.iter().enumerate() {
+        let mut own: Vec<_> = op_indexes.iter().map(|op_index| normalized(&operations[*op_index], settings)).collect();
+        own.extend(op_indexes.iter().filter_map(|op_index| {
+            synthetic_wait_durable(*op_index, &operations[*known_durable.get(op_index)?], operations)
+        }));
+        let steps_max =
+            if undecided_keys.len() < UNDECIDED_KEYS_MAX { steps_max } else { steps_max.min(REDUCED_STEPS_MAX) };
         match judge_key(&own, steps_max) {
             Verdict::Linearizable => {}
-            Verdict::Undecided => given_up.push(key),
+            Verdict::Undecided => undecided_keys.push(key),
             verdict => return explain(own, &verdict, operations),
         }
     }
 
-    let Some(first) = given_up.first() else {
+    let Some(first) = undecided_keys.first() else {
         let reads = operations.iter().filter(|operation| matches!(operation.call, Call::Get { .. })).count();
         return Status::Held(format!("{}, {}", counted(index.keys.len(), "key"), counted(reads, "read")));
     };
-    let open = index.by_key[*first].iter().filter(|place| operations[**place].is_open_write()).count();
+    let open = index.by_key[*first].iter().filter(|op_index| operations[**op_index].is_open_write()).count();
     Status::Undecided(format!(
         "the search for an order was given up for {} of {} keys, the first being {} after {steps_max} steps over {} operations, \
          {open} of them writes of unknown outcome",
-        given_up.len(),
+        undecided_keys.len(),
         index.keys.len(),
         index.keys[*first],
         index.by_key[*first].len(),
@@ -94,13 +93,13 @@ fn is_informative(operation: &Operation) -> bool {
     }
 }
 
-/// Creates a synthetic `wait_durable` operation that confirms the async write at index `place`, at the time when
+/// Creates a synthetic `wait_durable` operation that confirms the async write at index `op_index`, at the time when
 /// operation `by` showed that write to be durable.
-fn synthetic_wait_durable(place: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
-    let call = Call::WaitDurable { token: token_of(&operations[place])? };
+fn synthetic_wait_durable(op_index: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
+    let call = Call::WaitDurable { token: token_of(&operations[op_index])? };
     let (at, _) = by.completed.as_ref()?;
     // No real operation has this id. The invocation event maps the synthetic operation back to `by`.
-    let id = u64::MAX - place as u64;
+    let id = u64::MAX - op_index as u64;
     let completed = Some((*at, Answer::Durability(Durability::Durable)));
     Some(Operation { id, client: by.client, call, invoked: by.invoked, stamps: Vec::new(), completed })
 }
@@ -109,14 +108,14 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
     let searched_count = own.len();
     let key = own.iter().find_map(|operation| operation.call.key().cloned());
     let shrink::MinimalHistory { operations: mut core, hit_step_limit, .. } = shrink::shrink(own, verdict);
-    let kept_by_another = core.iter().any(|operation| operations.iter().all(|told| told.id != operation.id));
+    let has_synthetic_wait = core.iter().any(|operation| operations.iter().all(|original| original.id != operation.id));
 
     let mut reason = match judge_key(&core, REDUCED_STEPS_MAX) {
         Verdict::Impossible(reason) => reason,
         Verdict::NotLinearizable(_) => "whatever order is tried, one of these answers is wrong".to_owned(),
         _ => verdict.describe(),
     };
-    if kept_by_another {
+    if has_synthetic_wait {
         reason += "; what a leader acknowledged is kept if something is that it acknowledged later";
     }
     if hit_step_limit {
@@ -125,11 +124,11 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
 
     // Report the original operations, with the ages that the nodes returned and the fields that the shrinker removed.
     for operation in &mut core {
-        let told = operations.binary_search_by_key(&operation.invoked, |told| told.invoked).ok();
-        if let Some(told) = told.map(|place| &operations[place])
+        let original = operations.binary_search_by_key(&operation.invoked, |original| original.invoked).ok();
+        if let Some(original) = original.map(|op_index| &operations[op_index])
             && operation.completed.is_some()
         {
-            *operation = told.clone();
+            *operation = original.clone();
         }
     }
 

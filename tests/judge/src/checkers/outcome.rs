@@ -48,21 +48,21 @@ impl Outcome {
         self.problems.push(Problem { kind, what, evidence: None });
     }
 
-    /// Records a problem for each violated or undecided guarantee in `judged`, or if the history had nothing to check.
-    pub fn add_history(&mut self, judged: &CheckResults) {
-        for finding in &judged.findings {
-            let promise = finding.guarantee.description();
+    /// Records a problem for each violated or undecided guarantee in `results`, or if the history had nothing to check.
+    pub fn add_history(&mut self, results: &CheckResults) {
+        for finding in &results.findings {
+            let description = finding.guarantee.description();
             match &finding.status {
                 Status::Violated(violated) => {
                     let evidence = Some(text::violation(violated));
-                    self.problems.push(Problem { kind: Kind::Violation, what: promise.to_owned(), evidence });
+                    self.problems.push(Problem { kind: Kind::Violation, what: description.to_owned(), evidence });
                 }
-                Status::Undecided(why) => self.add(Kind::Undecided, format!("{promise}: {why}")),
+                Status::Undecided(why) => self.add(Kind::Undecided, format!("{description}: {why}")),
                 Status::Held(_) | Status::NotApplicable(_) => {}
             }
         }
 
-        if self.worst() < Some(Kind::Undecided) && judged.verdict() != Verdict::Ok {
+        if self.worst() < Some(Kind::Undecided) && results.verdict() != Verdict::Ok {
             self.add(Kind::Undecided, "the history has nothing to check".to_owned());
         }
     }

@@ -28,65 +28,65 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
     let Some(from) = final_reads_from else { return Status::NotApplicable("the run has no final reads") };
 
     let mut keys = vec![KeyFacts::default(); index.keys.len()];
-    for (place, operation) in operations.iter().enumerate() {
+    for (op_index, operation) in operations.iter().enumerate() {
         let is_answered = matches!(operation.answer(), Some(Answer::Read { .. }));
         if let (Some(key), Call::Get { consistency: Consistency::Linearizable, .. }) =
-            (index.key_of[place], &operation.call)
+            (index.key_of[op_index], &operation.call)
             && is_answered
             && operation.invoked.event >= from
         {
-            keys[key].final_read = Some(place);
+            keys[key].final_read = Some(op_index);
         }
     }
 
-    for (place, operation) in operations.iter().enumerate() {
-        if let Some(key) = index.key_of[place] {
+    for (op_index, operation) in operations.iter().enumerate() {
+        if let Some(key) = index.key_of[op_index] {
             let read_from = keys[key].final_read.map_or(u64::MAX, |last| operations[last].invoked.event);
-            keys[key].observe(operation, place, read_from);
+            keys[key].observe(operation, op_index, read_from);
         }
     }
 
-    let mut judged = 0;
+    let mut checked = 0;
     let mut unread = 0;
     for known in keys.iter().filter(|known| known.is_acknowledged) {
         let Some(last) = known.final_read else {
             unread += 1;
             continue;
         };
-        judged += 1;
+        checked += 1;
         if let Some(why) = known.describe_loss(&operations[last]) {
             return Status::violated(why, &[&operations[known.by], &operations[last]], operations.len());
         }
     }
 
-    match (judged, unread) {
+    match (checked, unread) {
         (0, 0) => Status::NotApplicable("no write was acknowledged"),
-        (_, 0) => Status::Held(format!("{} read in the end", counted(judged, "key"))),
-        _ => Status::Undecided(format!("{} not read in the end, {judged} read", counted(unread, "written key"))),
+        (_, 0) => Status::Held(format!("{} read in the end", counted(checked, "key"))),
+        _ => Status::Undecided(format!("{} not read in the end, {checked} read", counted(unread, "written key"))),
     }
 }
 
 impl KeyFacts {
     /// Records what `operation` revealed about the key before the final read was invoked at event `read_from`. For
     /// writes that were still in flight at that point, only their existence is taken into account.
-    fn observe(&mut self, operation: &Operation, place: usize, read_from: u64) {
+    fn observe(&mut self, operation: &Operation, op_index: usize, read_from: u64) {
         let is_before = operation.completed.as_ref().is_some_and(|(at, _)| at.event < read_from);
-        let mut told = |revision: Revision, is_delete| {
+        let mut record_revision = |revision: Revision, is_delete| {
             if is_before && revision > self.revision {
                 self.revision = revision;
                 self.is_delete = is_delete;
-                self.by = place;
+                self.by = op_index;
             }
         };
 
         match (&operation.call, operation.answer()) {
-            (Call::Get { .. }, Some(Answer::Read { entry: Some(entry), .. })) => told(entry.revision, false),
+            (Call::Get { .. }, Some(Answer::Read { entry: Some(entry), .. })) => record_revision(entry.revision, false),
             (Call::Write { value, .. }, answer) => {
                 if let Some(Answer::Written { revision, previous, .. }) = answer {
                     if let Previous::Entry(entry) = previous {
-                        told(entry.revision, false);
+                        record_revision(entry.revision, false);
                     }
-                    told(*revision, value.is_none());
+                    record_revision(*revision, value.is_none());
                 }
 
                 let is_committed = is_before && !operation.is_open_write();

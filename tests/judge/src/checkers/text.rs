@@ -74,13 +74,13 @@ pub fn outcome_of(operation: &Operation) -> OperationOutcome {
 
 /// Returns a one-line summary of the check results.
 #[must_use]
-pub fn headline(judged: &CheckResults) -> String {
-    let held = judged.findings.iter().filter(|finding| matches!(finding.status, Status::Held(_))).count();
-    match judged.verdict() {
+pub fn headline(results: &CheckResults) -> String {
+    let held = results.findings.iter().filter(|finding| matches!(finding.status, Status::Held(_))).count();
+    match results.verdict() {
         Verdict::Ok if held == 1 => "ok: the one promise that this history asks for was held".into(),
         Verdict::Ok => format!("ok: all {held} promises that this history asks for were held"),
         Verdict::Violated => {
-            let terms: Vec<_> = judged.violations().map(|(promise, _)| promise.term()).collect();
+            let terms: Vec<_> = results.violations().map(|(guarantee, _)| guarantee.term()).collect();
             format!("VIOLATED: {}", terms.join(", "))
         }
         Verdict::Undecided => "UNDECIDED, which is no pass: some promises could not be checked".into(),
@@ -151,23 +151,23 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
 
 /// Formats the full report for a run: its description, the result for each guarantee, and any counterexamples.
 #[must_use]
-pub fn report(run: &Run, judged: &CheckResults) -> String {
+pub fn report(run: &Run, results: &CheckResults) -> String {
     let mut out = String::new();
     for (label, text) in about(run) {
         let _ = writeln!(out, "{label:<9}{text}");
     }
-    let _ = writeln!(out, "verdict  {}\n", headline(judged));
-    for finding in &judged.findings {
+    let _ = writeln!(out, "verdict  {}\n", headline(results));
+    for finding in &results.findings {
         let (status, detail) = match &finding.status {
-            Status::Held(judged) => ("held", judged.as_str()),
+            Status::Held(results) => ("held", results.as_str()),
             Status::NotApplicable(why) => ("-", *why),
             Status::Undecided(why) => ("UNDECIDED", why.as_str()),
             Status::Violated(_) => ("VIOLATED", "see below"),
         };
         let _ = writeln!(out, "  {status:<10} {}\n  {:<10}   {detail}", finding.guarantee.description(), "");
     }
-    for (promise, violated) in judged.violations() {
-        let _ = writeln!(out, "\nVIOLATED: {}\n{}", promise.description(), violation(violated));
+    for (guarantee, violated) in results.violations() {
+        let _ = writeln!(out, "\nVIOLATED: {}\n{}", guarantee.description(), violation(violated));
     }
     out
 }
@@ -193,10 +193,12 @@ pub fn violation(violated: &Counterexample) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: [usize; 4] = [0, 1, 2, 3].map(width);
     for row in &rows {
-        let [called, answered, client, asked, told] = row;
+        let [called, answered, client, request, response] = row;
         let [first, second, third, fourth] = widths;
-        let _ =
-            writeln!(out, "  {called:>first$} - {answered:<second$}  {client:<third$}  {asked:<fourth$}  -> {told}");
+        let _ = writeln!(
+            out,
+            "  {called:>first$} - {answered:<second$}  {client:<third$}  {request:<fourth$}  -> {response}"
+        );
     }
     out
 }

@@ -15,8 +15,8 @@ type Observation<'a> = (Revision, &'a str, usize);
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status {
     let mut keys = 0;
-    let mut judged = 0;
-    for (key, places) in index.keys.iter().zip(&index.by_key) {
+    let mut checked = 0;
+    for (key, op_indexes) in index.keys.iter().zip(&index.by_key) {
         // In a run with several workloads, the key's prefix names its workload.
         let judge_key = match key.as_str().split_once('/').map_or(workload, |(own, _)| own) {
             "append" => check_list,
@@ -26,15 +26,15 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
         keys += 1;
 
         let mut observations: Vec<Observation<'_>> = Vec::new();
-        for place in places {
-            observations.extend(observations_of(&operations[*place], *place));
+        for op_index in op_indexes {
+            observations.extend(observations_of(&operations[*op_index], *op_index));
         }
         observations.sort_unstable();
-        judged += observations.len();
+        checked += observations.len();
 
-        let possible = places.iter().filter(|place| may_have_put(&operations[**place])).count() as u64;
+        let possible = op_indexes.iter().filter(|op_index| may_have_put(&operations[**op_index])).count() as u64;
         if let Some((why, shown)) = judge_key(&observations, operations, possible) {
-            let shown: Vec<_> = shown.into_iter().map(|place| &operations[place]).collect();
+            let shown: Vec<_> = shown.into_iter().map(|op_index| &operations[op_index]).collect();
             return Status::violated(why, &shown, operations.len());
         }
     }
@@ -44,7 +44,7 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
         _ => Status::Held(format!(
             "{} with a list or counter, {}",
             counted(keys, "key"),
-            counted(judged, "observed value")
+            counted(checked, "observed value")
         )),
     }
 }
@@ -54,16 +54,16 @@ fn may_have_put(operation: &Operation) -> bool {
     matches!(operation.call, Call::Write { value: Some(_), .. }) && !is_refused
 }
 
-fn observations_of(operation: &Operation, place: usize) -> Vec<Observation<'_>> {
+fn observations_of(operation: &Operation, op_index: usize) -> Vec<Observation<'_>> {
     let mut observations = Vec::new();
     match (&operation.call, operation.answer()) {
         (_, Some(Answer::Read { entry: Some(seen), .. })) => {
-            observations.push((seen.revision, seen.value.as_str(), place))
+            observations.push((seen.revision, seen.value.as_str(), op_index))
         }
         (Call::Write { value, .. }, Some(Answer::Written { revision, previous, .. })) => {
-            observations.extend(value.as_ref().map(|value| (*revision, value.as_str(), place)));
+            observations.extend(value.as_ref().map(|value| (*revision, value.as_str(), op_index)));
             if let Previous::Entry(seen) = previous {
-                observations.push((seen.revision, seen.value.as_str(), place));
+                observations.push((seen.revision, seen.value.as_str(), op_index));
             }
         }
         _ => {}
@@ -75,22 +75,22 @@ type MaybeViolation = Option<(String, Vec<usize>)>;
 
 fn check_list(observations: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
     for pair in observations.windows(2) {
-        let ((_, shorter, by), (revision, longer, place)) = (pair[0], pair[1]);
-        let goes_on = longer.strip_prefix(shorter).is_some_and(|rest| rest.is_empty() || rest.starts_with(','));
-        if !goes_on {
+        let ((_, shorter, by), (revision, longer, op_index)) = (pair[0], pair[1]);
+        let is_extension = longer.strip_prefix(shorter).is_some_and(|rest| rest.is_empty() || rest.starts_with(','));
+        if !is_extension {
             let lost = shorter.split(',').find(|element| !longer.split(',').any(|kept| kept == *element));
             let why = match lost {
                 Some(lost) => format!("element {lost} of the list is gone at revision {revision}"),
                 None => format!("the list at revision {revision} does not begin with what it was before"),
             };
-            return Some((why, vec![by, place]));
+            return Some((why, vec![by, op_index]));
         }
     }
-    let (_, longest, place) = *observations.last()?;
+    let (_, longest, op_index) = *observations.last()?;
     let mut elements: Vec<_> = longest.split(',').collect();
     elements.sort_unstable();
     let twice = elements.windows(2).find(|pair| pair[0] == pair[1])?;
-    Some((format!("element {} stands in the list twice", twice[0]), vec![place]))
+    Some((format!("element {} stands in the list twice", twice[0]), vec![op_index]))
 }
 
 /// Checks the observed values of a counter. Each put adds one, so the count must increase with each revision and never
@@ -99,29 +99,29 @@ fn check_counter(observations: &[Observation<'_>], operations: &[Operation], pos
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;
 
-    for (i, (revision, value, place)) in observations.iter().enumerate() {
+    for (i, (revision, value, op_index)) in observations.iter().enumerate() {
         let Some(counted) = count(value) else {
-            return Some((format!("{value} is no COUNT/UNIQUE, as values of this workload are"), vec![*place]));
+            return Some((format!("{value} is no COUNT/UNIQUE, as values of this workload are"), vec![*op_index]));
         };
         if let Some((earlier, before, by)) = i.checked_sub(1).map(|before| observations[before])
             && count(before).is_some_and(|before| before > counted || (before == counted && earlier < *revision))
         {
             return Some((
                 format!("the counter was changed, and did not go on to more than {counted}"),
-                vec![by, *place],
+                vec![by, *op_index],
             ));
         }
 
-        let operation = &operations[*place];
+        let operation = &operations[*op_index];
         let is_increment = matches!(&operation.call, Call::Write { value: Some(own), .. } if own.as_str() == *value);
         increments += u64::from(is_increment && matches!(operation.answer(), Some(Answer::Written { .. })));
         if increments > counted {
             let why = format!("{increments} increments were acknowledged up to here, and it counts {counted}");
-            return Some((why, vec![*place]));
+            return Some((why, vec![*op_index]));
         }
         if counted > possible {
             let why = format!("it counts {counted}, and no more than {possible} increments can have happened");
-            return Some((why, vec![*place]));
+            return Some((why, vec![*op_index]));
         }
     }
     None

@@ -31,9 +31,9 @@ pub struct RevisionViolation {
 pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(), Violation> {
     let operations = history.operations();
     let Some(broken) = judge(operations, &Index::with_shards(history, shard_of)) else { return Ok(()) };
-    let shown: Vec<_> = broken.op_indexes.iter().map(|place| &operations[*place]).collect();
-    let told = |operation: &&Operation| operation.completed.as_ref().map_or(operation.invoked, |(at, _)| *at);
-    let at = shown.iter().map(told).max().unwrap_or_default();
+    let shown: Vec<_> = broken.op_indexes.iter().map(|op_index| &operations[*op_index]).collect();
+    let reported = |operation: &&Operation| operation.completed.as_ref().map_or(operation.invoked, |(at, _)| *at);
+    let at = shown.iter().map(reported).max().unwrap_or_default();
     let shown: Vec<_> = shown.iter().map(ToString::to_string).collect();
     Err(Violation { property: "revisions", what: format!("{}: {}", broken.reason, shown.join("; ")), at })
 }
@@ -50,26 +50,31 @@ pub fn judge(operations: &[Operation], index: &Index) -> Option<RevisionViolatio
 /// # Errors
 /// Fails if a read returned an older revision of its key than was observed before the read was invoked.
 pub fn check_monotonic_reads(operations: &[Operation], index: &Index) -> Result<usize, RevisionViolation> {
-    let mut judged = 0;
+    let mut checked = 0;
     let is_forward = |operation: &Operation, floor: Revision, by: &Operation| {
         let Call::Get { consistency: Consistency::Linearizable, .. } = operation.call else { return true };
         let Some(Answer::Read { entry, .. }) = operation.answer() else { return true };
-        judged += 1;
+        checked += 1;
         // An absent key may have been deleted. The linearizability search decides whether that was possible.
         by.id == operation.id || entry.as_ref().is_none_or(|seen| seen.revision >= floor)
     };
-    match find_first_below_floor(operations, index.keys.len(), |place| index.key_of[place], entry_revision, is_forward)
-    {
-        None => Ok(judged),
-        Some((by, place)) => {
+    match find_first_below_floor(
+        operations,
+        index.keys.len(),
+        |op_index| index.key_of[op_index],
+        entry_revision,
+        is_forward,
+    ) {
+        None => Ok(checked),
+        Some((by, op_index)) => {
             let reason = "the second was called after the first was answered, and saw the key as it was before".into();
-            Err(RevisionViolation { reason, op_indexes: vec![by, place] })
+            Err(RevisionViolation { reason, op_indexes: vec![by, op_index] })
         }
     }
 }
 
 fn find_regression(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
-    let group = |place: usize| index.key_of[place].map(|key| index.group_of[key]);
+    let group = |op_index: usize| index.key_of[op_index].map(|key| index.group_of[key]);
     let grows = |operation: &Operation, floor: Revision, _: &Operation| match (&operation.call, operation.answer()) {
         (Call::Write { .. }, Some(Answer::Written { revision, .. })) => *revision == Revision(0) || *revision > floor,
         (Call::Get { consistency: Consistency::Linearizable, .. }, Some(Answer::Read { at: Some(at), .. })) => {
@@ -77,23 +82,23 @@ fn find_regression(operations: &[Operation], index: &Index) -> Option<RevisionVi
         }
         _ => true,
     };
-    let (by, place) = find_first_below_floor(operations, index.groups, group, highest_reported, grows)?;
+    let (by, op_index) = find_first_below_floor(operations, index.groups, group, highest_reported, grows)?;
     let reason =
         "the second was called after the first was answered, in the same shard, and was given no higher revision"
             .into();
-    Some(RevisionViolation { reason, op_indexes: vec![by, place] })
+    Some(RevisionViolation { reason, op_indexes: vec![by, op_index] })
 }
 
 fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     let mut entries: Vec<Entry<'_>> = Vec::with_capacity(operations.len());
-    for (place, operation) in operations.iter().enumerate() {
-        let (Some(key), Some(answer)) = (index.key_of[place], operation.answer()) else { continue };
-        let mut seen = |revision: Revision, held| entries.push((index.group_of[key], revision, key, held, place));
+    for (op_index, operation) in operations.iter().enumerate() {
+        let (Some(key), Some(answer)) = (index.key_of[op_index], operation.answer()) else { continue };
+        let mut seen = |revision: Revision, held| entries.push((index.group_of[key], revision, key, held, op_index));
         match (&operation.call, answer) {
             (_, Answer::Read { entry: Some(entry), at, .. }) => {
                 if at.is_some_and(|at| entry.revision > at) {
                     let reason = "it tells an entry that is newer than the state in which it found it".into();
-                    return Some(RevisionViolation { reason, op_indexes: vec![place] });
+                    return Some(RevisionViolation { reason, op_indexes: vec![op_index] });
                 }
                 seen(entry.revision, Contents::Value(&entry.value));
             }
@@ -115,7 +120,7 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
 
     // Revision 0 means that a key is absent, so it doesn't identify an entry.
     entries.retain(|(_, revision, ..)| *revision != Revision(0));
-    entries.sort_unstable_by_key(|(group, revision, _, held, place)| (*group, *revision, *held, *place));
+    entries.sort_unstable_by_key(|(group, revision, _, held, op_index)| (*group, *revision, *held, *op_index));
     let is_same = |one: &Entry<'_>, other: &Entry<'_>| (one.0, one.1) == (other.0, other.1);
 
     // The most informative observation sorts first, and all others are compared with it.
@@ -161,12 +166,12 @@ fn reported_in_order(
     group: impl Fn(usize) -> Option<usize>,
     of: fn(&Operation) -> Option<Revision>,
 ) -> Vec<ReportedRevision> {
-    let told = |(op_index, operation): (usize, &Operation)| {
+    let reported = |(op_index, operation): (usize, &Operation)| {
         let (at, _) = operation.completed.as_ref()?;
         Some(ReportedRevision { event: at.event, group: group(op_index)?, revision: of(operation)?, op_index })
     };
-    let mut all: Vec<_> = operations.iter().enumerate().filter_map(told).collect();
-    all.sort_unstable_by_key(|told| told.event);
+    let mut all: Vec<_> = operations.iter().enumerate().filter_map(reported).collect();
+    all.sort_unstable_by_key(|reported| reported.event);
     all
 }
 
@@ -180,18 +185,18 @@ fn find_first_below_floor(
     of: fn(&Operation) -> Option<Revision>,
     mut judge: impl FnMut(&Operation, Revision, &Operation) -> bool,
 ) -> Option<(usize, usize)> {
-    let mut told = reported_in_order(operations, &group, of).into_iter().peekable();
+    let mut reported = reported_in_order(operations, &group, of).into_iter().peekable();
     let mut floors: Vec<Option<(Revision, usize)>> = vec![None; groups];
-    for (place, operation) in operations.iter().enumerate() {
-        while let Some(told) = told.next_if(|told| told.event < operation.invoked.event) {
-            let floor = &mut floors[told.group];
-            if floor.is_none_or(|(revision, _)| revision < told.revision) {
-                *floor = Some((told.revision, told.op_index));
+    for (op_index, operation) in operations.iter().enumerate() {
+        while let Some(reported) = reported.next_if(|reported| reported.event < operation.invoked.event) {
+            let floor = &mut floors[reported.group];
+            if floor.is_none_or(|(revision, _)| revision < reported.revision) {
+                *floor = Some((reported.revision, reported.op_index));
             }
         }
-        let Some((floor, by)) = group(place).and_then(|group| floors[group]) else { continue };
+        let Some((floor, by)) = group(op_index).and_then(|group| floors[group]) else { continue };
         if !judge(operation, floor, &operations[by]) {
-            return Some((by, place));
+            return Some((by, op_index));
         }
     }
     None

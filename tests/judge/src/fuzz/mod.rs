@@ -115,11 +115,11 @@ impl Target<'_> {
             let input = mutate(&kept, self.bytes_max, &mut random);
             let output = self.check(&test, &input, "a made-up input", run);
             if kept.len() < POOL_SIZE_MAX
-                && let Some(news) = seen.find_new(&output, &points::take())
+                && let Some(new_behaviour) = seen.find_new(&output, &points::take())
             {
                 if written < WRITTEN_MAX {
                     written += 1;
-                    self.keep(&input, &news);
+                    self.keep(&input, &new_behaviour);
                 }
                 kept.push(input);
             }
@@ -163,7 +163,7 @@ impl Target<'_> {
         let test = AssertUnwindSafe(test);
         bolero::test(location).for_each(move |input: &[u8]| {
             let input = &input[..input.len().min(self.bytes_max)];
-            let _said = test(input);
+            let _output = test(input);
         });
     }
 
@@ -216,11 +216,11 @@ impl Target<'_> {
         })
     }
 
-    fn keep(&self, input: &[u8], news: &str) {
+    fn keep(&self, input: &[u8], new_behaviour: &str) {
         if std::env::var_os("KV_FUZZ_KEEP").is_none() {
             return;
         }
-        let words: String = news.chars().map(|c| if c.is_ascii_alphabetic() { c } else { ' ' }).collect();
+        let words: String = new_behaviour.chars().map(|c| if c.is_ascii_alphabetic() { c } else { ' ' }).collect();
         let words: Vec<_> = words.split_whitespace().take(8).collect();
         let name = format!("{}-{:08x}", words.join("-"), xxh3_64(input) as u32);
         let written = fs::create_dir_all(self.directory()).and_then(|()| fs::write(self.directory().join(name), input));
@@ -257,19 +257,19 @@ impl Coverage {
     /// Records an input's output and coverage counts. If they contain a new kind of line, or a new coverage point or
     /// hit count bucket, returns that line or the point's name.
     fn find_new(&mut self, output: &str, counts: &Counts) -> Option<String> {
-        let mut news = None;
+        let mut new_behaviour = None;
         for point in Point::ALL {
             let count = counts.of(*point);
             if count > 0 && self.points.insert((*point, count.ilog2())) {
-                news = Some(point.name().to_owned());
+                new_behaviour = Some(point.name().to_owned());
             }
         }
         for line in output.lines() {
             if self.lines.insert(hash_without_digits(line)) {
-                news = Some(line.to_owned());
+                new_behaviour = Some(line.to_owned());
             }
         }
-        news
+        new_behaviour
     }
 }
 

@@ -36,13 +36,13 @@ pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<(
     let values = values(history);
 
     let mut lines: Vec<(Moment, bool, usize)> = Vec::with_capacity(2 * shown.len());
-    for (place, operation) in shown.iter().enumerate() {
-        lines.push((operation.invoked, true, place));
-        lines.extend(operation.completed.as_ref().map(|(at, _)| (*at, false, place)));
+    for (op_index, operation) in shown.iter().enumerate() {
+        lines.push((operation.invoked, true, op_index));
+        lines.extend(operation.completed.as_ref().map(|(at, _)| (*at, false, op_index)));
     }
-    for (place, transaction) in (shown.len()..).zip(transactions) {
-        lines.push((transaction.invoked, true, place));
-        lines.extend(transaction.completed.map(|(at, _)| (at, false, place)));
+    for (op_index, transaction) in (shown.len()..).zip(transactions) {
+        lines.push((transaction.invoked, true, op_index));
+        lines.extend(transaction.completed.map(|(at, _)| (at, false, op_index)));
     }
     lines.sort_unstable();
 
@@ -50,20 +50,20 @@ pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<(
     let mut free: BTreeSet<u64> = BTreeSet::new();
     let mut processes = 0;
     let mut process_of = vec![0; shown.len() + transactions.len()];
-    for (index, (at, is_call, place)) in lines.into_iter().enumerate() {
-        let (end, f, value) = if let Some(operation) = shown.get(place) {
+    for (index, (at, is_call, op_index)) in lines.into_iter().enumerate() {
+        let (end, f, value) = if let Some(operation) = shown.get(op_index) {
             let (f, value) = function(operation, is_call, &values);
             match (key, operation.call.key()) {
                 (None, Some(own)) => (outcome_of(operation), f, format!("[{} {value}]", text(own))),
                 _ => (outcome_of(operation), f, value),
             }
         } else {
-            let transaction = &transactions[place - shown.len()];
+            let transaction = &transactions[op_index - shown.len()];
             (transaction.outcome(), ":txn", steps(transaction, is_call))
         };
 
         if is_call {
-            process_of[place] = free.pop_first().unwrap_or_else(|| {
+            process_of[op_index] = free.pop_first().unwrap_or_else(|| {
                 processes += 1;
                 processes - 1
             });
@@ -75,14 +75,14 @@ pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<(
             OperationOutcome::Info => ":info",
         };
         if kind == ":ok" || kind == ":fail" {
-            free.insert(process_of[place]);
+            free.insert(process_of[op_index]);
         }
 
         writeln!(
             out,
             "{{:index {index}, :time {}, :process {}, :type {kind}, :f {f}, :value {value}}}",
             at.micros.saturating_mul(1_000),
-            process_of[place]
+            process_of[op_index]
         )?;
     }
     out.flush()

@@ -53,7 +53,7 @@ impl Index {
         let mut shards: Vec<Option<ShardId>> = Vec::new();
         let mut keys_of_token: HashMap<Token, Vec<usize>> = HashMap::new();
 
-        for (place, operation) in history.operations().iter().enumerate() {
+        for (op_index, operation) in history.operations().iter().enumerate() {
             let Some(name) = operation.call.key() else {
                 index.key_of.push(None);
                 continue;
@@ -66,7 +66,7 @@ impl Index {
             });
 
             index.key_of.push(Some(key));
-            index.by_key[key].push(place);
+            index.by_key[key].push(op_index);
             shards[key] = shards[key].or_else(|| reported_shard(operation));
             if let Some(token) = token_of(operation) {
                 let keys = keys_of_token.entry(token).or_default();
@@ -77,10 +77,10 @@ impl Index {
         }
 
         // A `wait_durable` has no key, so list it under each key that has a write with its token.
-        for (place, operation) in history.operations().iter().enumerate() {
+        for (op_index, operation) in history.operations().iter().enumerate() {
             let Call::WaitDurable { token } = &operation.call else { continue };
             for key in keys_of_token.get(token).into_iter().flatten() {
-                index.by_key[*key].push(place);
+                index.by_key[*key].push(op_index);
             }
         }
 

@@ -158,10 +158,10 @@ impl Settings {
     /// Converts an age reported by a node to the history's clock, allowing for drift and rounding. The result is never
     /// less than the true age.
     #[must_use]
-    pub fn age_micros(&self, told_micros: u64) -> u64 {
-        let drift = u128::from(told_micros) * u128::from(self.clock_drift_ppm) / 1_000_000;
+    pub fn age_micros(&self, reported_micros: u64) -> u64 {
+        let drift = u128::from(reported_micros) * u128::from(self.clock_drift_ppm) / 1_000_000;
         let drift = u64::try_from(drift).unwrap_or(u64::MAX);
-        told_micros.saturating_add(drift).saturating_add(self.age_slack_micros)
+        reported_micros.saturating_add(drift).saturating_add(self.age_slack_micros)
     }
 }
 

@@ -177,14 +177,14 @@ pub fn table(simulated: &BTreeMap<String, u64>, real: &BTreeMap<String, u64>) ->
     table
 }
 
-fn cell(kinds: &[&str], too: &str, made: &BTreeMap<String, u64>) -> String {
+fn cell(kinds: &[&str], note: &str, injected: &BTreeMap<String, u64>) -> String {
     if kinds.is_empty() {
-        return too.to_owned();
+        return note.to_owned();
     }
 
-    let was_made = kinds.iter().any(|kind| made.get(*kind).is_some_and(|count| *count > 0));
-    let answer = if was_made { "yes" } else { "no record" };
-    if too.is_empty() { answer.to_owned() } else { format!("{answer}; {too}") }
+    let was_injected = kinds.iter().any(|kind| injected.get(*kind).is_some_and(|count| *count > 0));
+    let answer = if was_injected { "yes" } else { "no record" };
+    if note.is_empty() { answer.to_owned() } else { format!("{answer}; {note}") }
 }
 
 #[cfg(test)]

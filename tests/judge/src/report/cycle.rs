@@ -18,7 +18,7 @@ pub(super) const STYLE: &str = "
 ";
 
 /// Renders the HTML section for one transaction anomaly.
-pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
+pub(super) fn section(guarantee: Guarantee, anomaly: &Anomaly) -> String {
     let mut edges = anomaly.cycle.iter().zip(&anomaly.explanation);
     let mut explanation = String::new();
     for transaction in &anomaly.transactions {
@@ -38,7 +38,7 @@ pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
     };
     format!(
         "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{}. {}.</p>\n<div class=\"{class}\">{explanation}</div></div>\n",
-        promise.term(),
+        guarantee.term(),
         escaped(&anomaly.summary()),
         escaped(&reading)
     )

@@ -26,15 +26,15 @@ use crate::{
     history::run::{Run, RunEventData},
 };
 
-/// Renders the HTML report for a run. `outcome` must include the problems in `judged`. `command` is displayed as the
+/// Renders the HTML report for a run. `outcome` must include the problems in `results`. `command` is displayed as the
 /// way to recheck the history.
 #[must_use]
-pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) -> String {
+pub fn html(run: &Run, results: &CheckResults, outcome: &Outcome, command: &str) -> String {
     let axis = Axis::of(run.until_micros());
     let slices = Slices::of(run, &axis);
     let title = if run.about.workload.is_empty() { "A history".to_owned() } else { run.about.workload.clone() };
 
-    let mut body = banner(judged, outcome);
+    let mut body = banner(results, outcome);
     body +=
         &format!("<h1>{}</h1>\n<p class=\"lead\">{}</p>\n", escaped(&heading(run)), escaped(&text::about(run)[0].1));
     // Jepsen histories don't always have timestamps.
@@ -42,10 +42,10 @@ pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) 
     if has_times {
         body += &tiles(run, &slices);
     }
-    for (promise, violated) in judged.violations() {
+    for (guarantee, violated) in results.violations() {
         body += &match &violated.anomaly {
-            Some(anomaly) => cycle::section(promise, anomaly),
-            None => violation::section(promise, violated),
+            Some(anomaly) => cycle::section(guarantee, anomaly),
+            None => violation::section(guarantee, violated),
         };
     }
 
@@ -60,7 +60,7 @@ pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) 
     }
 
     body += "<h2>What was promised</h2>\n";
-    body += &guarantees(judged, outcome);
+    body += &guarantees(results, outcome);
     body += "<h2>The run</h2>\n";
     body += &settings(run);
     body += "<p>This command checks the history again, without the findings beside it:</p>\n";
@@ -85,7 +85,7 @@ fn marks(verdict: Verdict) -> (&'static str, &'static str) {
     }
 }
 
-fn banner(judged: &CheckResults, outcome: &Outcome) -> String {
+fn banner(results: &CheckResults, outcome: &Outcome) -> String {
     let (class, sign) = marks(match outcome.worst() {
         None => Verdict::Ok,
         Some(Kind::Violation | Kind::Application) => Verdict::Violated,
@@ -99,7 +99,7 @@ fn banner(judged: &CheckResults, outcome: &Outcome) -> String {
         .map(|problem| format!("<span><em>{}</em> {}</span>", problem.kind.label(), escaped(&problem.what)))
         .collect();
     if problems.is_empty() {
-        lines = format!("<span>{}</span>", text::headline(judged).trim_start_matches("ok: "));
+        lines = format!("<span>{}</span>", text::headline(results).trim_start_matches("ok: "));
     }
 
     let headline = outcome.headline();
@@ -145,7 +145,7 @@ fn tiles(run: &Run, slices: &Slices) -> String {
     format!("<div class=\"tiles\">{}</div>\n", tiles.concat())
 }
 
-fn guarantees(judged: &CheckResults, outcome: &Outcome) -> String {
+fn guarantees(results: &CheckResults, outcome: &Outcome) -> String {
     let mut rows = String::new();
     let mut row = |(class, sign), words: &str, detail: &str| {
         let words = escaped(words);
@@ -153,10 +153,10 @@ fn guarantees(judged: &CheckResults, outcome: &Outcome) -> String {
         rows += &format!("<tr class=\"{class}\"><td>{sign}</td><td>{words}</td><td>{detail}</td></tr>\n");
     };
 
-    for finding in &judged.findings {
+    for finding in &results.findings {
         let words = finding.guarantee.description();
         match &finding.status {
-            Status::Held(judged) => row(marks(Verdict::Ok), words, judged),
+            Status::Held(results) => row(marks(Verdict::Ok), words, results),
             Status::NotApplicable(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),
             Status::Undecided(why) => row(marks(Verdict::Undecided), words, why),
             Status::Violated(violated) => row(marks(Verdict::Violated), words, &violated.reason),

@@ -76,20 +76,20 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
     let curves: [(&str, Latency); 2] = [("lp50", |slice| slice.p50_micros), ("lp99", |slice| slice.p99_micros)];
     for (class, of) in curves {
         let mut path = String::new();
-        let mut goes_on = false;
+        let mut is_continuing = false;
         for slice in &slices.all {
             // Leave a gap in the line where no operation succeeded, since there is no latency to plot.
             let Some(micros) = of(slice) else {
-                goes_on = false;
+                is_continuing = false;
                 continue;
             };
             let x = axis.x(slice.from_micros.saturating_add(slices.slice_micros / 2));
-            path += &format!("{}{x:.1},{:.1}", if goes_on { "L" } else { "M" }, y.at(ms(micros)));
-            if !goes_on {
+            path += &format!("{}{x:.1},{:.1}", if is_continuing { "L" } else { "M" }, y.at(ms(micros)));
+            if !is_continuing {
                 // This makes an isolated slice visible as a dot.
                 path += "h0.1";
             }
-            goes_on = true;
+            is_continuing = true;
         }
         svg += &format!(r#"<path class="{class}" d="{path}"/>"#);
     }

@@ -7,10 +7,10 @@ use crate::{
 };
 
 fn page(run: &Run) -> String {
-    let judged = judge(run);
+    let results = judge(run);
     let mut outcome = Outcome::default();
-    outcome.add_history(&judged);
-    html(run, &judged, &outcome, "check <run>")
+    outcome.add_history(&results);
+    html(run, &results, &outcome, "check <run>")
 }
 
 fn assert_whole(page: &str) {
@@ -26,8 +26,8 @@ fn assert_whole(page: &str) {
 
 #[test]
 fn a_good_run_has_all_pictures() {
-    let shape = generate::RunParams { operations: 2_000, clients: 8, keys: 10, unknown_percent: 5, seed: 3 };
-    let run = generate::run(shape);
+    let params = generate::RunParams { operations: 2_000, clients: 8, keys: 10, unknown_percent: 5, seed: 3 };
+    let run = generate::run(params);
     let page = page(&run);
     assert_whole(&page);
     assert_eq!(page.matches("<svg").count(), 4);

@@ -23,12 +23,12 @@ const BAR: f64 = 16.0;
 const SHOWN_MAX: usize = 24;
 
 /// Renders the HTML section for one violated guarantee.
-pub(super) fn section(promise: Guarantee, violated: &Counterexample) -> String {
+pub(super) fn section(guarantee: Guarantee, violated: &Counterexample) -> String {
     let key = violated.key.as_ref().map(|key| format!("Key <b>{}</b>: ", escaped(key.as_str()))).unwrap_or_default();
     format!(
         "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. {}; each bar goes from the \
          call to its answer, and moments stand in their order, not to scale.</p>\n{}</div>\n",
-        escaped(promise.term()),
+        escaped(guarantee.term()),
         escaped(&violated.reason),
         formatting::counterexample_intro(violated.operations.len(), violated.searched_count, ""),
         picture(&violated.operations[..violated.operations.len().min(SHOWN_MAX)])

@@ -267,9 +267,13 @@ fn change_members(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             let nodes = nodes.split(',').map(|id| parsed(id).map(NodeId)).collect::<Result<_, _>>()?;
             ClusterCommand::Plan { shard, epoch: row.ok_or("there is no such shard")?.epoch, nodes }
         }
-        ["stand", _, _, standing] => {
-            let standing = Standing::ALL.into_iter().find(|known| format!("{known:?}").to_lowercase() == *standing);
-            ClusterCommand::SetMemberState { node: node(words, 2)?, member_state: standing.ok_or("no such standing")? }
+        ["stand", _, _, member_state] => {
+            let member_state =
+                Standing::ALL.into_iter().find(|known| format!("{known:?}").to_lowercase() == *member_state);
+            ClusterCommand::SetMemberState {
+                node: node(words, 2)?,
+                member_state: member_state.ok_or("no such standing")?,
+            }
         }
         _ => return Err("what?".to_owned()),
     };
@@ -469,8 +473,8 @@ fn corrupt(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             }
         }
         "lietree" => {
-            let lied = host.store.corrupt_stored_index(&mut fastrand::Rng::with_seed(1));
-            lied.ok_or("there is no stored index")?;
+            let corrupted = host.store.corrupt_stored_index(&mut fastrand::Rng::with_seed(1));
+            corrupted.ok_or("there is no stored index")?;
         }
         _ => {
             let kind = words.get(2).copied().unwrap_or_default();

@@ -47,12 +47,12 @@ pub fn shrink(report: Report, history: History, should_continue: &mut dyn FnMut(
         let faults = plan.faults_kept.clone();
         let divergences = plan.divergences.kept.clone();
         let losses = plan.losses.kept.clone();
-        let unaware = plan.unaware.kept.clone();
+        let stale_leaders = plan.unaware.kept.clone();
         let operations = plan.members.kept.clone();
         search.drop_single_faults("faults_kept", faults, |counts| counts.faults.iter().sum());
         search.drop_single_faults("divergences.kept", divergences, |counts| counts.divergences_drawn);
         search.drop_single_faults("losses.kept", losses, |counts| counts.losses_drawn);
-        search.drop_single_faults("unaware.kept", unaware, |counts| counts.stale_leaders_drawn);
+        search.drop_single_faults("unaware.kept", stale_leaders, |counts| counts.stale_leaders_drawn);
         search.drop_single_faults("members.kept", operations, |counts| counts.operations_drawn);
 
         if search.best.report.plan.to_text() == before {

@@ -8,12 +8,12 @@ fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
     let summary = run(CrashTestConfig { kind: Kind::Faults, seed: 1, states: 1_200, clusters: 2 });
     println!("{summary}");
     assert_eq!(summary.failure, None);
-    let looks = summary.stats;
-    assert!(looks.checkpoints > 100, "{looks:?}");
-    assert!(looks.major_compactions > 0, "{looks:?}");
-    assert!(looks.recycled > 5, "{looks:?}");
-    assert!(looks.installs > 0, "{looks:?}");
-    assert!(looks.states_lost > 0, "{looks:?}");
+    let stats = summary.stats;
+    assert!(stats.checkpoints > 100, "{stats:?}");
+    assert!(stats.major_compactions > 0, "{stats:?}");
+    assert!(stats.recycled > 5, "{stats:?}");
+    assert!(stats.installs > 0, "{stats:?}");
+    assert!(stats.states_lost > 0, "{stats:?}");
     assert!(summary.first > 500);
     assert!(summary.in_recovery > 100);
     assert!(summary.same_block > 50);

@@ -144,9 +144,9 @@ fn topics_under_faults_keep_their_promises() {
 fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {
     let all = digraphs::all();
     for number in (0..all.len()).step_by(343).chain([all.len() - 1]) {
-        let borne = every_network::run_network(number, all[number], Trace::new(None));
-        if let Some(what) = borne.violation() {
-            panic!("network {number} ({}): {what}", borne.network);
+        let outcome = every_network::run_network(number, all[number], Trace::new(None));
+        if let Some(what) = outcome.violation() {
+            panic!("network {number} ({}): {what}", outcome.network);
         }
     }
 }

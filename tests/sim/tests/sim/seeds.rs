@@ -68,28 +68,28 @@ fn clusters_that_lost_a_majority_go_on() {
     // - 1_798_558_324: a surviving replica replays the promotion of a lost replica, which the observer must not count
     //   twice.
     // - 1_799_026_313: one entry recreates a lost topic and claims from it.
-    let told = (1..=30).chain([51, 599, 1_798_492_470, 1_798_513_921, 1_798_558_324, 1_799_026_313]).map(|seed| {
+    let stats = (1..=30).chain([51, 599, 1_798_492_470, 1_798_513_921, 1_798_558_324, 1_799_026_313]).map(|seed| {
         recovery::run(seed, Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })
     });
-    let told = told.reduce(RecoveryStats::and).unwrap();
-    assert!(told.intact > 0, "{told:?}");
-    assert!(told.truncated > 0, "{told:?}");
-    assert!(told.recreated > 0, "{told:?}");
-    assert!(told.interrupted > 0, "{told:?}");
+    let stats = stats.reduce(RecoveryStats::and).unwrap();
+    assert!(stats.intact > 0, "{stats:?}");
+    assert!(stats.truncated > 0, "{stats:?}");
+    assert!(stats.recreated > 0, "{stats:?}");
+    assert!(stats.interrupted > 0, "{stats:?}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
     // With seed 1, a node has only the prepared copy of a split child. Seed 51 has a forger.
-    let told = (1..=sweep::size(12, 60)).map(|seed| {
+    let stats = (1..=sweep::size(12, 60)).map(|seed| {
         recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))
     });
-    let told = told.reduce(RecoveryStats::and).unwrap();
-    assert!(told.truncated > 0, "{told:?}");
-    assert!(told.interrupted > 0, "{told:?}");
+    let stats = stats.reduce(RecoveryStats::and).unwrap();
+    assert!(stats.truncated > 0, "{stats:?}");
+    assert!(stats.interrupted > 0, "{stats:?}");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_seed_does_the_same_each_time_byte_for_byte() {
         assert!(first.1 == second.1, "the history of seed {seed} differs");
         assert!(first.2 == second.2, "the trace of seed {seed} differs");
         let options = Options { sim_secs: Some(20), ..Options::default() };
-        let (untold, _) = run(Plan::draw(seed, options), Trace::new(None));
-        assert_eq!(first.0, untold.trace_hash, "telling seed {seed} changed it");
+        let (untraced, _) = run(Plan::draw(seed, options), Trace::new(None));
+        assert_eq!(first.0, untraced.trace_hash, "telling seed {seed} changed it");
     }
 }

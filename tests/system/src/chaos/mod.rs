@@ -77,13 +77,13 @@ pub(crate) fn main(options: &Options) -> ExitCode {
 fn list(options: &Options) {
     let namespaces = options.namespaces();
     for nemesis in Nemesis::all() {
-        let lacks = options
+        let reason = options
             .unavailable_reason(nemesis, namespaces.is_ok())
-            .map_or(String::new(), |lacks| format!(" [not here: {lacks}]"));
-        println!("{:<11} {}{lacks}", nemesis.name(), nemesis.description());
+            .map_or(String::new(), |reason| format!(" [not here: {reason}]"));
+        println!("{:<11} {}{reason}", nemesis.name(), nemesis.description());
     }
     match namespaces {
         Ok(()) => println!("each node gets a network namespace"),
-        Err(lacks) => println!("nodes share the loopback, links between them are proxies: {lacks}"),
+        Err(reason) => println!("nodes share the loopback, links between them are proxies: {reason}"),
     }
 }

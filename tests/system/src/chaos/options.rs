@@ -204,23 +204,23 @@ impl Options {
             return Some("with --secure, nodes forward calls to the peer ports, past its proxies".to_owned());
         }
 
-        let lacks_older = nemesis.requirements().contains(&Requirement::Older) && self.older.is_none();
+        let is_older_missing = nemesis.requirements().contains(&Requirement::Older) && self.older.is_none();
         nemesis
             .unavailable_reason(namespaces)
-            .or_else(|| lacks_older.then(|| "it needs an older server, see --older".to_owned()))
+            .or_else(|| is_older_missing.then(|| "it needs an older server, see --older".to_owned()))
     }
 
     /// Returns the nemeses to run, and a message for each one that `all` includes but that had to be skipped. Fails if
     /// an explicitly named nemesis is unknown or can't run.
     pub(crate) fn nemeses(&self, namespaces: bool) -> Result<(Vec<Nemesis>, Vec<String>), String> {
         let mut chosen = Vec::new();
-        let mut lacking = Vec::new();
+        let mut unavailable = Vec::new();
         for name in self.names() {
             if name == "all" {
                 for nemesis in Nemesis::OF_CLUSTER {
                     match self.unavailable_reason(nemesis, namespaces) {
                         None => chosen.push(nemesis),
-                        Some(lacks) => lacking.push(format!("{nemesis} is left out: {lacks}")),
+                        Some(lacks) => unavailable.push(format!("{nemesis} is left out: {lacks}")),
                     }
                 }
                 continue;
@@ -244,10 +244,10 @@ impl Options {
                 return Err("join and replace can't go with slow and cut, nor with partitions on loopback".to_owned());
             }
             chosen.retain(|nemesis| !nemesis.requirements().contains(&Requirement::Direct));
-            lacking.push("join and replace are left out: proxies are between the nodes".to_owned());
+            unavailable.push("join and replace are left out: proxies are between the nodes".to_owned());
         }
 
-        Ok((chosen, lacking))
+        Ok((chosen, unavailable))
     }
 
     /// Returns the extra server flags: those from `--server-flags`, plus any that `nemeses` require.

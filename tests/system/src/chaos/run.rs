@@ -66,8 +66,8 @@ const UNDO_TIMEOUT: Duration = Duration::from_secs(1);
 /// started.
 pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Outcome, String> {
     let namespaces = options.namespaces();
-    let (nemeses, lacking) = options.nemeses(namespaces.is_ok())?;
-    lacking.iter().for_each(|lacking| println!("chaos: {lacking}"));
+    let (nemeses, unavailable) = options.nemeses(namespaces.is_ok())?;
+    unavailable.iter().for_each(|unavailable| println!("chaos: {unavailable}"));
     let directory = make_directory(options)?;
     if tools::is_root() {
         // Clean up after killed runs, even if this run uses neither namespaces nor disk images.
@@ -336,19 +336,19 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
 /// Runs the user's command, if there is one, and returns whether it succeeded. Fault injection stops when the command
 /// finishes.
 async fn run_application(world: &World, options: &Options, application: &Application) -> bool {
-    let lacks_faults = || options.min_faults.is_some_and(|least| world.faults_recorded() < least);
-    let outcome = application.run(|| lacks_faults() && !world.is_stopping.get()).await;
+    let needs_more_faults = || options.min_faults.is_some_and(|least| world.faults_recorded() < least);
+    let outcome = application.run(|| needs_more_faults() && !world.is_stopping.get()).await;
     if !options.command.is_empty() {
         world.is_stopping.set(true);
     }
 
     match &outcome {
         Err(how) => world.record_problem(Kind::Application, how.clone()),
-        Ok(()) if lacks_faults() => {
-            let made = world.faults_recorded();
+        Ok(()) if needs_more_faults() => {
+            let fault_count = world.faults_recorded();
             world.record_problem(
                 Kind::Incomplete,
-                format!("the command met only {made} faults; raise --secs, or lower --every-ms"),
+                format!("the command met only {fault_count} faults; raise --secs, or lower --every-ms"),
             );
         }
         Ok(()) => {}

@@ -54,12 +54,12 @@ pub(crate) fn find_early_failures(operations: &[Operation], time: Duration) -> O
 
 fn has_failed_early(operation: &Operation, time: Duration) -> bool {
     let Some(Answer::Failed { kind, .. }) = operation.answer() else { return false };
-    let is_hasty =
+    let has_short_deadline =
         operation.call.key().is_some_and(|key| key.as_str().split('/').next() == Some(Workload::Sessions.name()));
     let is_of_time = matches!(kind, ErrorKind::Timeout | ErrorKind::NoQuorum)
         && took(operation).is_some_and(|took| took >= time.mul_f64(DEADLINE_SHARE));
     // A failed condition is a normal response.
-    !(is_hasty || is_of_time || *kind == ErrorKind::Conflict)
+    !(has_short_deadline || is_of_time || *kind == ErrorKind::Conflict)
 }
 
 fn ended(operation: &Operation) -> Option<u64> {
@@ -83,13 +83,13 @@ mod tests {
     #[test]
     fn only_time_may_end_a_patient_call() {
         let ten = Duration::from_secs(10);
-        let told = |answer: &str| {
+        let with_answer = |answer: &str| {
             find_early_failures(&operations(&format!("0 c1 1@0 get mix/0/1 linearizable => {answer}\n")), ten).is_some()
         };
-        assert!(!told("2@9500000 failed Timeout NotApplied"));
-        assert!(told("2@5000000 failed Timeout NotApplied"));
-        assert!(told("2@9500000 failed Overloaded NotApplied"));
-        assert!(!told("2@5000000 failed Conflict NotApplied current:1"));
+        assert!(!with_answer("2@9500000 failed Timeout NotApplied"));
+        assert!(with_answer("2@5000000 failed Timeout NotApplied"));
+        assert!(with_answer("2@9500000 failed Overloaded NotApplied"));
+        assert!(!with_answer("2@5000000 failed Conflict NotApplied current:1"));
         assert!(
             find_early_failures(
                 &operations("0 c1 1@0 get sessions/0/1 linearizable => 2@50 failed Timeout NotApplied\n"),

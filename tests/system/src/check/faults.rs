@@ -77,10 +77,10 @@ impl Drop for Faults {
 
 fn repeat(commands: &[String], time: Duration, recorder: &Recorder, stop: &Receiver<()>) -> Result<(), String> {
     let faults = commands.as_chunks::<2>().0;
-    let mut made = 0;
+    let mut injected = 0;
     while stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout) {
-        let [begin, end] = &faults[made % faults.len()];
-        made += 1;
+        let [begin, end] = &faults[injected % faults.len()];
+        injected += 1;
 
         let from_micros = recorder.micros();
         let begun = run(begin);
@@ -98,7 +98,7 @@ fn repeat(commands: &[String], time: Duration, recorder: &Recorder, stop: &Recei
         }
     }
 
-    faults.get(made).map_or(Ok(()), |[begin, _]| {
+    faults.get(injected).map_or(Ok(()), |[begin, _]| {
         Err(format!("the run ended before `{begin}`; raise --secs, or lower --fault-secs"))
     })
 }

@@ -170,7 +170,7 @@ impl LocalCluster {
     /// Fails if a node exits, or on timeout.
     pub async fn wait_healthy(&mut self) -> Result<(), String> {
         let running = self.nodes.iter().filter(|node| node.process.is_some()).count();
-        let look = async || {
+        let check = async || {
             // Fail immediately if a node has exited.
             if let Err(ended) = self.check_running() {
                 return Ok(Err(ended));
@@ -179,7 +179,7 @@ impl LocalCluster {
             let status = self.client(Duration::from_secs(3)).await?.status().await;
             unhealthy_reason(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
         };
-        let whole = until(HEALTHY_TIMEOUT, look).await;
+        let whole = until(HEALTHY_TIMEOUT, check).await;
         whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
     }
 

@@ -62,8 +62,12 @@ fn read(path: String) -> Result<String, String> {
 /// `attack` test measures.
 fn files(process: u32) -> Result<u64, String> {
     let directory = format!("/proc/{process}/fd");
-    let told = fs::metadata(&directory).map_err(|error| error.to_string())?.len();
-    if told > 0 { Ok(told) } else { Ok(fs::read_dir(&directory).map_err(|error| error.to_string())?.count() as u64) }
+    let reported = fs::metadata(&directory).map_err(|error| error.to_string())?.len();
+    if reported > 0 {
+        Ok(reported)
+    } else {
+        Ok(fs::read_dir(&directory).map_err(|error| error.to_string())?.count() as u64)
+    }
 }
 
 #[cfg(test)]

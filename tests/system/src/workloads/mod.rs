@@ -385,11 +385,11 @@ mod tests {
 
         let lines: Vec<_> = recorded(&recorder).history.operations().iter().map(ToString::to_string).collect();
         let ends: Vec<_> = lines.iter().filter_map(|line| line.split(" => ").nth(1)?.split_once(' ')).collect();
-        let told: Vec<_> = ends.iter().map(|(_, told)| told.split(" t").next().unwrap_or_default()).collect();
+        let answers: Vec<_> = ends.iter().map(|(_, answers)| answers.split(" t").next().unwrap_or_default()).collect();
         assert_eq!(
-            told[1..],
+            answers[1..],
             ["failed Conflict NotApplied current:1", "failed Timeout Unknown", "read absent at:2 age:0"]
         );
-        assert!(told[0].starts_with("written 1 "), "{told:?}");
+        assert!(answers[0].starts_with("written 1 "), "{answers:?}");
     }
 }

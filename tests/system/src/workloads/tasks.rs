@@ -181,14 +181,14 @@ impl Task {
 
     async fn write_with_short_deadline(&mut self) {
         let key = self.key();
-        let patient = self.caller.deadline;
+        let default_deadline = self.caller.deadline;
         self.caller.deadline = Duration::from_millis(self.random.u64(SHORT_DEADLINE_MS));
         for _ in 0..self.random.u8(1..4) {
             let change = self.put(&key);
             let return_previous = self.random.bool();
             self.write(Change { return_previous, ..change }).await;
         }
-        self.caller.deadline = patient;
+        self.caller.deadline = default_deadline;
         self.read(&key).await;
         if self.random.bool() {
             let change = self.put(&key);
@@ -208,8 +208,8 @@ impl Task {
             }
             choice => {
                 let change = if choice == 3 { self.plain(&key) } else { self.put(&key) };
-                let told = self.write(Change { mode: Mode::Async, ..change }).await;
-                let WriteResult::Accepted(token) = told else { return };
+                let result = self.write(Change { mode: Mode::Async, ..change }).await;
+                let WriteResult::Accepted(token) = result else { return };
                 if self.random.u8(0..3) == 0 {
                     self.caller.wait_durable(token).await;
                 } else {

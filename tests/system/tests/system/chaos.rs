@@ -100,14 +100,14 @@ fn is_green(directory: &Path) -> bool {
 #[test]
 #[ignore = "slow"]
 fn a_short_command_is_repeated_until_it_has_met_faults() {
-    for (faults, status, said) in [("--nemesis=pause", 0, "application passed"), ("--faults=1", 2, "met only")] {
+    for (faults, status, expected) in [("--nemesis=pause", 0, "application passed"), ("--faults=1", 2, "met only")] {
         let directory = tempfile::tempdir().unwrap();
         let arguments = [faults, "--min-faults=4", "--every-ms=200", "--", "sh", "-c", "sleep 0.2; echo >> runs"];
         let ended = start(directory.path(), &arguments).wait();
 
         let log = fs::read_to_string(directory.path().join("log")).unwrap();
         assert_eq!(ended.unwrap().code(), Some(status), "{log}");
-        assert!(log.contains(said), "{log}");
+        assert!(log.contains(expected), "{log}");
         assert!(fs::read(directory.path().join("runs")).unwrap().len() > 1, "{log}");
     }
 }
@@ -150,8 +150,8 @@ async fn even_the_daemons_of_an_application_end_with_a_run_that_is_interrupted_o
         run.signal(signal);
         let ended = run.wait().unwrap();
         let is_left = |id: &&str| Path::new("/proc").join(id).exists();
-        let patience = Duration::from_secs(if signal == Signal::KILL { 60 } else { 0 });
-        until(patience, async || ids.split_whitespace().find(is_left).map_or(Ok(()), Err)).await.unwrap();
+        let grace_period = Duration::from_secs(if signal == Signal::KILL { 60 } else { 0 });
+        until(grace_period, async || ids.split_whitespace().find(is_left).map_or(Ok(()), Err)).await.unwrap();
 
         if signal == Signal::INT {
             assert_eq!(ended.code(), Some(2));

@@ -37,13 +37,13 @@ async fn the_model_is_told_from_the_file_and_its_text_does_not_control_the_termi
     let call = r#"{"process":0,"type":"invoke","value":[["append",1,1]]}"#;
     let lists = format!("{call}\n{}", call.replace("invoke", "ok"));
 
-    for (text, status, said) in
+    for (text, status, expected_text) in
         [(register, 1, "linearizability"), (&lists, 0, "serializability"), ("\n{:a", 3, "line 2")]
     {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("history"), text).unwrap();
         let log = expect_status(start(directory.path(), &[]), directory.path(), status).await;
-        assert!(log.contains(said), "{log}");
+        assert!(log.contains(expected_text), "{log}");
         assert!(!log.contains('\x1b'), "{log}");
     }
 }

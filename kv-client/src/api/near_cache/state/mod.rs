@@ -275,18 +275,18 @@ impl State {
     }
 
     /// Updates the cache with the result of a polling query.
-    pub(super) fn handle_reply(&mut self, question: Query, reply: Reply, now: Time) {
-        let first = question.arc.first;
+    pub(super) fn handle_reply(&mut self, query: Query, reply: Reply, now: Time) {
+        let first = query.arc.first;
         let Some(mut arc) = self.arcs.remove(&first) else { return };
 
         match reply {
             Reply::Changes(changes) => {
-                if let Some(rest) = question.arc.behind(changes.arc) {
+                if let Some(rest) = query.arc.behind(changes.arc) {
                     self.arcs.insert(rest.first, ArcState { has_task: false, round: None, ..arc.clone() });
                     arc.last = changes.arc.last;
                 }
-                match question.after {
-                    None => self.begin_round(&mut arc, question.asked_at, changes.revision),
+                match query.after {
+                    None => self.begin_round(&mut arc, query.asked_at, changes.revision),
                     Some(_) => self.apply_changes(&mut arc, &changes),
                 }
             }

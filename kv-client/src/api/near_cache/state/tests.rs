@@ -118,26 +118,26 @@ impl World {
     fn execute(&mut self, pending: Pending) {
         match pending {
             Pending::Task(first) => match self.cache.next(first, self.now) {
-                Step::Ask(question) => self.pending.push(Pending::Query(question)),
+                Step::Ask(query) => self.pending.push(Pending::Query(query)),
                 Step::Wait(_) => self.pending.push(Pending::Task(first)),
                 Step::End => {}
             },
-            Pending::Query(question) => {
-                let reply = self.serve(question);
-                self.pending.push(Pending::Reply(question, reply));
+            Pending::Query(query) => {
+                let reply = self.serve(query);
+                self.pending.push(Pending::Reply(query, reply));
             }
-            Pending::Reply(question, reply) => {
-                self.cache.handle_reply(question, reply, self.now);
-                self.pending.push(Pending::Task(question.arc.first));
+            Pending::Reply(query, reply) => {
+                self.cache.handle_reply(query, reply, self.now);
+                self.pending.push(Pending::Task(query.arc.first));
             }
             Pending::Read(key, read) => self.cache.fill(key.as_bytes(), &read),
         }
     }
 
-    fn serve(&mut self, question: Query) -> Reply {
-        let Shard { arc, revision: newest, since } = *self.shard(question.arc.first);
-        let arc = question.arc.beginning_in(arc).unwrap();
-        let revision = match (self.rng.u32(..200), question.after) {
+    fn serve(&mut self, query: Query) -> Reply {
+        let Shard { arc, revision: newest, since } = *self.shard(query.arc.first);
+        let arc = query.arc.beginning_in(arc).unwrap();
+        let revision = match (self.rng.u32(..200), query.after) {
             (0, _) => return Reply::Refused,
             (1..8, _) => return Reply::Failed,
             (_, Some(after)) if after < since => return Reply::HistoryLost,
@@ -145,8 +145,8 @@ impl World {
             (8..80, Some(after)) => Revision(self.rng.u64(after.0..=newest.0)),
             _ => newest,
         };
-        let is_told = |one: &&Version| {
-            question.after.is_some_and(|after| after < one.revision && one.revision <= revision)
+        let is_reported = |one: &&Version| {
+            query.after.is_some_and(|after| after < one.revision && one.revision <= revision)
                 && arc.contains(ring::position(one.key.as_bytes()))
         };
         let event = |one: &Version| Event {
@@ -156,7 +156,7 @@ impl World {
             place: one.revision,
             value: Value::default(),
         };
-        let changes = self.versions.iter().filter(is_told).map(event).collect();
+        let changes = self.versions.iter().filter(is_reported).map(event).collect();
         Reply::Changes(Changes { changes, ..no_changes(arc, revision.0) })
     }
 }
@@ -192,9 +192,9 @@ fn no_hit_is_older_than_its_bound_in_whatever_order_things_happen() {
 /// Takes the next query from a cache whose only arc is the whole ring, and immediately handles `reply` as its result.
 /// Returns the query's `after` revision.
 fn answer(cache: &mut State, now: u64, reply: Reply) -> Option<Revision> {
-    let Step::Ask(question) = cache.next(Position(0), Time(now)) else { panic!("nothing is asked at {now}") };
-    cache.handle_reply(question, reply, Time(now));
-    question.after
+    let Step::Ask(query) = cache.next(Position(0), Time(now)) else { panic!("nothing is asked at {now}") };
+    cache.handle_reply(query, reply, Time(now));
+    query.after
 }
 
 fn at(revision: u64) -> Reply {

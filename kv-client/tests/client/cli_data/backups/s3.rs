@@ -100,9 +100,9 @@ impl S3 {
 
     /// Injects a fault into requests that start with `request` (for example `PUT files/`), after letting the first
     /// `after` of them through.
-    pub(super) fn inject_fault(&self, request: &str, after: usize, trouble: Fault) {
+    pub(super) fn inject_fault(&self, request: &str, after: usize, fault: Fault) {
         let mut state = self.state.lock().unwrap();
-        state.fault = Some((request.to_owned(), after, trouble));
+        state.fault = Some((request.to_owned(), after, fault));
         state.has_faulted = false;
     }
 
@@ -158,8 +158,8 @@ impl S3 {
 
         let mut state = self.state.lock().unwrap();
         state.requests.extend(head.lines().next().map(str::to_owned));
-        let trouble = state.next_fault(&head);
-        let (status, body) = match trouble {
+        let fault = state.next_fault(&head);
+        let (status, body) = match fault {
             Some(Fault::Reject) => error("403 Forbidden", "AccessDenied"),
             Some(Fault::Respond(status, code) | Fault::RespondAtFirst(_, status, code)) => error(status, code),
             Some(Fault::LoseResponse(_)) => {
@@ -179,7 +179,7 @@ impl S3 {
 
         let fields = "connection: close\r\netag: \"1\"\r\nlast-modified: Sat, 01 Jan 2000 00:00:00 GMT";
         write!(stream, "HTTP/1.1 {status}\r\n{fields}\r\ncontent-length: {}\r\n\r\n", body.len())?;
-        let is_left_out = head.starts_with("HEAD") || matches!(trouble, Some(Fault::TruncateResponse(_)));
+        let is_left_out = head.starts_with("HEAD") || matches!(fault, Some(Fault::TruncateResponse(_)));
         stream.write_all(if is_left_out { &[] } else { &body })
     }
 }
@@ -192,7 +192,7 @@ fn error(status: &str, code: &str) -> (String, Vec<u8>) {
 
 impl State {
     fn next_fault(&mut self, head: &str) -> Option<Fault> {
-        let (_, after, trouble) = self.fault.as_mut().filter(|(request, ..)| head.starts_with(request))?;
+        let (_, after, fault) = self.fault.as_mut().filter(|(request, ..)| head.starts_with(request))?;
         if std::mem::replace(after, after.saturating_sub(1)) > 0 {
             return None;
         }
@@ -200,12 +200,12 @@ impl State {
         | Fault::Ignore(times)
         | Fault::TruncateResponse(times)
         | Fault::LoseResponse(times)
-        | Fault::RespondAtFirst(times, ..) = trouble
+        | Fault::RespondAtFirst(times, ..) = fault
         {
             *times = times.checked_sub(1)?;
         }
         self.has_faulted = true;
-        Some(*trouble)
+        Some(*fault)
     }
 
     fn put(&mut self, name: &str, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {

@@ -74,12 +74,12 @@ fn an_upload_in_parts_is_begun_again_only_if_the_store_has_lost_it() {
     cluster.run(&[b"blob", b"put", b"files/noise", b"-"], &noise).ok();
 
     // The first POST starts the multipart upload and the second completes it.
-    for (trouble, copies) in [
+    for (fault, copies) in [
         (Fault::LoseResponse(1), 1),
         (Fault::TruncateResponse(1), 1),
         (Fault::RespondAtFirst(1, "404 Not Found", "NoSuchUpload"), 2),
     ] {
-        s3.inject_fault("POST files/", 1, trouble);
+        s3.inject_fault("POST files/", 1, fault);
         let taken = json(&cluster.ok(&format!("backup {URL} --full -o json")));
         assert!(s3.has_faulted());
         assert_eq!(taken["sent_bytes"].as_u64().unwrap() / (8 << 20), copies);

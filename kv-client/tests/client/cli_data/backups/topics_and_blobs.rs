@@ -127,12 +127,12 @@ fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
 
     let new = Cluster::start();
     until(|| new.kv("topic create probe").code == 0);
-    for (lost, lack) in [("jobs/settings", "its settings"), ("/3}head", "its partition 3"), ("}m/", "messages of")] {
-        new.import(export.lines().filter(|line| line.contains("topics/") && !line.contains(lost))).fails(4, lack);
+    for (lost, missing) in [("jobs/settings", "its settings"), ("/3}head", "its partition 3"), ("}m/", "messages of")] {
+        new.import(export.lines().filter(|line| line.contains("topics/") && !line.contains(lost))).fails(4, missing);
         assert_eq!(new.ok("scan topics/jobs/"), "");
     }
-    let lacks_a_piece = |line: &&str| line.contains("blobs/") && !line.contains("/1\",");
-    new.import(export.lines().filter(lacks_a_piece)).fails(4, "the blob films/one is left out");
+    let omits_a_piece = |line: &&str| line.contains("blobs/") && !line.contains("/1\",");
+    new.import(export.lines().filter(omits_a_piece)).fails(4, "the blob films/one is left out");
     assert_eq!(new.blob("one"), None);
 
     // An aborted import exposes neither the topic nor the blob, and suggests resuming from the first line that belongs

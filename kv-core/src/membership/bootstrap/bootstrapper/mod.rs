@@ -257,8 +257,8 @@ impl Bootstrapper {
                     return outputs;
                 }
                 self.is_misconfigured = !matches!(reason, BootstrapRefusal::Wiped { .. });
-                let sentence = refusal_message(self.start.node, from, reason);
-                self.stop(sentence, &mut outputs);
+                let description = refusal_message(self.start.node, from, reason);
+                self.stop(description, &mut outputs);
             }
             (Phase::Persisting | Phase::Joining | Phase::Stopped | Phase::Bootstrapped | Phase::Unbootstrapped, _) => {}
         }
@@ -377,13 +377,13 @@ impl Bootstrapper {
         if from < self.start.node {
             point!(BootstrapSettingsDiffered);
             let members = if self.listed.is_some() { "--peers" } else { "member ids" };
-            let sentence = format!(
+            let description = format!(
                 "node {} was started with a different configuration than node {from}: {members}, number of shards, \
                  replication, durability and ring version must be the same; start both with the same values",
                 self.start.node
             );
             self.is_misconfigured = true;
-            return self.stop(sentence, outputs);
+            return self.stop(description, outputs);
         }
 
         // The member's earlier announcement is no longer valid, and must not count towards creating a record.
@@ -486,9 +486,9 @@ impl Bootstrapper {
         outputs.push(BootstrapOutput::Persist(file));
     }
 
-    fn stop(&mut self, sentence: String, outputs: &mut Vec<BootstrapOutput>) {
+    fn stop(&mut self, description: String, outputs: &mut Vec<BootstrapOutput>) {
         self.phase = Phase::Stopped;
-        outputs.push(BootstrapOutput::Stop(sentence));
+        outputs.push(BootstrapOutput::Stop(description));
     }
 
     fn send(&self, to: NodeId, message: BootstrapMessage, outputs: &mut Vec<BootstrapOutput>) {
@@ -526,24 +526,24 @@ impl Bootstrapper {
             })
             .collect();
 
-        let sentence = match (self.is_lowest(), names.is_empty()) {
+        let description = match (self.is_lowest(), names.is_empty()) {
             _ if self.is_in_initial_wait() => "waiting briefly for members of an existing cluster".to_owned(),
             (true, true) => "waiting for all members to confirm".to_owned(),
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
         };
-        let sentence = self.listed.as_ref().and_then(ListedNodeState::wait_reason).unwrap_or(sentence);
+        let description = self.listed.as_ref().and_then(ListedNodeState::wait_reason).unwrap_or(description);
 
-        if self.waiting != sentence {
-            self.waiting.clone_from(&sentence);
-            outputs.push(BootstrapOutput::Waiting(sentence));
+        if self.waiting != description {
+            self.waiting.clone_from(&description);
+            outputs.push(BootstrapOutput::Waiting(description));
         }
     }
 
     fn generate_incarnation(&mut self) -> Incarnation {
-        let drawn = self.incarnations_generated;
+        let generated = self.incarnations_generated;
         self.incarnations_generated += 1;
-        Incarnation(xxh3_128_with_seed(&self.start.entropy.to_le_bytes(), drawn))
+        Incarnation(xxh3_128_with_seed(&self.start.entropy.to_le_bytes(), generated))
     }
 
     fn digest(&self) -> ConfigurationDigest {

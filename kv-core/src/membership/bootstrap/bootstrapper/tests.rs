@@ -67,8 +67,8 @@ impl World {
                 BootstrapOutput::Bootstrapped(record) => {
                     assert_eq!(machine.disk.as_ref().unwrap().record.as_ref(), Some(&record), "founded before synced");
                 }
-                BootstrapOutput::Waiting(sentence) => assert!(sentence.starts_with("waiting for ")),
-                BootstrapOutput::Stop(sentence) => machine.stopped = Some(sentence),
+                BootstrapOutput::Waiting(text) => assert!(text.starts_with("waiting for ")),
+                BootstrapOutput::Stop(text) => machine.stopped = Some(text),
             }
         }
         self.check();
@@ -263,7 +263,7 @@ fn a_waiting_node_names_the_members_that_it_waits_for() {
 
     let waiting = |outputs: Vec<BootstrapOutput>| {
         outputs.into_iter().find_map(|output| match output {
-            BootstrapOutput::Waiting(sentence) => Some(sentence),
+            BootstrapOutput::Waiting(text) => Some(text),
             _ => None,
         })
     };
@@ -328,9 +328,9 @@ fn answer_of_bootstrapped_node(from: NodeId, change: impl Fn(&mut Announcement))
 #[test]
 fn a_bootstrapped_member_offers_the_record_or_says_why_not() {
     assert!(matches!(answer_of_bootstrapped_node(NodeId(3), |_| ()).0, BootstrapMessage::Offer(_)));
-    let (message, said) = answer_of_bootstrapped_node(NodeId(3), |other| other.incarnation.0 += 1);
+    let (message, announced) = answer_of_bootstrapped_node(NodeId(3), |other| other.incarnation.0 += 1);
     assert!(matches!(&message, BootstrapMessage::Refusal { incarnation, reason: BootstrapRefusal::Wiped { .. } }
-        if *incarnation == said.incarnation));
+        if *incarnation == announced.incarnation));
     let (message, _) = answer_of_bootstrapped_node(NodeId(4), |_| ());
     assert!(matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::NotNamed { .. }, .. }));
     let (message, _) = answer_of_bootstrapped_node(NodeId(3), |other| other.digest.0 += 1);
@@ -511,7 +511,7 @@ fn listen(count: u64, contacted: Option<NodeId>) -> Result<u64, String> {
                 BootstrapOutput::Persist(_) => (node, bootstrappers.get_mut(&node).unwrap().persisted()),
                 BootstrapOutput::Waiting(_) => continue,
                 BootstrapOutput::Bootstrapped(_) => return Ok(ticks),
-                BootstrapOutput::Stop(sentence) => return Err(sentence),
+                BootstrapOutput::Stop(text) => return Err(text),
             };
             outputs.extend(next.into_iter().map(|output| (node, output)));
         }
@@ -533,7 +533,7 @@ fn listening_members_wait_briefly_and_stop_if_a_cluster_contacts_the_lowest() {
     assert_eq!(listen(3, Some(NodeId(2))), Ok(6), "the others are greeted in any founding");
 
     for count in [1, 3] {
-        let sentence = listen(count, Some(NodeId(1))).unwrap_err();
-        assert!(sentence.contains(&ClusterId(7).to_string()), "{sentence}");
+        let text = listen(count, Some(NodeId(1))).unwrap_err();
+        assert!(text.contains(&ClusterId(7).to_string()), "{text}");
     }
 }

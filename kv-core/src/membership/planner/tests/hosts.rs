@@ -52,13 +52,13 @@ fn bootstrap_makes_disjoint_triples() {
 
 #[test]
 fn the_members_of_three_hosts_form_triples_whenever_they_come() {
-    let at_once = Cluster::of_three_hosts(4);
-    let mut in_turn = Cluster::of_three_hosts(1);
+    let added_together = Cluster::of_three_hosts(4);
+    let mut added_gradually = Cluster::of_three_hosts(1);
     for host in 1..=3 {
-        in_turn.add_members(NodeId(host), 3);
-        in_turn.settle();
+        added_gradually.add_members(NodeId(host), 3);
+        added_gradually.settle();
     }
-    for cluster in [at_once, in_turn] {
+    for cluster in [added_together, added_gradually] {
         assert_eq!((cluster.partners(), cluster.held(), cluster.moved), (2, [12].into(), 3 * 36));
         assert!((1..=12).all(|node| cluster.preferred(NodeId(node)) == 4));
         assert_eq!(cluster.map().shards[0].replicas.len(), 3, "the meta shard counts hosts");

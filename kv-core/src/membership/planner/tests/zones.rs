@@ -142,12 +142,12 @@ proptest! {
             let active = active(&cluster.map());
             let node = active[number % active.len()];
             let of_zone = active.iter().filter(|other| map.node(**other).unwrap().zone == map.node(node).unwrap().zone);
-            let going: Vec<NodeId> = if kind == 0 { of_zone.copied().collect() } else { vec![node] };
+            let departing: Vec<NodeId> = if kind == 0 { of_zone.copied().collect() } else { vec![node] };
 
             match kind {
-                0..=2 if active.len() >= going.len() + cluster.replication => {
+                0..=2 if active.len() >= departing.len() + cluster.replication => {
                     let member_state = if kind == 2 { Standing::Leaving } else { Standing::Draining };
-                    going.iter().for_each(|node| cluster.set_member_state(node.0, member_state));
+                    departing.iter().for_each(|node| cluster.set_member_state(node.0, member_state));
                 }
                 3 if active.len() > 5 => cluster.set_member_state(node.0, Standing::Dead),
                 4 if map.nodes.len() < 10 => drop(cluster.join_in(&zone, 1 + number as u32 % 3)),

@@ -79,8 +79,8 @@ impl Pins {
         let all_keys = PinRequest { keys: &RangeSet::default(), ..demand };
         loop {
             let has_memory = self.has_memory(all_keys, scope) || self.has_memory(demand, scope);
-            let has_place = self.cuts.len() < CUTS_MAX;
-            if has_memory && has_place {
+            let has_free_slot = self.cuts.len() < CUTS_MAX;
+            if has_memory && has_free_slot {
                 return Ok(());
             }
 
@@ -91,7 +91,7 @@ impl Pins {
                 return Err(CutRefusal::NoCapacity);
             }
             if !self.drop_for_fairness(demand.users, scope) {
-                if !has_place || self.bytes_excluding_largest() > shares.small {
+                if !has_free_slot || self.bytes_excluding_largest() > shares.small {
                     self.request_abandoned_eviction(demand.users, scope);
                 }
                 return Err(CutRefusal::NoCapacity);
@@ -108,8 +108,8 @@ impl Pins {
 
         // Under load, the memtables alone take half of the budget. One cut of any size is therefore admitted alongside
         // small ones, unless writes would reclaim its memory immediately.
-        let is_pressed = scope.replicas.memtable_bytes() > scope.cx.settings.tables_bytes_max / 4 * 3;
-        !is_pressed && self.final_bytes(&[], scope) <= shares.small
+        let is_under_pressure = scope.replicas.memtable_bytes() > scope.cx.settings.tables_bytes_max / 4 * 3;
+        !is_under_pressure && self.final_bytes(&[], scope) <= shares.small
     }
 
     /// Estimates the bytes of memory that the existing pins and the `new` ones will retain once checkpoints have
@@ -150,10 +150,10 @@ impl Pins {
     /// was evicted.
     fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
-        let greediest = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
+        let most_cuts = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
 
         // With a difference of only one, two users would keep evicting each other from the last slot.
-        let Some((.., name)) = greediest.filter(|(count, ..)| *count > Some(own + 1)) else { return false };
+        let Some((.., name)) = most_cuts.filter(|(count, ..)| *count > Some(own + 1)) else { return false };
         self.drop_and_notify(name, Loss::Fairness, scope);
         true
     }

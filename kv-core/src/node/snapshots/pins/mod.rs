@@ -215,10 +215,10 @@ impl Pins {
         self.recount_soon();
 
         let loss_of = |cut: &PinnedCut| {
-            let is_silent = scope.time().micros_since(cut.renewed) >= CONTACT_TIMEOUT_MICROS;
+            let is_expired = scope.time().micros_since(cut.renewed) >= CONTACT_TIMEOUT_MICROS;
             let lost = cut.shards.values().find_map(|pinned| pinned.live_state(scope.replicas).err());
             point!(PinLostItsReplica if lost.is_some());
-            lost.or(is_silent.then_some(Loss::Silence))
+            lost.or(is_expired.then_some(Loss::Silence))
         };
         let lost: Vec<_> = self.cuts.iter().filter_map(|(name, cut)| Some((*name, loss_of(cut)?))).collect();
         for (name, loss) in lost {

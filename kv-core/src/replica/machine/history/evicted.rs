@@ -107,7 +107,7 @@ mod tests {
         #[test]
         fn no_change_is_missed(keys in proptest::collection::vec(key(), 0..120), from in key(), to in key(), after in 0..120_usize) {
             let mut evicted = EvictedChanges::default();
-            keys.iter().zip(1..).for_each(|(key, place)| evicted.record(key, Revision(place)));
+            keys.iter().zip(1..).for_each(|(key, revision)| evicted.record(key, Revision(revision)));
             for range in [KeyRange::prefix(&from), KeyRange { from: from.clone().into(), to: Some(to.into()) }] {
                 let has_changed = keys.iter().skip(after).any(|key| range.contains(key));
                 prop_assert!(!has_changed || evicted.may_have(&range, Revision(after as u64)));
@@ -120,8 +120,11 @@ mod tests {
     fn a_quiet_prefix_stays_apart_from_its_busy_neighbours() {
         let mut evicted = EvictedChanges::up_to(Revision(5));
         evicted.record(b"config/a", Revision(6));
-        for place in 7..10_000 {
-            evicted.record(format!("{}/{place}", ["cache", "orders"][place as usize % 2]).as_bytes(), Revision(place));
+        for revision in 7..10_000 {
+            evicted.record(
+                format!("{}/{revision}", ["cache", "orders"][revision as usize % 2]).as_bytes(),
+                Revision(revision),
+            );
         }
         let has = |prefix: &str, after| evicted.may_have(&KeyRange::prefix(prefix.as_bytes()), Revision(after));
         assert_eq!([has("config/", 6), has("config/", 5), has("x", 5), has("x", 4)], [false, true, false, true]);

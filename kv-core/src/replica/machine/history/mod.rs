@@ -106,10 +106,10 @@ impl History {
 
             // Changes computed by the state, for example for topics, don't appear in any command. Merge them in by
             // their position in the change stream.
-            let told = events.len();
+            let events_before = events.len();
             events.extend(state.take_computed().into_iter().map(event_of));
-            if events.len() > told {
-                computed_bytes = events[told..].iter().map(Event::bytes).sum();
+            if events.len() > events_before {
+                computed_bytes = events[events_before..].iter().map(Event::bytes).sum();
                 events.sort_by_key(|event| event.place);
             }
         }

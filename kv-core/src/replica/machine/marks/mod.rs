@@ -229,8 +229,9 @@ impl Marks {
         cx: &mut Context<'_>,
     ) -> ReportOutcome {
         let MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
-        let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
-        let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= REPORTED_MARKS_MAX)
+        let is_ascending = checkpoints.is_sorted_by(|one, next| one.index < next.index);
+        let Some(sender) =
+            consensus.replica_on(from).filter(|_| is_ascending && checkpoints.len() <= REPORTED_MARKS_MAX)
         else {
             let reason = if consensus.replica_on(from).is_some() {
                 MessageRefusal::InvalidCheckpointReport
@@ -254,9 +255,9 @@ impl Marks {
             self.reports.state_requests.remove(&sender);
         }
         let before = self.reports.others.insert(sender, Report { number, checkpoints, skipped });
-        let reach = |report: &Report| (report.skipped, report.checkpoints.last().map(|mark| mark.index));
+        let progress = |report: &Report| (report.skipped, report.checkpoints.last().map(|mark| mark.index));
         let report = &self.reports.others[&sender];
-        if before.as_ref().map(reach) != Some(reach(report))
+        if before.as_ref().map(progress) != Some(progress(report))
             && newest.is_some_and(|newest| report.digest_at(newest).is_none())
         {
             // A voter that hasn't reported on the newest checkpoint is making progress again, so a dispute may be
@@ -293,10 +294,10 @@ impl Marks {
         let known = consensus.confirmed_checkpoint();
         let mut confirmed = known;
         let mut split = None;
-        let is_news = |own: &&OwnCheckpoint| Some(own.boundary.index) > known;
+        let is_newer = |own: &&OwnCheckpoint| Some(own.boundary.index) > known;
 
         // Check the newest first, because agreement on a later state settles all earlier ones.
-        for own in self.reports.own.iter().rev().take_while(is_news) {
+        for own in self.reports.own.iter().rev().take_while(is_newer) {
             match self.reports.agreement(own, consensus.id(), configuration) {
                 Agreement::Undecided => {}
                 Agreement::Split => split = split.or(Some(own.boundary.index)),

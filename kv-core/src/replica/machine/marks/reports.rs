@@ -115,23 +115,25 @@ impl Reports {
     /// Compares one of this replica's checkpoints with the digests that the other voters reported. A joint
     /// configuration requires a quorum of both the old and the new voters.
     pub(super) fn agreement(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Agreement {
-        let said = |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.boundary.index));
+        let reported_digest =
+            |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.boundary.index));
         let others: BTreeSet<Digest> = configuration
             .all_voters()
             .filter(|voter| *voter != me)
-            .filter_map(said)
+            .filter_map(reported_digest)
             .filter(|digest| *digest != own.digest)
             .collect();
 
-        let is_against =
-            |digest: &&Digest| configuration.is_majority(|voter| voter != me && said(voter) == Some(**digest));
+        let is_against = |digest: &&Digest| {
+            configuration.is_majority(|voter| voter != me && reported_digest(voter) == Some(**digest))
+        };
         // A single differing replica shows that some state is wrong, but not which. Only a quorum of the others can
         // show that.
         if let Some(digest) = others.iter().find(is_against) {
             return Agreement::Outvoted(*digest);
         }
 
-        let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);
+        let agrees = |voter: ReplicaId| voter == me || reported_digest(voter) == Some(own.digest);
         // Voters without a state don't get one until a checkpoint is confirmed, so waiting for them would deadlock.
         let is_undisputed =
             others.is_empty() && configuration.all_voters().all(|voter| agrees(voter) || self.has_no_state(voter));
@@ -164,8 +166,8 @@ impl Reports {
         configuration: &Configuration,
     ) -> Vec<(ReplicaId, Digest)> {
         let own = self.own_at(index).map(|own| own.digest);
-        let said = |voter: &ReplicaId| self.others.get(voter).and_then(|report| report.digest_at(index));
-        let of = |voter: &ReplicaId| if *voter == me { own } else { said(voter) };
+        let reported_digest = |voter: &ReplicaId| self.others.get(voter).and_then(|report| report.digest_at(index));
+        let of = |voter: &ReplicaId| if *voter == me { own } else { reported_digest(voter) };
         configuration.all_voters().filter_map(|voter| Some((voter, of(&voter)?))).collect()
     }
 
@@ -177,15 +179,15 @@ impl Reports {
         me: ReplicaId,
         configuration: &Configuration,
     ) -> Option<LogIndex> {
-        let told = self.others.values().flat_map(|report| &report.checkpoints).map(|mark| mark.index);
-        let is_news = |index: &LogIndex| Some(*index) > above;
+        let reported_indexes = self.others.values().flat_map(|report| &report.checkpoints).map(|mark| mark.index);
+        let is_newer = |index: &LogIndex| Some(*index) > above;
         let is_contested = |index: &LogIndex| {
             let held = self.voter_digests_at(*index, me, configuration);
             let is_agreed = |digest: Digest| configuration.is_majority(|voter| held.contains(&(voter, digest)));
             !held.iter().any(|(_, digest)| is_agreed(*digest))
                 && held.iter().any(|(_, digest)| held.iter().any(|(_, other)| other != digest))
         };
-        told.filter(is_news).filter(is_contested).max()
+        reported_indexes.filter(is_newer).filter(is_contested).max()
     }
 
     /// Evicts this replica's oldest checkpoints until the rest fit in a report, sparing those at the indexes in `kept`.

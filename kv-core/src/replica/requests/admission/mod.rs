@@ -195,9 +195,9 @@ impl Requests {
             | Operation::WaitDurable { .. } => {
                 // A state that is being loaded and verified will be available soon. In these phases, however, the
                 // replica may be unavailable for a long time.
-                let waits_in_vain =
+                let is_unavailable =
                     matches!(machine.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
-                if waits_in_vain || machine.is_disputed() { Err(not_serving(machine)) } else { Ok(()) }
+                if is_unavailable || machine.is_disputed() { Err(not_serving(machine)) } else { Ok(()) }
             }
 
             Operation::Write { write, durability } => {
@@ -257,9 +257,9 @@ impl Requests {
         // count, so that heavy client load can't block a split or a feature level upgrade.
         let waiting =
             if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.maintenance_count() };
-        let is_too_much =
+        let is_at_limit =
             if command == Command::Mark { self.proposals.has_mark() } else { waiting >= INTERNAL_COMMANDS_MAX };
-        if is_too_much {
+        if is_at_limit {
             return false;
         }
         self.proposals.queue(QueuedCommand::internal(command));

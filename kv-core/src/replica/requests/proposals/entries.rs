@@ -119,8 +119,9 @@ impl Proposals {
 
         // Requeue the commands that clean up a split's leftover records. The sweep has already moved past them, and
         // would not queue them again.
-        let is_of_sweep = |queued: &QueuedCommand| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
-        group.into_iter().filter(is_of_sweep).for_each(|queued| self.queue(queued));
+        let is_sweep_command =
+            |queued: &QueuedCommand| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
+        group.into_iter().filter(is_sweep_command).for_each(|queued| self.queue(queued));
     }
 
     fn propose_group(
@@ -206,14 +207,14 @@ impl Proposals {
         }
 
         let settings = cx.settings;
-        let few = self.early_commands < settings.async_commands_max;
+        let is_within_count = self.early_commands < settings.async_commands_max;
         let small = self.early_bytes + estimated_encoded_bytes(command) <= settings.async_bytes_max;
-        let young = self.is_oldest_early_within(cx.now, settings.async_micros_max);
+        let is_within_age = self.is_oldest_early_within(cx.now, settings.async_micros_max);
         // These limits bound how many acknowledged writes can be lost if this leader fails.
-        if !(few && small && young) {
-            point!(AsyncWaitedForCommands if !few);
+        if !(is_within_count && small && is_within_age) {
+            point!(AsyncWaitedForCommands if !is_within_count);
             point!(AsyncWaitedForBytes if !small);
-            point!(AsyncWaitedForAge if !young);
+            point!(AsyncWaitedForAge if !is_within_age);
             return false;
         }
 
@@ -222,9 +223,9 @@ impl Proposals {
         let bytes = state.sessions_bytes() + self.session_bytes + sessions::session_bytes_added_max(command);
         let sessions = state.sessions_count() + self.sessions;
         let bounds = state.session_bounds();
-        let is_kept = bytes <= bounds.bytes_max && sessions <= bounds.sessions_max;
-        point!(AsyncWaitedForEviction if !is_kept);
-        is_kept && self.stamp_is_certain(state, stamp)
+        let sessions_fit = bytes <= bounds.bytes_max && sessions <= bounds.sessions_max;
+        point!(AsyncWaitedForEviction if !sessions_fit);
+        sessions_fit && self.stamp_is_certain(state, stamp)
     }
 
     /// Fails the proposed commands up to `index` with an unknown outcome, because this replica skipped their entries

@@ -73,13 +73,13 @@ mod tests {
     fn an_entry_fits_the_time_and_few_commands_that_read() {
         let expiries = vec![Command::Expire(Vec::new()); BATCH_COMMANDS_MAX];
         assert_eq!(entry_commands(expiries.iter(), 0), BATCH_COMMANDS_MAX - 1);
-        let of_thousand = |action| {
+        let commands_per_entry = |action| {
             let key = Key::new("k").unwrap();
             let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
             entry_commands(vec![Command::Write(write); 1_000].iter(), 32 << 20)
         };
-        assert_eq!(of_thousand(Action::Renew(Ttl::from_millis(1).unwrap())), 32);
-        assert!((240..256).contains(&of_thousand(Action::Increment(1, None))));
-        assert_eq!(of_thousand(Action::Put(Value::default())), 1_000);
+        assert_eq!(commands_per_entry(Action::Renew(Ttl::from_millis(1).unwrap())), 32);
+        assert!((240..256).contains(&commands_per_entry(Action::Increment(1, None))));
+        assert_eq!(commands_per_entry(Action::Put(Value::default())), 1_000);
     }
 }

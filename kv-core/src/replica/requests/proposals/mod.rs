@@ -248,21 +248,21 @@ impl Proposals {
 
     /// Adds a command in the entry at `index` to the running totals. `early` is the time of its early acknowledgement,
     /// if it had one.
-    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, share: &mut EntryTotals) {
+    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, totals: &mut EntryTotals) {
         // Each amount is added both to the totals and to the entry's share, which `take` subtracts when the entry is
         // applied.
         let session_bytes = sessions::session_bytes_added_max(command);
         self.session_bytes += session_bytes;
-        share.session_bytes += session_bytes;
+        totals.session_bytes += session_bytes;
 
         if !matches!(command, Command::Write(_)) {
             let counts = [
-                (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut share.sessions),
-                (matches!(command, Command::Split(_)), &mut self.splits, &mut share.splits),
-                (may_block_writes(command), &mut self.prepares, &mut share.prepares),
-                (is_maintenance(command), &mut self.maintenance, &mut share.maintenance),
-                (matches!(command, Command::Mark), &mut self.marks, &mut share.marks),
-                (matches!(command, Command::Expire(_)), &mut self.expiries, &mut share.expiries),
+                (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut totals.sessions),
+                (matches!(command, Command::Split(_)), &mut self.splits, &mut totals.splits),
+                (may_block_writes(command), &mut self.prepares, &mut totals.prepares),
+                (is_maintenance(command), &mut self.maintenance, &mut totals.maintenance),
+                (matches!(command, Command::Mark), &mut self.marks, &mut totals.marks),
+                (matches!(command, Command::Expire(_)), &mut self.expiries, &mut totals.expiries),
             ];
             for (_, all, own) in counts.into_iter().filter(|(counts, ..)| *counts) {
                 *all += 1;
@@ -277,7 +277,7 @@ impl Proposals {
                 Some(count) => *count += 1,
                 None => _ = open.insert(stamp.sequence, 1),
             }
-            share.stamps.push(stamp);
+            totals.stamps.push(stamp);
             *floor = (*floor).max(stamp.floor);
         }
 
@@ -285,8 +285,8 @@ impl Proposals {
             let bytes = estimated_encoded_bytes(command);
             self.early_commands += 1;
             self.early_bytes += bytes;
-            share.early_commands += 1;
-            share.early_bytes += bytes;
+            totals.early_commands += 1;
+            totals.early_bytes += bytes;
 
             // The age limit only applies to the oldest write, so one timestamp per entry is enough.
             if self.early.back().is_none_or(|(last, _)| *last < index) {
@@ -303,26 +303,26 @@ impl Proposals {
     /// Removes and returns the proposed entry at `index`, and subtracts it from the running totals.
     pub(super) fn take(&mut self, index: LogIndex) -> Option<ProposedEntry> {
         let proposed = self.proposed.remove(&index)?;
-        let share = &proposed.totals;
+        let totals = &proposed.totals;
         self.last_removed = self.last_removed.max(index);
         self.count -= proposed.waiting.len();
         while self.early.front().is_some_and(|(early, _)| *early <= index) {
             self.early.pop_front();
         }
 
-        self.early_commands -= share.early_commands;
-        self.early_bytes -= share.early_bytes;
-        self.session_bytes -= share.session_bytes;
-        self.sessions -= share.sessions;
-        self.splits -= share.splits;
-        self.prepares -= share.prepares;
-        self.maintenance -= share.maintenance;
-        self.marks -= share.marks;
-        self.expiries -= share.expiries;
+        self.early_commands -= totals.early_commands;
+        self.early_bytes -= totals.early_bytes;
+        self.session_bytes -= totals.session_bytes;
+        self.sessions -= totals.sessions;
+        self.splits -= totals.splits;
+        self.prepares -= totals.prepares;
+        self.maintenance -= totals.maintenance;
+        self.marks -= totals.marks;
+        self.expiries -= totals.expiries;
 
         // A session is only tracked here while it has unapplied commands. After that, its sequence numbers and floor
         // are in the state.
-        for stamp in &share.stamps {
+        for stamp in &totals.stamps {
             if let Some((open, _)) = self.open.get_mut(&stamp.session) {
                 if let Some(count) = open.get_mut(stamp.sequence) {
                     *count -= 1;

@@ -305,7 +305,7 @@ impl RangeReads {
         };
 
         let unlisted = request.unlisted.clone();
-        let mut told =
+        let mut response =
             Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
         if let Some(after) = request.after {
             // A position ahead of the state may only mean that this replica is lagging. Don't report the position as
@@ -314,7 +314,8 @@ impl RangeReads {
             if fit == Fit::NotYet && range.confirmation != ConfirmationState::Confirmed {
                 return Ok(None);
             }
-            if fit != Fit::Yes || !add_changes(&mut told, request, &machine.history, after, cx.budget.scan_bytes_mut())
+            if fit != Fit::Yes
+                || !add_changes(&mut response, request, &machine.history, after, cx.budget.scan_bytes_mut())
             {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
@@ -322,40 +323,41 @@ impl RangeReads {
             // A watch only moves to a split's child shard after it has received all changes up to the split. A listing
             // only continues once all changes are delivered, because it shows the current state. If there is nothing to
             // return, the request waits.
-            let is_at_end = told.revision == revision;
+            let is_at_end = response.revision == revision;
             if shard != self.shard && is_at_end {
                 point!(WatchLeftAShard);
             } else if !is_at_end {
-                told.shard = self.shard;
+                response.shard = self.shard;
             } else if request.unlisted.is_some() {
-                Self::add_listed(&mut told, request, state, tree, cx)?;
-            } else if told.changes.is_empty() && arc == request.arc && range.ticks < range.ticks_max {
+                Self::add_listed(&mut response, request, state, tree, cx)?;
+            } else if response.changes.is_empty() && arc == request.arc && range.ticks < range.ticks_max {
                 return Ok(None);
             }
         }
 
-        told.generation = state.header().generation_of(told.revision);
-        Ok(Some(Ok(Answer::Changes(Some(Box::new(told))))))
+        response.generation = state.header().generation_of(response.revision);
+        Ok(Some(Ok(Answer::Changes(Some(Box::new(response))))))
     }
 
     fn add_listed(
-        told: &mut Changes,
+        response: &mut Changes,
         request: &ChangesRequest,
         state: &ShardState,
         tree: &Tree<'_>,
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
-        let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
+        let range =
+            request.range.clone().and(KeyRange { from: response.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };
         let request = PageRequest {
             scan,
-            arc: told.arc,
+            arc: response.arc,
             count_max: LISTED_ENTRIES_MAX,
             bytes_max: LISTED_BYTES_MAX,
             entry_bytes_max: None,
             totals: None,
         };
-        let (page, cost) = state.page(tree, &request, told.arc, state.time())?;
+        let (page, cost) = state.page(tree, &request, response.arc, state.time())?;
         cx.budget.take_scan_bytes(cost);
         let event = |Found { key, entry, .. }| Event {
             kind: EventKind::Exists,
@@ -364,8 +366,8 @@ impl RangeReads {
             place: entry.revision,
             value: entry.value,
         };
-        told.listed = page.entries.into_iter().map(event).collect();
-        told.unlisted = page.next;
+        response.listed = page.entries.into_iter().map(event).collect();
+        response.unlisted = page.next;
         Ok(())
     }
 }
@@ -373,7 +375,7 @@ impl RangeReads {
 /// Adds the changes after revision `after` to a watch response, and lowers the response's revision if they don't all
 /// fit. Returns false if the history no longer contains them.
 fn add_changes(
-    told: &mut Changes,
+    response: &mut Changes,
     request: &ChangesRequest,
     history: &History,
     after: Revision,
@@ -386,29 +388,31 @@ fn add_changes(
     }
     let Some(events) = history.after(after, &known) else { return false };
 
-    let end = told.revision;
+    let end = response.revision;
     let mut bytes = 0;
     let mut cost = RECORD_COST_BYTES;
     for (scanned, mut event) in events.take_while(|event| event.place <= end).enumerate() {
-        let is_told = known.contains(event.key.as_bytes()) && told.arc.contains(ring::position(event.key.as_bytes()));
+        let is_watched =
+            known.contains(event.key.as_bytes()) && response.arc.contains(ring::position(event.key.as_bytes()));
         if request.keys_only {
             event.value = Value::default();
         }
-        let is_full = told.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
-        if (is_told && is_full) || scanned >= CHANGES_SCANNED_MAX {
+        let is_full =
+            response.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
+        if (is_watched && is_full) || scanned >= CHANGES_SCANNED_MAX {
             // End the response just before this change, so that the next request starts with it.
-            told.revision = Revision(event.place.0 - 1);
+            response.revision = Revision(event.place.0 - 1);
             break;
         }
 
         cost += RECORD_COST_BYTES;
-        if is_told {
+        if is_watched {
             bytes += event.bytes();
             debug_assert!(
-                told.changes.last().is_none_or(|last| last.place <= event.place),
+                response.changes.last().is_none_or(|last| last.place <= event.place),
                 "a watch gets changes in their order"
             );
-            told.changes.push(event);
+            response.changes.push(event);
         }
     }
 

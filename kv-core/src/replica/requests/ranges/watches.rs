@@ -99,18 +99,18 @@ impl Watches {
     /// Completes the oldest waiting watch requests early if their clients' tokens are about to fall out of the change
     /// history.
     fn renew_tokens(&mut self, queue: &mut VecDeque<RangeRead>, history: &History, revision: Revision) {
-        let reach = history.depth(revision);
+        let history_depth = history.depth(revision);
         let last_tick = std::mem::replace(&mut self.ticked, revision);
         // A waiting request keeps its position. If the history turns over within about a tick, a request that got a
         // response would lose its position before the client could send the next one.
-        let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
-        if !history.is_trimmed() || !lasts {
+        let is_deep_enough = revision.0.saturating_sub(last_tick.0) <= history_depth / 2;
+        if !history.is_trimmed() || !is_deep_enough {
             return;
         }
 
         // A quiet watch's position advances on the server, but its client's token does not. An empty response renews
         // the token before the history moves past it.
-        if self.renewing.is_none() && revision.0.abs_diff(self.renewed.0) > reach / 4 {
+        if self.renewing.is_none() && revision.0.abs_diff(self.renewed.0) > history_depth / 4 {
             self.renewed = revision;
             self.renewing = Some(self.quiet.arrivals());
         }

@@ -184,15 +184,15 @@ impl Reads {
     /// Schedules a resend of the ReadIndex rounds that got no quorum within a heartbeat interval, since messages may
     /// have been lost. Also requeues the reads whose confirmation arrived too late. Called on every tick.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
-        let again = std::mem::take(&mut self.needs_reconfirmation).into_iter().map(|read| Read {
+        let requeued = std::mem::take(&mut self.needs_reconfirmation).into_iter().map(|read| Read {
             is_probe_sent: false,
             is_confirmed: false,
             ..read
         });
         if leads {
-            self.waiting.extend(again.map(Waiter::Read));
+            self.waiting.extend(requeued.map(Waiter::Read));
         } else {
-            self.follower.waiting.extend(again);
+            self.follower.waiting.extend(requeued);
         }
         self.unanswered_ticks += 1;
         self.must_resend = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks;
@@ -208,9 +208,10 @@ impl Reads {
         // Cancel the probe, so that the next leader is probed immediately and no read waits for an index from an
         // earlier leader.
         self.follower.cancel_probe();
-        let asked: Vec<Waiter> = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
+        let in_flight: Vec<Waiter> =
+            std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|confirmed| confirmed.waiter);
-        for waiter in asked.into_iter().chain(confirmed) {
+        for waiter in in_flight.into_iter().chain(confirmed) {
             match waiter {
                 Waiter::Probe { from, probe } => {
                     self.probes.entry(from).or_insert(probe);
@@ -402,9 +403,9 @@ impl Reads {
 
         // An acknowledgement also counts for all earlier rounds, so stop at the first round without a quorum.
         while let Some(round) = self.rounds.front() {
-            let recognised = &self.acked_rounds;
+            let acked = &self.acked_rounds;
             let is_confirmed = consensus.configuration().is_majority(|replica| {
-                replica == consensus.id() || recognised.get(&replica).is_some_and(|last| *last >= round.number)
+                replica == consensus.id() || acked.get(&replica).is_some_and(|last| *last >= round.number)
             });
             if !is_confirmed {
                 break;

@@ -418,8 +418,8 @@ impl Attempt {
         let replicas = row.replicas.iter().map(|place| place.node).cycle().skip(start).take(count);
         let is_untried = |node: &NodeId| !self.tried.contains(node) && !self.skips(*node, router, now);
         let untried = leader.into_iter().chain(replicas).filter(is_untried);
-        let pauses = untried.map(|node| (router.backoff_micros(node, now), node));
-        let mut ready = pauses.clone().filter(|(pause, _)| *pause == 0).map(|(_, node)| node);
+        let backoffs = untried.map(|node| (router.backoff_micros(node, now), node));
+        let mut ready = backoffs.clone().filter(|(pause, _)| *pause == 0).map(|(_, node)| node);
         let chosen = match self.kind {
             OperationKind::ReadAnywhere => router.nearest(ready, now, random / count as u64),
             _ => ready.next(),
@@ -427,7 +427,7 @@ impl Attempt {
 
         let Some(node) = chosen.filter(|_| self.sends_in_round < SENDS_PER_ROUND_MAX) else {
             // If only failed nodes are left, wait until the first of their backoffs ends.
-            let due = pauses.map(|(pause, _)| pause).min().unwrap_or(0);
+            let due = backoffs.map(|(pause, _)| pause).min().unwrap_or(0);
             let micros_min = if self.tried.is_empty() { due } else { 0 };
             let searched_micros = now.micros_since(*self.first_failure.get_or_insert(now));
             return self.wait(leaderless_backoff_micros(searched_micros), micros_min, now, random);

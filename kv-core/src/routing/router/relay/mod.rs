@@ -143,14 +143,14 @@ impl Relay {
         if is_unresponsive && self.unanswered == 1 {
             self.first_failure = Some(now);
         }
-        let pause = leaderless_backoff_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
+        let backoff = leaderless_backoff_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
 
         // The call could not be sent because too many others are queued for the unresponsive node. Don't treat that as
         // overload.
         let is_stuck = is_unresponsive && error.kind() == ErrorKind::Overloaded;
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);
         let is_harmless = !(self.may_have_applied && self.kind == OperationKind::Write);
-        let is_in_time = now.plus_micros(pause) < self.deadline;
+        let is_in_time = now.plus_micros(backoff) < self.deadline;
         if self.is_local_only || !elsewhere || !is_harmless || !is_in_time {
             return Retry::No;
         }
@@ -163,7 +163,7 @@ impl Relay {
         if self.hint.is_some() && self.tries <= IMMEDIATE_REDIRECTS_MAX {
             Retry::Immediately
         } else {
-            Retry::AfterBackoff(pause)
+            Retry::AfterBackoff(backoff)
         }
     }
 

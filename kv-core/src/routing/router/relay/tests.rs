@@ -179,11 +179,11 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
 
 #[test]
 fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused_for_load_is_not() {
-    for (waited, goes_on) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (500_000, false)] {
+    for (waited, should_retry) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (500_000, false)] {
         let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
         next_node(&mut relay, 0);
         let further = relay.failed(NodeId(4), &Error::overloaded("too much waits for it", 20), Time(waited));
-        assert_eq!(further != Retry::No, goes_on, "after {waited}");
+        assert_eq!(further != Retry::No, should_retry, "after {waited}");
     }
 }
 

@@ -166,7 +166,7 @@ impl Watcher {
     #[must_use]
     pub fn next_calls(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
         debug_assert_eq!(self.retries.len(), self.token.positions.len(), "each place has its tries");
-        let mut asks = Vec::new();
+        let mut calls = Vec::new();
         let mut listing = self.arcs_being_listed();
         for (place, retries) in self.token.positions.iter().zip(&mut self.retries) {
             // An arc that has its starting position waits until all arcs have one, because the caller must receive
@@ -192,11 +192,11 @@ impl Watcher {
             let ArcPosition { arc, after, generation, unlisted, .. } = place.clone();
             // Only a request that waits for changes needs a long timeout. After a failure, use a short timeout so that
             // the watch finds a working replica before it has to give up.
-            let is_patient = after.is_some()
+            let is_long_poll = after.is_some()
                 && unlisted.is_none()
                 && retries.failing_since.is_none()
                 && retries.missing_history.is_empty();
-            let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
+            let deadline_micros = if is_long_poll { 2 * PROGRESS_MICROS } else { 2_000_000 };
 
             let request = ChangesRequest {
                 range: self.range.clone(),
@@ -206,9 +206,9 @@ impl Watcher {
                 unlisted,
                 keys_only: self.keys_only,
             };
-            asks.push(WatchCall { id: self.last_id, backoff_micros, node, shard, deadline_micros, request });
+            calls.push(WatchCall { id: self.last_id, backoff_micros, node, shard, deadline_micros, request });
         }
-        asks
+        calls
     }
 
     fn arcs_being_listed(&self) -> usize {
@@ -220,8 +220,8 @@ impl Watcher {
     /// available responses, so that they share a single notification.
     #[must_use]
     pub fn progress(&mut self) -> Vec<(News, WatchToken)> {
-        let is_owed = std::mem::take(&mut self.is_progress_pending) && self.is_started;
-        is_owed.then(|| (News::Events(Vec::new()), self.token.clone())).into_iter().collect()
+        let should_notify = std::mem::take(&mut self.is_progress_pending) && self.is_started;
+        should_notify.then(|| (News::Events(Vec::new()), self.token.clone())).into_iter().collect()
     }
 
     fn is_progress_due(&self, now: Time) -> bool {
@@ -232,17 +232,17 @@ impl Watcher {
     /// completes. Must be called before the first [`Self::next_calls`].
     #[must_use]
     pub fn started(&mut self) -> Vec<(News, WatchToken)> {
-        let mut news = Vec::new();
+        let mut notifications = Vec::new();
         if !self.is_started && self.token.positions.iter().all(|place| place.after.is_some()) {
             self.is_started = true;
-            news.push((News::Started, self.token.clone()));
+            notifications.push((News::Started, self.token.clone()));
         }
         if self.is_started && self.token.is_listing && self.token.positions.iter().all(|place| place.unlisted.is_none())
         {
             self.token.is_listing = false;
-            news.push((News::Synced, self.token.clone()));
+            notifications.push((News::Synced, self.token.clone()));
         }
-        news
+        notifications
     }
 
     /// Handles the result of a request, and returns the resulting notifications. A result of `Ok(None)` means that the
@@ -294,12 +294,13 @@ impl Watcher {
 
         // A report from one replica doesn't mean that the history is lost, because another may have kept more. While
         // waiting for the others, report progress so that the caller doesn't consider the watch broken.
-        let lacks = |row: &ShardRow| row.replicas.iter().all(|place| retries.missing_history.contains(&place.node));
+        let all_miss_history =
+            |row: &ShardRow| row.replicas.iter().all(|place| retries.missing_history.contains(&place.node));
         let waiting_since = retries.missing_history_since.filter(|_| !retries.missing_history.is_empty());
         let has_waited = waiting_since.is_some_and(|(since, round)| {
             now.micros_since(since) >= HISTORY_LOST_TIMEOUT_MICROS && retries.rounds > round
         });
-        if !(map.row(shard).is_some_and(lacks) || has_waited) {
+        if !(map.row(shard).is_some_and(all_miss_history) || has_waited) {
             if waiting_since.is_some() && self.is_progress_due(now) {
                 self.is_progress_pending = true;
                 self.notified_at = now;
@@ -324,8 +325,9 @@ impl Watcher {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not match the watch"));
         }
 
-        let mut news = Vec::new();
-        let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
+        let mut notifications = Vec::new();
+        let mut notify =
+            |events: Vec<Event>, token: &WatchToken| notifications.push((News::Events(events), token.clone()));
 
         // `WatchToken::pass` derives each token from the previous one, and an event only carries its revision. A new
         // arc or generation therefore needs a separate notification.
@@ -339,11 +341,11 @@ impl Watcher {
                 self.token.positions.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
                 "the places of a token are adjacent"
             );
-            tell(Vec::new(), &self.token);
+            notify(Vec::new(), &self.token);
         }
 
         if std::mem::replace(&mut self.token.positions[at].generation, generation) != generation {
-            tell(Vec::new(), &self.token);
+            notify(Vec::new(), &self.token);
         }
 
         // Deliver the changes with the old `unlisted`, because a caller that resumes from their token has not seen the
@@ -352,7 +354,7 @@ impl Watcher {
         self.token.positions[at].after = Some(revision);
         let has_moved = shard != place.shard;
         if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
-            tell(changes, &self.token);
+            notify(changes, &self.token);
             self.notified_at = now;
             self.is_progress_pending = false;
         }
@@ -360,16 +362,16 @@ impl Watcher {
         let has_listed = !listed.is_empty() || unlisted != place.unlisted;
         self.token.positions[at].unlisted = unlisted;
         if has_listed {
-            tell(listed, &self.token);
+            notify(listed, &self.token);
         }
 
         // `Started` must be the first notification. Earlier responses only fill in positions, all of which are in its
         // token.
         if !self.is_started {
-            news.clear();
+            notifications.clear();
         }
-        news.extend(self.started());
-        Ok(news)
+        notifications.extend(self.started());
+        Ok(notifications)
     }
 
     fn restart_listing(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {

@@ -7,13 +7,13 @@ use crate::{membership::bootstrap::tests::record, model::types::Revision};
 fn started() -> (Watcher, CheckedMap) {
     let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
-    let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-    let arc = ask.request.arc;
-    let shard = ask.shard;
+    let call = watcher.next_calls(&map, NodeId(1)).remove(0);
+    let arc = call.request.arc;
+    let shard = call.shard;
     let revision = Revision(7);
     let changes =
         Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None };
-    assert_eq!(watcher.handle_response(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
+    assert_eq!(watcher.handle_response(call.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
     (watcher, map)
 }
 
@@ -21,12 +21,17 @@ fn started() -> (Watcher, CheckedMap) {
 /// produced a notification or an error, together with that result.
 fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
     let (mut watcher, map) = started();
-    let said = (1..100).find_map(|count| {
-        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-        let news = watcher.handle_response(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
-        Some((count, news.map(|news| news.into_iter().next().map(|(news, _)| news)).transpose()?))
+    let first_result = (1..100).find_map(|count| {
+        let call = watcher.next_calls(&map, NodeId(1)).remove(0);
+        let notification = watcher.handle_response(call.id, answer(call.node), &map, Time(count * 60_000_000));
+        Some((
+            count,
+            notification
+                .map(|notification| notification.into_iter().next().map(|(notification, _)| notification))
+                .transpose()?,
+        ))
     });
-    said.unwrap()
+    first_result.unwrap()
 }
 
 fn unresponsive(_: NodeId) -> Result<Option<Changes>, Error> {
@@ -36,15 +41,15 @@ fn unresponsive(_: NodeId) -> Result<Option<Changes>, Error> {
 #[test]
 fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
     assert_eq!(with_slow_reader(|_| Ok(None)), (3, Ok(News::HistoryLost)));
-    let one_lacks = |node| if node == NodeId(1) { Ok(None) } else { unresponsive(node) };
-    assert_eq!(with_slow_reader(one_lacks), (4, Ok(News::HistoryLost)));
+    let one_misses_history = |node| if node == NodeId(1) { Ok(None) } else { unresponsive(node) };
+    assert_eq!(with_slow_reader(one_misses_history), (4, Ok(News::HistoryLost)));
     let (count, failed) = with_slow_reader(unresponsive);
     assert_eq!((count, failed.unwrap_err().kind()), (7, ErrorKind::NoQuorum));
 }
 
-fn no_changes_up_to(revision: u64, ask: &WatchCall, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
-    let arc = ask.request.arc;
-    let shard = ask.shard;
+fn no_changes_up_to(revision: u64, call: &WatchCall, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
+    let arc = call.request.arc;
+    let shard = call.shard;
     let revision = Revision(revision);
     Ok(Some(Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted }))
 }
@@ -52,16 +57,17 @@ fn no_changes_up_to(revision: u64, ask: &WatchCall, unlisted: Option<Bytes>) -> 
 #[test]
 fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
     let (mut watcher, map) = started();
-    let mut told_at = 0;
+    let mut notified_at = 0;
     for second in 1..100 {
-        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-        let result = if ask.node == NodeId(3) { unresponsive(ask.node) } else { Ok(None) };
-        if let Some((news, _)) = watcher.handle_response(ask.id, result, &map, Time(second * 1_000_000)).unwrap().pop()
+        let call = watcher.next_calls(&map, NodeId(1)).remove(0);
+        let result = if call.node == NodeId(3) { unresponsive(call.node) } else { Ok(None) };
+        if let Some((notification, _)) =
+            watcher.handle_response(call.id, result, &map, Time(second * 1_000_000)).unwrap().pop()
         {
-            return assert_eq!((news, second), (News::HistoryLost, 31));
+            return assert_eq!((notification, second), (News::HistoryLost, 31));
         }
-        told_at = if watcher.progress().is_empty() { told_at } else { second };
-        assert!(second - told_at < 5);
+        notified_at = if watcher.progress().is_empty() { notified_at } else { second };
+        assert!(second - notified_at < 5);
     }
     panic!("the watch waits for ever");
 }
@@ -69,14 +75,14 @@ fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
 #[test]
 fn a_place_that_a_replica_renews_early_is_told() {
     let (mut watcher, map) = started();
-    for (revision, is_told) in [(8, true), (8, false), (9, true)] {
-        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
+    for (revision, is_reported) in [(8, true), (8, false), (9, true)] {
+        let call = watcher.next_calls(&map, NodeId(1)).remove(0);
         assert_eq!(
-            watcher.handle_response(ask.id, no_changes_up_to(revision, &ask, None), &map, Time(1)),
+            watcher.handle_response(call.id, no_changes_up_to(revision, &call, None), &map, Time(1)),
             Ok(Vec::new())
         );
-        let told = watcher.progress().pop().and_then(|(_, token)| token.first_place().0);
-        assert_eq!(told, is_told.then_some(Revision(revision)));
+        let reported = watcher.progress().pop().and_then(|(_, token)| token.first_place().0);
+        assert_eq!(reported, is_reported.then_some(Revision(revision)));
     }
 }
 
@@ -86,19 +92,19 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
     let mut watcher = Watcher::new(KeyRange::default(), Start::Initial, false, ClusterId(1), &map).unwrap();
     let mut last = None;
     while last != Some(News::Synced) {
-        let asks = watcher.next_calls(&map, NodeId(1));
-        assert!(!asks.is_empty());
-        for ask in asks {
+        let calls = watcher.next_calls(&map, NodeId(1));
+        assert!(!calls.is_empty());
+        for call in calls {
             // Each arc's listing has two pages.
-            let unlisted = match (ask.request.after, ask.request.unlisted.clone()) {
+            let unlisted = match (call.request.after, call.request.unlisted.clone()) {
                 (None, unlisted) => unlisted,
                 (_, unlisted) => unlisted.filter(Bytes::is_empty).map(|_| vec![7; 4_096].into()),
             };
-            for (news, token) in
-                watcher.handle_response(ask.id, no_changes_up_to(7, &ask, unlisted), &map, Time(0)).unwrap()
+            for (notification, token) in
+                watcher.handle_response(call.id, no_changes_up_to(7, &call, unlisted), &map, Time(0)).unwrap()
             {
                 assert!(token.encode().len() < (LISTING_MAX + 1) * 4_096);
-                last = Some(news);
+                last = Some(notification);
             }
         }
     }
@@ -108,10 +114,11 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
 fn a_watch_that_is_referred_to_a_shard_which_never_serves_ends_with_an_error() {
     let (mut watcher, map) = started();
     let error = (1..100).find_map(|count| {
-        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
-        let referral = no_changes_up_to(7, &ask, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
-        let result = if ask.shard == ShardId(1) { Ok(referral) } else { unresponsive(ask.node) };
-        watcher.handle_response(ask.id, result, &map, Time(count * 400_000)).err()
+        let call = watcher.next_calls(&map, NodeId(1)).remove(0);
+        let referral =
+            no_changes_up_to(7, &call, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
+        let result = if call.shard == ShardId(1) { Ok(referral) } else { unresponsive(call.node) };
+        watcher.handle_response(call.id, result, &map, Time(count * 400_000)).err()
     });
     assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::NoQuorum));
 }
@@ -127,10 +134,10 @@ fn a_node_without_a_replica_asks_its_own_zone_first() {
 
     let map = CheckedMap::new(map).unwrap();
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
-    let ask = watcher.next_calls(&map, own).remove(0);
-    assert_eq!(ask.node, replicas[2]);
+    let call = watcher.next_calls(&map, own).remove(0);
+    assert_eq!(call.node, replicas[2]);
 
     let down = Error::not_applied(ErrorKind::NoQuorum, "it is down");
-    watcher.handle_response(ask.id, Err(down), &map, Time(0)).unwrap();
+    watcher.handle_response(call.id, Err(down), &map, Time(0)).unwrap();
     assert_eq!(watcher.next_calls(&map, own)[0].node, replicas[0]);
 }

@@ -71,7 +71,7 @@ fn a_late_account_ends_no_later_plan() {
 
     // The leader sends this report at the end of an earlier plan, and repeats it until it sees that the report was
     // applied.
-    let told = ClusterCommand::ReportReplicas {
+    let reported = ClusterCommand::ReportReplicas {
         shard: row.shard,
         index: LogIndex(50),
         plan: MapVersion(0),
@@ -79,11 +79,11 @@ fn a_late_account_ends_no_later_plan() {
         others: Vec::new(),
     };
 
-    assert_eq!(user_store.apply(&told), ClusterOutcome::Done);
+    assert_eq!(user_store.apply(&reported), ClusterOutcome::Done);
     assert_eq!(user_store.apply(&plan(vec![nodes[0], nodes[1], free])), ClusterOutcome::Done);
     let new = plan_of(&user_store, row.shard.0).unwrap().replicas[2];
     assert_eq!(user_store.apply(&plan(nodes)), ClusterOutcome::Done);
-    assert_eq!(user_store.apply(&told), ClusterOutcome::Done);
+    assert_eq!(user_store.apply(&reported), ClusterOutcome::Done);
 
     let removed = user_store.map().members.removed;
     assert!(plan_of(&user_store, row.shard.0).is_some(), "{new:?} is deleted: {removed:?}");
@@ -136,7 +136,7 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let shard = row.shard;
     let epoch = row.epoch;
     let arc = row.arc.unwrap();
-    let refused = |told, reason| assert_eq!(told, ClusterOutcome::NotChanged(reason));
+    let refused = |reported, reason| assert_eq!(reported, ClusterOutcome::NotChanged(reason));
     let split_command = ClusterCommand::Split { shard, epoch };
     assert_eq!(user_store.apply(&split_command), ClusterOutcome::Done);
     refused(user_store.apply(&split_command), NoChangeReason::InProgress);

@@ -134,12 +134,12 @@ impl IndexBuilder {
     fn extend_last_section(&mut self, end: u64, records: &[u8], last_key: &[u8]) -> Result<(), CodecError> {
         point!(CompressedBlocksShareASection);
         let number = self.index.handles.len() - 1;
-        let place = self.index.handle(number);
-        let mut crc = Hasher::new_with_initial(place.crc);
+        let handle = self.index.handle(number);
+        let mut crc = Hasher::new_with_initial(handle.crc);
         crc.update(records);
 
         self.index.handles[number] =
-            PackedSectionHandle::new(place.offset..end, false, crc.finalize(), self.index.keys.len())?;
+            PackedSectionHandle::new(handle.offset..end, false, crc.finalize(), self.index.keys.len())?;
         self.index.decompressed[number] += records.len() as u32;
         last_key.clone_into(&mut self.last_key);
         Ok(())
@@ -175,8 +175,8 @@ impl IndexBuilder {
         self.index.keys.extend_from_slice(bound);
         last.clone_into(&mut self.last_key);
 
-        let place = PackedSectionHandle::new(extent, first == last, crc32fast::hash(records), self.index.keys.len())?;
-        self.index.handles.push(place);
+        let handle = PackedSectionHandle::new(extent, first == last, crc32fast::hash(records), self.index.keys.len())?;
+        self.index.handles.push(handle);
         Ok(())
     }
 

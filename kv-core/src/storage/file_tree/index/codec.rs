@@ -40,10 +40,10 @@ impl FileIndex {
         self.filter.iter().flat_map(BloomFilter::iter).for_each(|word| put_u64(out, word));
         put_bytes(out, &self.keys);
         put_varint(out, self.handles.len() as u64);
-        for place in &self.handles {
-            put_u64(out, place.extent);
-            put_u32(out, place.crc);
-            put_u32(out, place.key_end);
+        for handle in &self.handles {
+            put_u64(out, handle.extent);
+            put_u32(out, handle.crc);
+            put_u32(out, handle.key_end);
         }
         self.decompressed.iter().for_each(|bytes| put_u32(out, *bytes));
     }
@@ -72,7 +72,7 @@ impl FileIndex {
 
         // Validate the offsets here, because lookups slice the bounds with them without checking again.
         let keys_end = handles.last().map_or(0, |last| last.key_end as usize);
-        if based_on >= Some(state) || keys_end != keys.len() || !handles.is_sorted_by_key(|place| place.key_end) {
+        if based_on >= Some(state) || keys_end != keys.len() || !handles.is_sorted_by_key(|handle| handle.key_end) {
             return Err(CodecError("states and bounds that follow each other"));
         }
 

@@ -103,8 +103,8 @@ impl FileIndex {
     /// Returns the size in bytes that the indexed file would have without compression.
     #[must_use]
     pub fn logical_bytes(&self) -> u64 {
-        let places = (0..self.decompressed.len()).map(|number| self.handle(number));
-        let saved_bytes: u64 = places.map(|place| u64::from(self.record_bytes(place) - place.bytes)).sum();
+        let handles = (0..self.decompressed.len()).map(|number| self.handle(number));
+        let saved_bytes: u64 = handles.map(|handle| u64::from(self.record_bytes(handle) - handle.bytes)).sum();
         self.file_bytes.saturating_add(saved_bytes)
     }
 
@@ -138,7 +138,7 @@ impl FileIndex {
 
     fn compute_checksum(&self) -> u64 {
         let words = self.filter.iter().flat_map(BloomFilter::iter);
-        let words = words.chain(self.handles.iter().flat_map(|place| [place.extent, place.key_end.into()]));
+        let words = words.chain(self.handles.iter().flat_map(|handle| [handle.extent, handle.key_end.into()]));
         let words = words.chain(self.decompressed.iter().copied().map(u64::from));
         words.fold(xxh3_64_with_seed(&self.keys, self.seed), |sum, word| sum.rotate_left(1).wrapping_add(word))
     }
@@ -155,14 +155,14 @@ impl FileIndex {
     }
 
     /// Returns the uncompressed size of a section's records, in bytes.
-    pub(super) fn record_bytes(&self, place: SectionHandle) -> u32 {
-        self.decompressed.get(place.number).map_or(place.bytes, |decompressed| place.bytes.max(*decompressed))
+    pub(super) fn record_bytes(&self, handle: SectionHandle) -> u32 {
+        self.decompressed.get(handle.number).map_or(handle.bytes, |decompressed| handle.bytes.max(*decompressed))
     }
 
     /// Returns the key of a single-record section. Panics for any other section.
-    pub(super) fn first_key(&self, place: SectionHandle) -> &[u8] {
-        assert!(place.is_single, "other sections keep only a prefix of their first key");
-        self.bound(place.number)
+    pub(super) fn first_key(&self, handle: SectionHandle) -> &[u8] {
+        assert!(handle.is_single, "other sections keep only a prefix of their first key");
+        self.bound(handle.number)
     }
 
     fn bound(&self, number: usize) -> &[u8] {
@@ -197,8 +197,8 @@ impl FileIndex {
         // The key can only be in the last section whose bound is at or below it. If that section has a single record,
         // the index alone shows whether the key matches.
         let number = self.count_while(|bound| bound <= key).checked_sub(1)?;
-        let place = self.handle(number);
-        (!place.is_single || self.first_key(place) == key).then_some(number)
+        let handle = self.handle(number);
+        (!handle.is_single || self.first_key(handle) == key).then_some(number)
     }
 
     /// Returns the numbers of the sections that may contain keys in the range `from..to`.
@@ -222,17 +222,17 @@ mod tests {
 
     #[test]
     fn a_change_of_the_filter_or_of_a_key_is_noticed() {
-        let made = || {
+        let build_index = || {
             let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
             let mut builder = IndexBuilder::new(plan, None, LogIndex(2), 1_000, 1);
             builder.block(16, &Bytes::from_static(b"\x02ka\x00")).unwrap();
             builder.finish()
         };
-        let mut without_bits = made();
-        let mut other_key = made();
+        let mut without_bits = build_index();
+        let mut other_key = build_index();
         without_bits.filter.as_mut().unwrap().clear();
         other_key.keys[1] ^= 1;
-        assert!(made().is_intact());
+        assert!(build_index().is_intact());
         assert!(!without_bits.is_intact());
         assert!(!other_key.is_intact());
     }

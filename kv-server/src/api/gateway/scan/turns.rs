@@ -69,12 +69,12 @@ mod tests {
         let turns = Turns::new(TURN_BYTES);
         let began = Instant::now();
         drop(turns.next(Arc::default()).await);
-        let kept = turns.next(Arc::default()).await;
+        let held = turns.next(Arc::default()).await;
         assert!(began.elapsed().is_zero());
-        assert!(!kept.is_expired());
+        assert!(!held.is_expired());
         let _next = turns.next(Arc::default()).await;
         assert!(began.elapsed() >= TURN_MAX);
-        assert!(kept.is_expired());
+        assert!(held.is_expired());
     }
 
     #[tokio::test(start_paused = true)]

@@ -169,9 +169,9 @@ impl WatchDriver {
         loop {
             match mailbox.take() {
                 Some(MailboxItem::Answer(id, result, _)) => {
-                    let news = self.handle_response(mailbox, watcher, id, result)?;
-                    if !news.is_empty() {
-                        return Ok(news);
+                    let updates = self.handle_response(mailbox, watcher, id, result)?;
+                    if !updates.is_empty() {
+                        return Ok(updates);
                     }
                 }
                 Some(MailboxItem::Retry(poll)) => self.send(user, Duration::ZERO, poll),
@@ -289,9 +289,9 @@ impl Source for OpenWatch {
             }
             match &mut self.stage {
                 Stage::Starting(started) => {
-                    let (watcher, news) = started.await.map_err(|_| stopping())??;
+                    let (watcher, updates) = started.await.map_err(|_| stopping())??;
                     self.stage = Stage::Running(watcher);
-                    self.updates = news.into_iter();
+                    self.updates = updates.into_iter();
                 }
                 Stage::Running(watcher) => {
                     let driver = &self.driver;

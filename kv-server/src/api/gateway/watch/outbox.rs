@@ -81,10 +81,10 @@ impl Outbox {
         None
     }
 
-    /// Releases a slot in the window `line`. Returns the queued poll that takes over the slot, if any.
-    pub(super) fn release(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
+    /// Releases a slot in the window `window_key`. Returns the queued poll that takes over the slot, if any.
+    pub(super) fn release(&self, window_key: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
-        let window = windows.get_mut(&line)?;
+        let window = windows.get_mut(&window_key)?;
         if let Some(outgoing) = std::iter::from_fn(|| window.waiting.pop_front()).find(|next| next.poll.is_watch_open())
         {
             outgoing.poll.mailbox.release_poll(now);
@@ -92,7 +92,7 @@ impl Outbox {
         }
         window.in_flight -= 1;
         if window.in_flight == 0 {
-            windows.remove(&line);
+            windows.remove(&window_key);
         }
         None
     }
@@ -146,9 +146,9 @@ mod tests {
             assert!(outbox.release(WindowKey::of(&other.poll), Time(0)).is_none());
         }
         watches[5].close();
-        let line = WindowKey::of(&poll(&watches[0], 2, 1, None).poll);
+        let window_key = WindowKey::of(&poll(&watches[0], 2, 1, None).poll);
         let next = |_| {
-            let poll = outbox.release(line, Time(0))?.poll;
+            let poll = outbox.release(window_key, Time(0))?.poll;
             watches.iter().position(|watch| Arc::ptr_eq(watch, &poll.mailbox))
         };
         assert_eq!((0..6).map(next).collect::<Vec<_>>(), [Some(4), Some(6), None, None, None, None]);

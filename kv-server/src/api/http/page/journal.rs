@@ -38,11 +38,11 @@ impl Journal {
 
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
         self.record(vec!["this node started".to_owned()]);
-        let look = || (reachable_peers(&shared), shared.view.map(), *shared.settings.borrow());
-        let (mut peers_before, mut map_before, mut settings_before) = look();
+        let current_state = || (reachable_peers(&shared), shared.view.map(), *shared.settings.borrow());
+        let (mut peers_before, mut map_before, mut settings_before) = current_state();
         loop {
             sleep(Duration::from_secs(1)).await;
-            let (peers, map, settings) = look();
+            let (peers, map, settings) = current_state();
             for (verb, nodes) in
                 [("lost contact with", &peers_before - &peers), ("in contact with", &peers - &peers_before)]
             {
@@ -61,9 +61,9 @@ impl Journal {
     }
 
     fn record(&self, events: impl IntoIterator<Item = String>) {
-        let mut kept = lock(&self.0);
-        events.into_iter().for_each(|event| kept.push_front((clock::seconds(), event)));
-        kept.truncate(EVENTS_MAX);
+        let mut journal = lock(&self.0);
+        events.into_iter().for_each(|event| journal.push_front((clock::seconds(), event)));
+        journal.truncate(EVENTS_MAX);
     }
 }
 

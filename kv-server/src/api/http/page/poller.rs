@@ -102,8 +102,11 @@ impl StatusPoller {
     ) {
         let nodes = &map.map().nodes;
         *connections = nodes.iter().map(|node| (node.node, connections.remove(&node.node).flatten())).collect();
-        let questions: Vec<_> =
-            nodes.iter().zip(connections.values_mut()).map(|(node, kept)| poll_node(shared, node, kept)).collect();
+        let questions: Vec<_> = nodes
+            .iter()
+            .zip(connections.values_mut())
+            .map(|(node, connection)| poll_node(shared, node, connection))
+            .collect();
         let answers = join_all(questions).await.into_iter().collect();
         let (cluster, node) = (shared.identity.cluster_id(), shared.identity.node());
         let before = self.views.borrow().clone();

@@ -169,9 +169,9 @@ impl Screen<'_> {
                 })
         });
         rows.sort_by_key(|(.., state)| from.is_none().then_some(Reverse(*state)));
-        let further = rows.len().saturating_sub(SHARDS_MAX);
+        let omitted = rows.len().saturating_sub(SHARDS_MAX);
         rows.truncate(SHARDS_MAX);
-        (rows, further)
+        (rows, omitted)
     }
 
     /// Returns the ten busiest shards or key prefixes across all nodes, each with its operation rate and its percentage

@@ -181,9 +181,9 @@ fn a_configuration_file() {
     let target = kv_judge::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
 
     target.run_on_text(|input| {
-        let mut said = String::new();
+        let mut message = String::new();
         let info = allocation_counter::measure(|| {
-            said = match file::parse_bytes(input).map(Keys::config) {
+            message = match file::parse_bytes(input).map(Keys::config) {
                 Ok(Ok(config)) => format!("{:?}", config.check().map_err(|mistake| mistake.message)),
                 Ok(Err(mistake)) => mistake.message,
                 Err(error) => error.lines().last().unwrap_or_default().to_owned(),
@@ -193,7 +193,7 @@ fn a_configuration_file() {
         let most = 256 * 1024 + 400 * input.len() as u64;
         assert!(info.bytes_max <= most, "{} bytes were held for {} bytes", info.bytes_max, input.len());
         // Treat errors that differ only in quoted names and values as the same kind.
-        said.split(['`', '"']).step_by(2).collect()
+        message.split(['`', '"']).step_by(2).collect()
     });
 }
 

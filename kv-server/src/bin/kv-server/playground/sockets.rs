@@ -48,7 +48,7 @@ impl Sockets {
         thread::spawn(move || {
             let _entered = runtime.enter();
             let server = SocketServer::bind(settings);
-            let _heard = report.send(server.as_ref().map(|it| (it.url(), it.started())).map_err(Failure::clone));
+            let _sent = report.send(server.as_ref().map(|it| (it.url(), it.started())).map_err(Failure::clone));
             if let Ok(server) = server
                 && let Err(failure) = runtime.block_on(server.run(CancellationToken::new()))
             {

@@ -169,11 +169,11 @@ fn ids(nodes: &BTreeSet<u64>) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-fn ask(question: &str, is_right: impl FnOnce(&str) -> bool) -> Result<(), Failure> {
+fn ask(question: &str, is_correct: impl FnOnce(&str) -> bool) -> Result<(), Failure> {
     eprint!("{question}");
     let mut answer = String::new();
     let read = io::stderr().flush().and_then(|()| io::stdin().read_line(&mut answer));
-    if read.is_ok() && is_right(answer.trim()) {
+    if read.is_ok() && is_correct(answer.trim()) {
         return Ok(());
     }
     Err(Failure::new(Trouble::Internal, "the answer does not match; nothing was changed"))

@@ -121,10 +121,10 @@ fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<Strin
         ));
     }
 
-    let mut alike: BTreeMap<ShardOutcome, Vec<ShardId>> = BTreeMap::new();
+    let mut by_outcome: BTreeMap<ShardOutcome, Vec<ShardId>> = BTreeMap::new();
     let mut undecided = 0;
     for shard in &recovery.shards {
-        let (fate, more) = match &shard.left {
+        let (outcome, more) = match &shard.left {
             Left::Everything { undecided } => (ShardOutcome::Whole, *undecided),
             Left::UpTo { .. } if lost_logs.contains(&shard.place.node) => (ShardOutcome::Checkpoint, 0),
             Left::UpTo { undecided, voters_left, voters, .. } => {
@@ -133,14 +133,14 @@ fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<Strin
             Left::Nothing => (ShardOutcome::Gone, 0),
         };
         undecided += more;
-        alike.entry(fate).or_default().push(shard.shard);
+        by_outcome.entry(outcome).or_default().push(shard.shard);
     }
 
-    let is_whole = alike.keys().all(|fate| *fate == ShardOutcome::Whole);
-    for (fate, shards) in &alike {
+    let is_whole = by_outcome.keys().all(|outcome| *outcome == ShardOutcome::Whole);
+    for (outcome, shards) in &by_outcome {
         let has = if shards.len() == 1 { "has" } else { "have" };
         let names = shard_names(shards);
-        lines.push(match fate {
+        lines.push(match outcome {
             ShardOutcome::Whole => {
                 format!("{names} {has} all acknowledged writes: a majority of the replicas is left.")
             }
@@ -219,8 +219,9 @@ pub(super) fn describe_next_steps(cluster: &LeftCluster) -> String {
     }
 
     let is_alone = |left: &&LeftNode<'_>| {
-        let was_further = left.path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"member-"));
-        was_further && cluster.recovery().map.members.hosts.of(left.node) == left.node
+        let was_extra_member =
+            left.path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"member-"));
+        was_extra_member && cluster.recovery().map.members.hosts.of(left.node) == left.node
     };
     let moves = left.iter().filter(is_alone).map(|left| {
         format!(

@@ -97,9 +97,9 @@ fn foreign_files(directory: &Path) -> usize {
     files_below(directory).iter().filter(|path| fs::read(path).unwrap() == FOREIGN).count()
 }
 
-/// Applies `harm` before each step in turn. Checks that the worker keeps running, that all records survive a restart,
+/// Applies `tamper` before each step in turn. Checks that the worker keeps running, that all records survive a restart,
 /// and that no foreign file is deleted.
-fn survives_at_every_step(harm: impl Fn(&Path)) {
+fn survives_at_every_step(tamper: impl Fn(&Path)) {
     for moment in 1.. {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
@@ -111,7 +111,7 @@ fn survives_at_every_step(harm: impl Fn(&Path)) {
             node.write(index, &mut || {
                 steps += 1;
                 if steps == moment {
-                    harm(&data);
+                    tamper(&data);
                     foreign = foreign_files(&data);
                 }
             });

@@ -151,15 +151,15 @@ mod tests {
     #[test]
     fn complete_messages_are_never_delayed() {
         let now = Instant::now();
-        let mut whole_bytes = 0;
+        let mut complete_bytes = 0;
         let mut byte_limit = ByteLimiter::new(now);
         let mut message = |bytes: u64, is_under_pressure: bool| {
             for piece in 0..bytes / PIECE as u64 {
-                let traffic = of(whole_bytes, piece * PIECE as u64, is_under_pressure);
+                let traffic = of(complete_bytes, piece * PIECE as u64, is_under_pressure);
                 assert!(byte_limit.is_within_credit(&traffic), "at {piece} of {bytes} bytes");
                 byte_limit.add_data(PIECE);
             }
-            whole_bytes += bytes;
+            complete_bytes += bytes;
         };
         for _ in 0..100 {
             message(MIB / 4, true);

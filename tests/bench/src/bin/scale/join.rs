@@ -80,8 +80,8 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     // of the whole cluster.
     let new = NodeId(map.nodes.len() as u64 + 1);
     let old = (1..=map.nodes.len() as u64).map(NodeId);
-    let founded = ShardMap { nodes: map.nodes[..1].to_vec(), ..map };
-    meta.apply(vec![ClusterCommand::RaiseLevel { level: founded.members.level, map: founded }])?;
+    let bootstrapped = ShardMap { nodes: map.nodes[..1].to_vec(), ..map };
+    meta.apply(vec![ClusterCommand::RaiseLevel { level: bootstrapped.members.level, map: bootstrapped }])?;
     meta.apply(old.clone().skip(1).map(join).chain(old.map(|node| ClusterCommand::MarkFilled { node })).collect())?;
     let mut map = meta.apply((new.0..new.0 + MEMBERS).map(NodeId).map(join).collect())?;
 

@@ -77,15 +77,15 @@ struct Shrinker {
 
 impl Shrinker {
     /// Finds a non-linearizable subset that consists of the last operation, as few as possible of the most recent
-    /// preceding operations that match `is_meant`, and everything these depend on.
+    /// preceding operations that match `is_candidate`, and everything these depend on.
     fn shrink_to_recent(
         &mut self,
         beginning: &[RegisterOperation],
         before_max: usize,
-        is_meant: fn(&RegisterOperation) -> bool,
+        is_candidate: fn(&RegisterOperation) -> bool,
     ) -> Option<Vec<RegisterOperation>> {
         let is_before = |operation: &&RegisterOperation| operation.end.is_some_and(|(end, _)| end < self.last);
-        let mut before: Vec<_> = beginning.iter().filter(is_before).filter(|one| is_meant(one)).collect();
+        let mut before: Vec<_> = beginning.iter().filter(is_before).filter(|one| is_candidate(one)).collect();
         before.sort_by_key(|operation| Reverse(operation.event));
         let mut count = 1;
         loop {

@@ -153,8 +153,11 @@ pub fn judge_all(
 
     // Writes alone are consistent with any order, so a history proves nothing if none of its reads and compare-and-sets
     // succeeded.
-    let looks = || registers.values().flatten().filter(|operation| !matches!(operation.call, RegisterCall::Write(_)));
-    if looks().next().is_some() && !looks().any(|operation| matches!(operation.end, Some((_, OperationOutcome::Ok)))) {
+    let observers =
+        || registers.values().flatten().filter(|operation| !matches!(operation.call, RegisterCall::Write(_)));
+    if observers().next().is_some()
+        && !observers().any(|operation| matches!(operation.end, Some((_, OperationOutcome::Ok))))
+    {
         let why = "no read and no compare-and-set has succeeded";
         return (super::Verdict::Undecided, out + &format!("verdict  UNDECIDED, which is no pass: {why}\n"));
     }

@@ -17,10 +17,10 @@ fn run(history: &str) -> Run {
 }
 
 #[track_caller]
-fn assert_bad(promise: Guarantee, history: &str) {
+fn assert_bad(guarantee: Guarantee, history: &str) {
     let run = run(history);
     let judged = judge(&run);
-    assert!(judged.violations().any(|(broken, _)| broken == promise), "{}", text::report(&run, &judged));
+    assert!(judged.violations().any(|(broken, _)| broken == guarantee), "{}", text::report(&run, &judged));
 }
 
 #[track_caller]
@@ -39,8 +39,8 @@ fn after_two_puts(then: &str) -> String {
 
 #[test]
 fn stale_reads_and_reads_from_the_future() {
-    for promise in [Guarantee::Order, Guarantee::Forward] {
-        assert_bad(promise, &after_two_puts("get k linearizable => 6@500 read 1:a age:0"));
+    for guarantee in [Guarantee::Order, Guarantee::Forward] {
+        assert_bad(guarantee, &after_two_puts("get k linearizable => 6@500 read 1:a age:0"));
     }
     assert_bad(Guarantee::Order, &after_two_puts("get k linearizable => 6@500 read absent age:0"));
     assert_bad(
@@ -99,9 +99,9 @@ fn writes_without_effect_that_have_one() {
             after_two_puts(&format!("delete k sync => 6@500 {refused}"))
         ),
     );
-    for promise in [Guarantee::Order, Guarantee::Once] {
+    for guarantee in [Guarantee::Order, Guarantee::Once] {
         assert_bad(
-            promise,
+            guarantee,
             &format!(
                 "{}3 c2 7@600 get k linearizable => 8@700 read 3:c age:0\n",
                 after_two_puts(&format!("put k c sync => 6@500 {refused}"))
@@ -129,8 +129,8 @@ fn writes_of_unknown_outcome_take_effect_late_and_not_twice() {
     assert_good(&late("put k a sync", ["5:b", "7:a", "7:a"]));
     assert_good(&late("put k a sync", ["5:b", "5:b", "5:b"]));
     assert_good(&late("delete k sync", ["5:b", "absent", "absent"]));
-    for promise in [Guarantee::Order, Guarantee::Forward] {
-        assert_bad(promise, &late("put k a sync", ["5:b", "7:a", "5:b"]));
+    for guarantee in [Guarantee::Order, Guarantee::Forward] {
+        assert_bad(guarantee, &late("put k a sync", ["5:b", "7:a", "5:b"]));
     }
     assert_bad(Guarantee::Once, &late("put k a sync", ["4:a", "5:b", "7:a"]));
     // A delete with an unknown outcome is observed before the second put, so it can't take effect again after that put.

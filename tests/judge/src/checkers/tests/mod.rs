@@ -19,13 +19,13 @@ fn run(history: &str) -> Run {
 fn violations_of(run: &Run) -> Vec<(Guarantee, Vec<u64>)> {
     let judged = judge(run);
     let shown = |violated: &Counterexample| violated.operations.iter().map(|operation| operation.id).collect();
-    judged.violations().map(|(promise, violated)| (promise, shown(violated))).collect()
+    judged.violations().map(|(guarantee, violated)| (guarantee, shown(violated))).collect()
 }
 
-fn assert_violated(history: &str, promise: Guarantee, shown: &[u64]) {
+fn assert_violated(history: &str, guarantee: Guarantee, shown: &[u64]) {
     let found = violations_of(&run(history));
     assert!(
-        found.contains(&(promise, shown.to_vec())),
+        found.contains(&(guarantee, shown.to_vec())),
         "{found:?}\n{}",
         text::report(&run(history), &judge(&run(history)))
     );
@@ -247,7 +247,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
         run.about.workload = workload.into();
         violations_of(&run)
             .into_iter()
-            .filter(|(promise, _)| *promise == Guarantee::Values)
+            .filter(|(guarantee, _)| *guarantee == Guarantee::Values)
             .map(|(_, shown)| shown)
             .collect::<Vec<_>>()
     };
@@ -274,11 +274,11 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
 
 #[test]
 fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
-    let shape = generate::RunParams { operations: 4_000, clients: 16, keys: 10, unknown_percent: 5, seed: 7 };
-    let good = generate::run(shape);
+    let params = generate::RunParams { operations: 4_000, clients: 16, keys: 10, unknown_percent: 5, seed: 7 };
+    let good = generate::run(params);
     let judged = judge(&good);
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&good, &judged));
-    assert_eq!(good, generate::run(shape), "the same seed gives the same run");
+    assert_eq!(good, generate::run(params), "the same seed gives the same run");
     let mut operations = good.history.operations().to_vec();
     // Give a late get of a key the response of an early one.
     let is_latest = |operation: &Operation| operation.to_string().contains(" linearizable => ");
@@ -294,7 +294,7 @@ fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
     operations[late].completed.as_mut().unwrap().1 = answer;
     let bad = Run { history: History::from_operations(operations), ..good };
     let judged = judge(&bad);
-    let shown = judged.violations().find(|(promise, _)| *promise == Guarantee::Order).unwrap().1;
+    let shown = judged.violations().find(|(guarantee, _)| *guarantee == Guarantee::Order).unwrap().1;
     assert!((2..=3).contains(&shown.operations.len()), "{}", text::report(&bad, &judged));
 }
 

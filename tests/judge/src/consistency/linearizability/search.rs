@@ -372,8 +372,8 @@ impl<'a, E: Model> Search<'a, E> {
                     _ => None,
                 });
                 while let Some(i) = at {
-                    let in_turn = self.rank[i].is_none_or(|rank| rank == self.ranks_done);
-                    if in_turn && after(&self.must[i].effect).is_some() {
+                    let is_next_in_rank = self.rank[i].is_none_or(|rank| rank == self.ranks_done);
+                    if is_next_in_rank && after(&self.must[i].effect).is_some() {
                         return Some(Choice::Must(i));
                     }
                     at = self.list.first_call(Some(i));

@@ -271,7 +271,7 @@ fn named_revision(operation: &Operation) -> Option<Revision> {
 }
 
 fn needs_absence(operation: &Operation) -> bool {
-    let told = match operation.answer() {
+    let reported = match operation.answer() {
         Some(Answer::Read { entry, .. }) => entry.is_none(),
         Some(Answer::Written { previous, revision, .. }) => *previous == Previous::Absent || *revision == Revision(0),
         Some(Answer::Failed { current, .. }) => *current == Some(Revision(0)),
@@ -283,7 +283,7 @@ fn needs_absence(operation: &Operation) -> bool {
         }
         _ => false,
     };
-    told || asked
+    reported || asked
 }
 
 /// Returns whether `operation` is a delete that removed an entry, but whose response doesn't say which entry.

@@ -225,10 +225,10 @@ fn settle_durability(operations: &[Operation], writes: &mut BTreeMap<u64, Write<
 
     for operation in operations {
         let Call::WaitDurable { token: asked } = operation.call else { continue };
-        let Some((at, Answer::Durability(told))) = operation.completed.clone() else { continue };
+        let Some((at, Answer::Durability(durability))) = operation.completed.clone() else { continue };
         for id in accepted.get(&asked).into_iter().flatten() {
             let write = writes.get_mut(id).expect("tokens are indexed from these writes");
-            let fate = match told {
+            let fate = match durability {
                 Durability::Durable => EffectCertainty::Must,
                 Durability::Lost => EffectCertainty::MustNot,
                 Durability::Unknown => continue,

@@ -77,8 +77,9 @@ pub(super) fn sorted(entries: Vec<Entry<'_>>) -> Result<Vec<Entry<'_>>, ReadErro
     let mut last_places = HashMap::new();
     let mut placed = Vec::new();
     for entry in entries {
-        let lacks_time = || ReadError { line: entry.line, what: "expected a number as :time, for --by-time".into() };
-        let own = (entry.time.ok_or_else(lacks_time)?, entry.kind != "invoke");
+        let missing_time_error =
+            || ReadError { line: entry.line, what: "expected a number as :time, for --by-time".into() };
+        let own = (entry.time.ok_or_else(missing_time_error)?, entry.kind != "invoke");
 
         // Entries of the same process keep their relative order.
         let place = last_places.entry(entry.process).or_insert(own);

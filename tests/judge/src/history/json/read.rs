@@ -116,18 +116,18 @@ impl RunReader {
         Ok(())
     }
 
-    fn complete_transaction(&mut self, place: usize, line: &Line<'_>, at: Moment) -> Parsed<()> {
+    fn complete_transaction(&mut self, op_index: usize, line: &Line<'_>, at: Moment) -> Parsed<()> {
         let end = match &*line.kind_of_line {
             "ok" => {
                 let steps = self.steps(line)?;
-                self.transactions[place].fill(steps)?;
+                self.transactions[op_index].fill(steps)?;
                 OperationOutcome::Ok
             }
             "fail" => OperationOutcome::Fail,
             _ => OperationOutcome::Info,
         };
 
-        let transaction = &mut self.transactions[place];
+        let transaction = &mut self.transactions[op_index];
         if transaction.completed.replace((at, end)).is_some() || at.event <= transaction.invoked.event {
             return Err(format!("expected one completion of transaction {}, after its call", transaction.id));
         }
@@ -196,16 +196,16 @@ impl RunReader {
     fn complete(&mut self, line: &Line<'_>) -> Parsed<()> {
         let id = required(line.id, "id")?;
         let at = moment(line)?;
-        if let Some(&place) = self.transaction_indexes.get(&id) {
-            return self.complete_transaction(place, line, at);
+        if let Some(&op_index) = self.transaction_indexes.get(&id) {
+            return self.complete_transaction(op_index, line, at);
         }
-        let place = *self
+        let op_index = *self
             .operation_indexes
             .get(&id)
             .ok_or_else(|| format!("expected the completion of a call, found id {id}"))?;
 
         let answer = match &*line.kind_of_line {
-            "ok" => self.answer(place, line)?,
+            "ok" => self.answer(op_index, line)?,
             word => {
                 let outcome = if word == "fail" { Outcome::NotApplied } else { Outcome::Unknown };
                 let kind = line.kind.as_deref().map_or(Ok(ErrorKind::Internal), error_kind)?;
@@ -213,7 +213,7 @@ impl RunReader {
             }
         };
 
-        let operation = &mut self.operations[place];
+        let operation = &mut self.operations[op_index];
         if operation.completed.is_some() {
             return Err(format!("expected one completion for each call: operation {id} has two"));
         }
@@ -234,8 +234,8 @@ impl RunReader {
         Ok(())
     }
 
-    fn answer(&mut self, place: usize, line: &Line<'_>) -> Parsed<Answer> {
-        match &self.operations[place].call {
+    fn answer(&mut self, op_index: usize, line: &Line<'_>) -> Parsed<Answer> {
+        match &self.operations[op_index].call {
             Call::Get { .. } => {
                 let entry = required(line.found.as_ref(), "found")?.as_ref().map(|entry| self.seen(entry));
                 let age_micros = line.age_micros.map_or(0, |age| age.unwrap_or(u64::MAX));

@@ -101,9 +101,9 @@ fn damaged_bytes_never_panic() {
     let text = written(&sample()).into_bytes();
     for place in 0..text.len() {
         for byte in [0, b'"', b'9', 0xff] {
-            let mut damaged = text.clone();
-            damaged[place] = byte;
-            let _ = Run::read(&damaged[..]);
+            let mut corrupted = text.clone();
+            corrupted[place] = byte;
+            let _ = Run::read(&corrupted[..]);
         }
         let _ = Run::read(&text[..place]);
     }

@@ -105,8 +105,8 @@ impl<W: Write> Writer<W> {
                 line.accepted = Some(true);
                 line.token = Some(numbers(*token));
             }
-            Answer::Durability(told) => {
-                let word = match told {
+            Answer::Durability(result) => {
+                let word = match result {
                     Durability::Durable => "durable",
                     Durability::Lost => "lost",
                     Durability::Unknown => "unknown",

@@ -217,8 +217,8 @@ fn run(sim: &mut Command, first: u64) -> Option<SearchResult> {
     let under_load = text.lines().find_map(|line| line.strip_prefix("FAILED: "));
     let failure = failed_seed(&text).or_else(|| under_load.map(|by| Failure { seed: first, property: by.to_owned() }));
 
-    let is_verdict = failure.is_some() || output.status.success();
-    is_verdict.then_some(SearchResult { failure, seconds })
+    let has_result = failure.is_some() || output.status.success();
+    has_result.then_some(SearchResult { failure, seconds })
 }
 
 /// Parses the output of `sim` for the first failed seed and the property that it violated.

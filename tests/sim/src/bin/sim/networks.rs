@@ -15,7 +15,7 @@ use super::{Arguments, cpu_seconds, out::print_line, trace};
 /// Runs the network topologies selected by `--from` and `--count`.
 pub(super) fn run_networks(arguments: &Arguments) -> ExitCode {
     let mut run = 0;
-    let mut owed = 0;
+    let mut electable = 0;
     let mut stalled = 0;
     let mut broken = 0;
     let mut simulated_micros = 0;
@@ -24,7 +24,7 @@ pub(super) fn run_networks(arguments: &Arguments) -> ExitCode {
     for (number, network) in digraphs::all().into_iter().enumerate().skip(arguments.from).take(arguments.count) {
         let outcome = run_network(number, network, trace(arguments));
         run += 1;
-        owed += usize::from(network.can_elect_leader());
+        electable += usize::from(network.can_elect_leader());
         simulated_micros += outcome.report.simulated_micros;
 
         if !outcome.is_live() {
@@ -52,9 +52,9 @@ pub(super) fn run_networks(arguments: &Arguments) -> ExitCode {
 
     let seconds = cpu_seconds() - began;
     print_line(format_args!(
-        "{broken} failed; {run} networks, {owed} owed a leader, {} of these live, {stalled} stalled; {:.0} simulated \
+        "{broken} failed; {run} networks, {electable} owed a leader, {} of these live, {stalled} stalled; {:.0} simulated \
          seconds in {seconds:.2} s of CPU",
-        owed - stalled,
+        electable - stalled,
         simulated_micros as f64 / 1e6
     ));
     if broken > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }

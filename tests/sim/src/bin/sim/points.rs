@@ -16,15 +16,15 @@ pub(crate) enum RequiredPoints {
 
 /// Prints the coverage table if `table` is set, and lists the required coverage points that were never reached. Returns
 /// `false` if there are any.
-pub(crate) fn report_coverage(reach: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
+pub(crate) fn report_coverage(coverage: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
     if table {
-        print_line(reach);
+        print_line(coverage);
     }
     let required = required.map(|which| match which {
         RequiredPoints::Day => Required::Day,
         RequiredPoints::Runs => Required::Runs,
     });
-    let missing = required.map_or_else(Vec::new, |required| reach.missing(required));
+    let missing = required.map_or_else(Vec::new, |required| coverage.missing(required));
     for point in &missing {
         print_line(format_args!("never reached: {}: {}", point.name(), point.sentence()));
     }

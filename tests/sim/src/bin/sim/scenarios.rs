@@ -11,7 +11,7 @@ use super::{Arguments, cpu_seconds, out::print_line, trace};
 pub(super) fn run_suite(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> ScenarioOutcome) -> ExitCode {
     let mut runs = 0;
     let mut failed = 0;
-    let mut in_vain = 0;
+    let mut timed_out = 0;
     let began = cpu_seconds();
 
     for seed in arguments.seed..arguments.seed.saturating_add(arguments.runs) {
@@ -22,7 +22,7 @@ pub(super) fn run_suite(arguments: &Arguments, option: &str, run: fn(u64, Trace)
             print_line(format_args!("seed {seed}: FAILED\n  {violation}\n  scenario: {name}"));
             print_line(format_args!("  again: cargo run --profile sim -p kv-sim -- {option} --seed {seed} --trace"));
         } else if let Some(moment) = missed {
-            in_vain += 1;
+            timed_out += 1;
             print_line(format_args!("seed {seed}: holds, but waited in vain until {moment} ({name})"));
         } else if !arguments.brief {
             print_line(format_args!("seed {seed}: holds ({name})"));
@@ -35,7 +35,7 @@ pub(super) fn run_suite(arguments: &Arguments, option: &str, run: fn(u64, Trace)
     }
 
     print_line(format_args!(
-        "{runs} runs, {failed} failed, {in_vain} missed their step; {:.2} s of CPU",
+        "{runs} runs, {failed} failed, {timed_out} missed their step; {:.2} s of CPU",
         cpu_seconds() - began
     ));
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

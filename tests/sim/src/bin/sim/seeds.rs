@@ -46,9 +46,9 @@ pub(crate) fn run_each(
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let (tell, ended) = mpsc::sync_channel(BUFFERED_RESULTS_MAX);
+        let (sender, receiver) = mpsc::sync_channel(BUFFERED_RESULTS_MAX);
         for _ in 0..jobs {
-            let tell = tell.clone();
+            let sender = sender.clone();
             let next = &next;
             let stop = &stop;
             let plans = &plans;
@@ -56,7 +56,7 @@ pub(crate) fn run_each(
                 while !stop.load(Ordering::Relaxed) {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     let Some(plan) = plans(number) else { return };
-                    if tell.send((number, run_one(plan, Trace::new(None)))).is_err() {
+                    if sender.send((number, run_one(plan, Trace::new(None)))).is_err() {
                         return;
                     }
                 }
@@ -64,12 +64,12 @@ pub(crate) fn run_each(
         }
 
         // The loop below only finishes once all senders are dropped, including this one.
-        drop(tell);
+        drop(sender);
 
         // Runs finish in any order, so each result is buffered here until all earlier ones were passed to `take`.
         let mut waiting = BTreeMap::new();
         let mut turn = 0;
-        for (number, run) in ended {
+        for (number, run) in receiver {
             waiting.insert(number, run);
             while let Some(run) = waiting.remove(&turn) {
                 turn += 1;

@@ -90,7 +90,7 @@ impl AtomicityChecker {
     pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.0.get_mut(&identity_of(command)).ok_or("an answer without a call")?;
 
-        let is_right = match (result, &call.run_outcome) {
+        let is_correct = match (result, &call.run_outcome) {
             (Ok(Answer::Accepted { token }), _) => {
                 !call.blocked.contains(call.accepted.insert((token.index, token.term)))
             }
@@ -122,7 +122,7 @@ impl AtomicityChecker {
             }
         };
 
-        if is_right {
+        if is_correct {
             Ok(())
         } else {
             Err(format!("{command:?} is answered with {result:?}, and has run with {:?}", call.run_outcome))

@@ -83,13 +83,13 @@ impl BackupChecker {
         loop {
             let has = |write: &(Key, Revision)| counts[&write.0] >= count_with(write);
             let mut begun = self.transactions.iter().filter(|writes| writes.iter().any(has));
-            let Some((writes, lacking)) = begun.find_map(|all| Some((all, all.iter().find(|write| !has(write))?)))
+            let Some((writes, missing)) = begun.find_map(|all| Some((all, all.iter().find(|write| !has(write))?)))
             else {
                 return Ok(());
             };
-            let later = fit(&lacking.0, count_with(lacking));
+            let later = fit(&missing.0, count_with(missing));
             counts.insert(
-                &lacking.0,
+                &missing.0,
                 later.map_err(|what| (ATOMIC, format!("it has a part of {writes:?}, but {what}")))?,
             );
         }
@@ -111,10 +111,10 @@ mod tests {
         backup: &[(&'static str, u64)],
     ) -> Option<&'static str> {
         let put = |&(key, revision): &(&'static str, u64)| event(EventKind::Put, key, revision);
-        let judge =
+        let checker =
             BackupChecker { transactions: vec![together.iter().map(put).map(|put| (put.key, put.revision)).collect()] };
         let entries = backup.iter().map(put).map(|put| (put.key, Entry { revision: put.revision, value: put.value }));
-        judge.check(&two_keys(), at(began), entries.collect()).err().map(|(property, _)| property)
+        checker.check(&two_keys(), at(began), entries.collect()).err().map(|(property, _)| property)
     }
 
     #[test]

@@ -80,8 +80,8 @@ impl CrossShardChecker {
     /// # Errors
     /// Fails if a committed transaction's write to the key is still pending.
     pub fn changed(&mut self, at: Moment, change: &Event) -> Result<(), String> {
-        if let Some(owed) = self.unfinished.values().find(|owed| owed.key == change.key) {
-            return Err(format!("{change:?} comes before {owed:?}, which is committed"));
+        if let Some(pending) = self.unfinished.values().find(|pending| pending.key == change.key) {
+            return Err(format!("{change:?} comes before {pending:?}, which is committed"));
         }
         self.versions.add(at, change.clone());
         Ok(())
@@ -114,10 +114,10 @@ impl CrossShardChecker {
         };
         let holds =
             transaction.requirements.iter().all(|(key, required)| revision_of(versions.of(key).last()) == *required);
-        let deletes_rightly = transaction.mutations.iter().zip(revisions).all(|(mutation, revision)| {
+        let deletes_are_correct = transaction.mutations.iter().zip(revisions).all(|(mutation, revision)| {
             (*revision > Revision(0)) == (mutation.put.is_some() || entry(&mutation.key).is_some())
         });
-        if !holds || !deletes_rightly || *reads != Some(transaction.reads.iter().map(entry).collect()) {
+        if !holds || !deletes_are_correct || *reads != Some(transaction.reads.iter().map(entry).collect()) {
             let now: Vec<_> = transaction.keys().map(|key| (key, entry(key))).collect();
             return Err(format!("{transaction:?} commits with {outcome:?}, while the keys are {now:?}"));
         }
@@ -149,9 +149,13 @@ impl CrossShardChecker {
     /// # Errors
     /// Fails if the change differs from what the transaction committed.
     pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
-        let owed = self.unfinished.remove(&lock);
-        let made = change.map(|change| Event { place: change.revision, ..change.clone() });
-        if owed == made { Ok(()) } else { Err(format!("{lock:?} is freed with {made:?}, and {owed:?} is committed")) }
+        let pending = self.unfinished.remove(&lock);
+        let applied = change.map(|change| Event { place: change.revision, ..change.clone() });
+        if pending == applied {
+            Ok(())
+        } else {
+            Err(format!("{lock:?} is freed with {applied:?}, and {pending:?} is committed"))
+        }
     }
 
     /// Returns any committed transaction write whose lock was not released yet, or `None` if there are none.
@@ -166,14 +170,14 @@ impl CrossShardChecker {
     /// Fails if the result doesn't match the transaction's outcome.
     pub fn answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.calls.get_mut(&identity_of(transaction)).ok_or("an answer without a call")?;
-        let told = match result {
+        let reported = match result {
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(()),
             Err(_) => &Transacted::Aborted,
-            Ok(Answer::Transacted(told)) => told,
+            Ok(Answer::Transacted(reported)) => reported,
             Ok(other) => return Err(format!("a transaction is answered with {other:?}")),
         };
 
-        let is_right = match (told, &call.committed) {
+        let is_correct = match (reported, &call.committed) {
             (
                 Transacted::Committed { revisions, reads: None, topic },
                 Some(Transacted::Committed { revisions: ran, topic: result, .. }),
@@ -195,11 +199,11 @@ impl CrossShardChecker {
                     current != required && since_the_call.any(|count| revision_of(all[..count].last()) == *current)
                 })
             }
-            (told, committed) => Some(told) == committed.as_ref(),
+            (reported, committed) => Some(reported) == committed.as_ref(),
         };
 
         call.is_refused = call.committed.is_none();
-        if is_right { Ok(()) } else { Err(format!("{call:?} is answered with {result:?}")) }
+        if is_correct { Ok(()) } else { Err(format!("{call:?} is answered with {result:?}")) }
     }
 }
 
@@ -220,13 +224,13 @@ mod tests {
             mutations: vec![Mutation { key: put.key.clone(), put: Some((put.value, Default::default())) }],
             ..Transaction::default()
         };
-        let mut judge = CrossShardChecker::default();
-        judge.changed(at(1), &event(EventKind::Put, "b", 1)).unwrap();
-        assert!(judge.called(&transaction, at(2)));
+        let mut checker = CrossShardChecker::default();
+        checker.changed(at(1), &event(EventKind::Put, "b", 1)).unwrap();
+        assert!(checker.called(&transaction, at(2)));
         let (session, sequence, floor, user) = Default::default();
         let granted = vec![GrantedLock { key: put.key, revision: Revision(2), is_written: true, entry: None }];
         let decide = Decide { stamp: SessionStamp { session, sequence, floor, user }, transaction, bytes: 0, granted };
-        (judge, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()), topic: None })
+        (checker, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()), topic: None })
     }
 
     fn response(transacted: Transacted) -> Result<Answer, Error> {
@@ -236,9 +240,9 @@ mod tests {
     #[test]
     fn a_commit_is_finished_whole_and_once() {
         let committed = || {
-            let (mut judge, decide, outcome) = called();
-            assert_eq!(judge.committed(at(3), &decide, &outcome).unwrap().0, at(2));
-            judge
+            let (mut checker, decide, outcome) = called();
+            assert_eq!(checker.committed(at(3), &decide, &outcome).unwrap().0, at(2));
+            checker
         };
         let (_, decide, outcome) = called();
         let put = event(EventKind::Put, "b", 2);
@@ -261,31 +265,31 @@ mod tests {
         let (_, mut decide, outcome) = called();
         decide.transaction = Transaction { increments: vec![(Key::new("b").unwrap(), 3)], ..Transaction::default() };
         let called = || {
-            let mut judge = CrossShardChecker::default();
-            judge.changed(at(1), &counter("4", 1)).unwrap();
-            assert!(judge.called(&decide.transaction, at(2)));
-            judge
+            let mut checker = CrossShardChecker::default();
+            checker.changed(at(1), &counter("4", 1)).unwrap();
+            assert!(checker.called(&decide.transaction, at(2)));
+            checker
         };
-        for (sum, is_right) in [("7", true), ("4", false), ("3", false)] {
-            let mut judge = called();
-            judge.committed(at(3), &decide, &outcome).unwrap();
-            assert_eq!(judge.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_right, "{sum}");
+        for (sum, is_correct) in [("7", true), ("4", false), ("3", false)] {
+            let mut checker = called();
+            checker.committed(at(3), &decide, &outcome).unwrap();
+            assert_eq!(checker.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_correct, "{sum}");
         }
         called().answered(&decide.transaction, &response(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
     }
 
     #[test]
     fn a_commit_after_a_refusal_or_a_change_and_an_invented_conflict_are_refused() {
-        let (mut judge, decide, outcome) = called();
-        judge.changed(at(3), &event(EventKind::Delete, "b", 3)).unwrap();
-        judge.committed(at(4), &decide, &outcome).expect_err("its requirement does not hold any more");
+        let (mut checker, decide, outcome) = called();
+        checker.changed(at(3), &event(EventKind::Delete, "b", 3)).unwrap();
+        checker.committed(at(4), &decide, &outcome).expect_err("its requirement does not hold any more");
         let unmet = |current| response(Transacted::Unmet { requirement: 0, current: Revision(current) });
-        assert_eq!(judge.answered(&decide.transaction, &unmet(0)), Ok(()));
-        judge.answered(&decide.transaction, &unmet(7)).expect_err("the key never had that revision");
+        assert_eq!(checker.answered(&decide.transaction, &unmet(0)), Ok(()));
+        checker.answered(&decide.transaction, &unmet(7)).expect_err("the key never had that revision");
 
-        let (mut judge, decide, outcome) = called();
-        judge.answered(&decide.transaction, &response(outcome.clone())).expect_err("it has not committed");
-        assert_eq!(judge.answered(&decide.transaction, &response(Transacted::Aborted)), Ok(()));
-        judge.committed(at(4), &decide, &outcome).expect_err("its caller was told that it never will");
+        let (mut checker, decide, outcome) = called();
+        checker.answered(&decide.transaction, &response(outcome.clone())).expect_err("it has not committed");
+        assert_eq!(checker.answered(&decide.transaction, &response(Transacted::Aborted)), Ok(()));
+        checker.committed(at(4), &decide, &outcome).expect_err("its caller was told that it never will");
     }
 }

@@ -95,11 +95,11 @@ impl ExpectedContents {
     /// # Errors
     /// Fails if the result differs from the model's entry.
     pub fn check_get(&self, key: &Key, found: Option<&Entry>) -> Result<(), String> {
-        let right = self.entries.get(key).map(|(entry, _)| entry);
-        if found == right || self.in_doubt.contains(key) {
+        let expected = self.entries.get(key).map(|(entry, _)| entry);
+        if found == expected || self.in_doubt.contains(key) {
             Ok(())
         } else {
-            Err(format!("it has {key:?} as {found:?}, and the model as {right:?}"))
+            Err(format!("it has {key:?} as {found:?}, and the model as {expected:?}"))
         }
     }
 
@@ -125,26 +125,26 @@ impl ExpectedContents {
             return Ok(());
         }
 
-        let mut right: Vec<_> = self.entries.iter().filter(|(key, _)| is_passed(key.as_bytes())).collect();
+        let mut expected: Vec<_> = self.entries.iter().filter(|(key, _)| is_passed(key.as_bytes())).collect();
         if request.scan.reverse {
-            right.reverse();
+            expected.reverse();
         }
 
-        let value_bytes: usize = right.iter().map(|(_, (entry, _))| entry.value.as_bytes().len()).sum();
+        let value_bytes: usize = expected.iter().map(|(_, (entry, _))| entry.value.as_bytes().len()).sum();
         let has_all = if request.totals.is_some() {
             let counted = page.groups.first().map(|(_, totals)| *totals).unwrap_or_default();
-            counted.keys == right.len() as u64 && counted.value_bytes == value_bytes as u64
+            counted.keys == expected.len() as u64 && counted.value_bytes == value_bytes as u64
         } else {
-            page.entries.iter().map(|found| &found.key).eq(right.iter().map(|(key, _)| *key))
+            page.entries.iter().map(|found| &found.key).eq(expected.iter().map(|(key, _)| *key))
         };
         if !has_all || page.arc != request.arc {
-            return Err(format!("{request:?} gets {page:?}, and the model has {right:?}"));
+            return Err(format!("{request:?} gets {page:?}, and the model has {expected:?}"));
         }
 
-        for (Found { key, entry, ttl_millis }, (_, (right, ttl_millis_max))) in page.entries.iter().zip(right) {
-            let value = if request.scan.keys_only { Value::default() } else { right.value.clone() };
-            if entry.revision != right.revision || entry.value != value {
-                return Err(format!("a page has {key:?} as {entry:?}, and the model as {right:?}"));
+        for (Found { key, entry, ttl_millis }, (_, (expected, ttl_millis_max))) in page.entries.iter().zip(expected) {
+            let value = if request.scan.keys_only { Value::default() } else { expected.value.clone() };
+            if entry.revision != expected.revision || entry.value != value {
+                return Err(format!("a page has {key:?} as {entry:?}, and the model as {expected:?}"));
             }
 
             // The leader's clock is ahead of the time recorded in its log, so the model only knows an upper bound for

@@ -28,8 +28,8 @@ pub fn check_differences(
     differences: &[Difference],
 ) -> Result<(), String> {
     let keys = earlier.keys().chain(later.keys()).filter(|key| key.as_bytes().starts_with(prefix));
-    let right = keys.map(|key| (key, [earlier.get(key), later.get(key)]));
-    check(&right.collect(), differences)
+    let expected = keys.map(|key| (key, [earlier.get(key), later.get(key)]));
+    check(&expected.collect(), differences)
 }
 
 fn check(states: &BTreeMap<&Key, [State<'_>; 2]>, differences: &[Difference]) -> Result<(), String> {
@@ -45,9 +45,9 @@ fn check(states: &BTreeMap<&Key, [State<'_>; 2]>, differences: &[Difference]) ->
         earlier != later
     };
     for key in states.keys().chain(found.keys()).collect::<BTreeSet<_>>() {
-        let right = states.get(key).filter(differs);
-        if found.get(key) != right {
-            return Err(format!("it finds {key:?} as {:?}, and the model as {right:?}", found.get(key)));
+        let expected = states.get(key).filter(differs);
+        if found.get(key) != expected {
+            return Err(format!("it finds {key:?} as {:?}, and the model as {expected:?}", found.get(key)));
         }
     }
     Ok(())
@@ -80,12 +80,12 @@ mod tests {
             Difference { key: key.clone(), earlier: found(&old), later: found(later) }
         };
 
-        let right = difference(&changed, &new);
-        assert_eq!(check(&states, std::slice::from_ref(&right)), Ok(()));
+        let expected = difference(&changed, &new);
+        assert_eq!(check(&states, std::slice::from_ref(&expected)), Ok(()));
         for wrong in [
             vec![],
-            vec![right.clone(), right.clone()],
-            vec![right, difference(&repeated, &again)],
+            vec![expected.clone(), expected.clone()],
+            vec![expected, difference(&repeated, &again)],
             vec![difference(&changed, &entry("new", 9))],
         ] {
             assert!(check(&states, &wrong).is_err(), "{wrong:?}");

@@ -124,12 +124,12 @@ impl WatchChecker {
         versions.within(&self.range).find_map(|(key, all)| {
             let count = count_before(all, before);
             let last = all[..count].last()?;
-            let is_told = match self.known.get(key) {
+            let is_up_to_date = match self.known.get(key) {
                 Some(known) => *known >= count,
                 None if self.has_listing => all[count - 1..].iter().any(|version| !version.exists()),
                 None => last.at < started,
             };
-            (!is_told).then(|| format!("{:?} has not come", last.change))
+            (!is_up_to_date).then(|| format!("{:?} has not come", last.change))
         })
     }
 }

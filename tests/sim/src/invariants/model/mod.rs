@@ -271,11 +271,11 @@ impl Model {
         std::mem::take(&mut self.effects)
     }
 
-    /// Returns any key that matches `is_judged` and still has a pending expiry deadline.
+    /// Returns any key that matches `is_selected` and still has a pending expiry deadline.
     #[must_use]
-    pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
+    pub fn key_with_deadline(&self, is_selected: impl Fn(&Key) -> bool) -> Option<&Key> {
         self.shards.values().find_map(|history| match &history.state {
-            State::Users(users) => users.keys_with_deadlines().find(|key| is_judged(key)),
+            State::Users(users) => users.keys_with_deadlines().find(|key| is_selected(key)),
             State::Meta(_) => None,
         })
     }
@@ -319,7 +319,7 @@ impl Model {
     /// # Errors
     /// Fails if a replica's state or command outcomes differ from the model's.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
-        let judged = match fact {
+        let checked = match fact {
             Fact::FirstApplied { shard, index, term, commands, change } => {
                 if !self.shards.contains_key(shard) {
                     return Ok(());
@@ -334,7 +334,7 @@ impl Model {
             Fact::ReportedDigest { place, index, digest } => self.check_digest(*place, *index, *digest),
             _ => Ok(()),
         };
-        judged.map_err(|what| Violation { property: PROPERTY, what, at })
+        checked.map_err(|what| Violation { property: PROPERTY, what, at })
     }
 
     /// Returns the log index that follows the shard's last committed entry.
@@ -405,11 +405,11 @@ impl Model {
     ) -> Result<(), String> {
         let Some(model) = self.shards.get(&place.shard) else { return Ok(()) };
         let expected = model.outcomes_at(index);
-        let told = commands.iter().map(|command| &command.outcome);
-        if expected.is_some_and(|expected| expected.iter().eq(told.clone())) {
+        let reported = commands.iter().map(|command| &command.outcome);
+        if expected.is_some_and(|expected| expected.iter().eq(reported.clone())) {
             return Ok(());
         }
-        Err(format!("at {index} {place} came to {:?}, the model to {expected:?}", told.collect::<Vec<_>>()))
+        Err(format!("at {index} {place} came to {:?}, the model to {expected:?}", reported.collect::<Vec<_>>()))
     }
 
     fn check_digest(&mut self, place: ReplicaLocation, index: LogIndex, digest: Digest) -> Result<(), String> {
@@ -428,7 +428,7 @@ impl Model {
     }
 
     fn check_early_digests(&mut self, shard: ShardId, index: LogIndex) -> Result<(), String> {
-        let told = self.early_digests.remove(&(shard, index)).unwrap_or_default();
-        told.into_iter().try_for_each(|(place, digest)| self.check_digest(place, index, digest))
+        let reported = self.early_digests.remove(&(shard, index)).unwrap_or_default();
+        reported.into_iter().try_for_each(|(place, digest)| self.check_digest(place, index, digest))
     }
 }

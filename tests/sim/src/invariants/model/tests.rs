@@ -113,17 +113,17 @@ fn core_results(bounds: SessionBounds) -> Vec<(Vec<CommandOutcome>, Digest)> {
     kv_core::disk::StateStore::reset(&store, ReplicaId(1)).unwrap();
     let tree = Tree::new(&store, ReplicaId(1));
 
-    let mut told = Vec::new();
+    let mut results = Vec::new();
     for (commands, index) in history().iter().zip(2..) {
         let mut outcomes = Vec::new();
         state.apply(&tree, LogIndex(index), Term(2), commands, &mut outcomes).unwrap();
-        told.push((outcomes, state.digest_of_all(&tree).unwrap()));
+        results.push((outcomes, state.digest_of_all(&tree).unwrap()));
     }
-    told
+    results
 }
 
-fn facts(told: &[(Vec<CommandOutcome>, Digest)]) -> Vec<Fact> {
-    let each = history().into_iter().zip(told).zip(2..);
+fn facts(results: &[(Vec<CommandOutcome>, Digest)]) -> Vec<Fact> {
+    let each = history().into_iter().zip(results).zip(2..);
     each.flat_map(|((commands, (outcomes, digest)), index)| {
         [first_applied(index, &commands), outcome(index, outcomes), held(index, *digest)]
     })
@@ -140,8 +140,8 @@ fn the_core_comes_to_what_the_model_comes_to() {
         SessionBounds { open_max: 3, ..BOUNDS },
         SessionBounds { outcome_bytes_max: 100, ..BOUNDS },
     ] {
-        let told = core_results(bounds);
-        assert_eq!(verdict_within(bounds, &facts(&told)), Ok(()), "{bounds:?}");
+        let results = core_results(bounds);
+        assert_eq!(verdict_within(bounds, &facts(&results)), Ok(()), "{bounds:?}");
     }
 }
 
@@ -184,9 +184,9 @@ fn a_condition_a_previous_entry_and_a_second_run_are_known() {
     for (position, bad) in
         [(2, written(2)), (2, CommandOutcome::BelowSessionFloor), (3, entry(1, "0")), (3, written(2)), (4, conflict(1))]
     {
-        let mut told = good.clone();
-        told[position] = bad;
-        verdict(&[first_applied(2, &commands), outcome(2, &told)]).unwrap_err();
+        let mut results = good.clone();
+        results[position] = bad;
+        verdict(&[first_applied(2, &commands), outcome(2, &results)]).unwrap_err();
     }
 }
 
@@ -211,10 +211,10 @@ fn who_is_forgotten_is_known() {
 
 #[test]
 fn a_state_that_all_replicas_forget_alike_is_bad() {
-    let told = core_results(BOUNDS);
-    let mut forgotten = facts(&told);
+    let results = core_results(BOUNDS);
+    let mut forgotten = facts(&results);
     // All replicas have the state from one entry earlier.
-    forgotten.push(held(9, told[6].1));
+    forgotten.push(held(9, results[6].1));
     verdict(&forgotten).unwrap_err();
 }
 

@@ -42,7 +42,9 @@ impl KeptPromises {
             Fact::Started { place, .. } if self.removed.contains(place) => {
                 Some(format!("{place} comes back, though it was removed"))
             }
-            Fact::NotFound { place } if self.promises.get(place).is_some_and(|said| said.term > Term(0)) => {
+            Fact::NotFound { place }
+                if self.promises.get(place).is_some_and(|promised_state| promised_state.term > Term(0)) =>
+            {
                 Some(format!("{place} is gone, though it has sent promises"))
             }
             Fact::Removed { place } => {
@@ -61,8 +63,8 @@ impl KeptPromises {
                 // The entry is either new or already present. If it replaces another entry, all later entries are gone
                 // too. The new entry is only guaranteed to be on disk once the next acknowledgement is sent.
                 self.lower_accepted(*place, LogIndex(entry.index.0.saturating_sub(1)));
-                let said = self.promises.entry(*place).or_default();
-                said.appended = said.appended.max(entry.term);
+                let promised_state = self.promises.entry(*place).or_default();
+                promised_state.appended = promised_state.appended.max(entry.term);
                 None
             }
             _ => None,
@@ -78,15 +80,15 @@ impl KeptPromises {
         vote: Option<ReplicaId>,
         accepted: Option<LogIndex>,
     ) -> Option<String> {
-        let said = self.promises.entry(place).or_default();
-        if term < said.term {
-            return Some(format!("{place} speaks in term {term} after it spoke in term {}", said.term));
+        let promised_state = self.promises.entry(place).or_default();
+        if term < promised_state.term {
+            return Some(format!("{place} speaks in term {term} after it spoke in term {}", promised_state.term));
         }
-        said.term = term;
+        promised_state.term = term;
         // A response to an earlier leader can be sent after a later leader overwrote those entries. It was correct when
         // it was created.
-        if term >= said.appended {
-            said.accepted = said.accepted.max(accepted.unwrap_or_default());
+        if term >= promised_state.appended {
+            promised_state.accepted = promised_state.accepted.max(accepted.unwrap_or_default());
         }
         let vote = vote?;
         let first = *self.votes.entry((place, term)).or_insert(vote);
@@ -100,12 +102,15 @@ impl KeptPromises {
         vote: Option<ReplicaId>,
         last: LogIndex,
     ) -> Option<String> {
-        let said = self.promises.get(&place)?;
-        if term < said.term {
-            return Some(format!("{place} comes back in term {term}, having spoken in term {}", said.term));
+        let promised_state = self.promises.get(&place)?;
+        if term < promised_state.term {
+            return Some(format!("{place} comes back in term {term}, having spoken in term {}", promised_state.term));
         }
-        if last < said.accepted {
-            return Some(format!("{place} comes back with a log up to {last}, having said to hold {}", said.accepted));
+        if last < promised_state.accepted {
+            return Some(format!(
+                "{place} comes back with a log up to {last}, having said to hold {}",
+                promised_state.accepted
+            ));
         }
         let promised = *self.votes.get(&(place, term))?;
         (vote != Some(promised))
@@ -113,8 +118,8 @@ impl KeptPromises {
     }
 
     fn lower_accepted(&mut self, place: ReplicaLocation, index: LogIndex) {
-        if let Some(said) = self.promises.get_mut(&place) {
-            said.accepted = said.accepted.min(index);
+        if let Some(promised_state) = self.promises.get_mut(&place) {
+            promised_state.accepted = promised_state.accepted.min(index);
         }
     }
 }

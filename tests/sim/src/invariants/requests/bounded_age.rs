@@ -37,7 +37,7 @@ impl BoundedAge {
                 Ok(())
             }
             Fact::AnsweredStaleRead { place, requested_age_micros_max: Some(asked), reported_age_micros, .. }
-                if reported_age_micros.is_none_or(|told| told > *asked) =>
+                if reported_age_micros.is_none_or(|reported| reported > *asked) =>
             {
                 violation(format!("{place} was asked for at most {asked} us and answered with {reported_age_micros:?}"))
             }
@@ -73,12 +73,12 @@ mod tests {
         Fact::AcknowledgedWrite { place: place(1), revision: Revision(revision) }
     }
 
-    fn read(at: u64, asked: Option<u64>, told: Option<u64>, since: Option<u64>) -> Fact {
+    fn read(at: u64, asked: Option<u64>, reported: Option<u64>, since: Option<u64>) -> Fact {
         Fact::AnsweredStaleRead {
             place: place(2),
             at: Revision(at),
             requested_age_micros_max: asked,
-            reported_age_micros: told,
+            reported_age_micros: reported,
             current_at_micros: since,
         }
     }

@@ -63,8 +63,8 @@ impl ExactlyOnce {
             return Ok(());
         }
         *last = entry.index;
-        let judged = commands.iter().try_for_each(|command| self.apply(place.shard, command));
-        judged.map_err(|what| Violation { property: PROPERTY, what: format!("at index {}: {what}", entry.index), at })
+        let checked = commands.iter().try_for_each(|command| self.apply(place.shard, command));
+        checked.map_err(|what| Violation { property: PROPERTY, what: format!("at index {}: {what}", entry.index), at })
     }
 
     fn origin(&self, shard: ShardId) -> ShardId {
@@ -199,9 +199,9 @@ mod tests {
         let split = Command::Split(Box::new(Split { child: ShardId(2), ..Split::default() }));
         let (index, term) = (LogIndex(3), Term(2));
         let split = Fact::FirstApplied { shard: ShardId(1), index, term, commands: vec![split], change: None };
-        let judged = |second| verdict(&[in_shard(1, 2, at(1)), split.clone(), in_shard(2, 4, second)], "");
-        assert_eq!(judged(at(1)), Ok(()));
-        assert!(judged(at(2)).is_err());
+        let checked = |second| verdict(&[in_shard(1, 2, at(1)), split.clone(), in_shard(2, 4, second)], "");
+        assert_eq!(checked(at(1)), Ok(()));
+        assert!(checked(at(2)).is_err());
     }
 
     #[test]

@@ -82,13 +82,13 @@ mod tests {
             let user = User::new(UserId(1), name, Rights::all(), TokenHash([0; 32]));
             Arc::new(users.after(&UserChange::NewAdministrator(user), 0).unwrap())
         };
-        let mut judge = PermissionChecker::default();
+        let mut checker = PermissionChecker::default();
         let first = with(&Users::default(), "a");
-        judge.record_enforced(0, Some(&with(&first, "b"))).unwrap();
-        judge.confirmed(0, 2);
-        judge.record_enforced(1, Some(&first)).unwrap();
-        judge.record_enforced(0, Some(&first)).unwrap_err();
-        judge.record_enforced(0, None).unwrap_err();
-        judge.record_enforced(1, Some(&with(&first, "c"))).unwrap_err();
+        checker.record_enforced(0, Some(&with(&first, "b"))).unwrap();
+        checker.confirmed(0, 2);
+        checker.record_enforced(1, Some(&first)).unwrap();
+        checker.record_enforced(0, Some(&first)).unwrap_err();
+        checker.record_enforced(0, None).unwrap_err();
+        checker.record_enforced(1, Some(&with(&first, "c"))).unwrap_err();
     }
 }

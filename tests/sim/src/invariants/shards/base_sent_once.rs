@@ -44,12 +44,12 @@ mod tests {
 
     #[test]
     fn a_base_may_be_resumed_but_not_begun_again() {
-        let mut judge = BaseSentOnce::default();
+        let mut checker = BaseSentOnce::default();
         let shard = ShardId(1);
         let to = NodeId(4);
         let mut send = |stream, file, offset| {
-            judge.observe(to, &PeerMessage::SnapshotChunk { shard, stream, file, offset, bytes: "piece".into() });
-            judge.streams(shard, to)
+            checker.observe(to, &PeerMessage::SnapshotChunk { shard, stream, file, offset, bytes: "piece".into() });
+            checker.streams(shard, to)
         };
         assert_eq!([send(1, 0, 0), send(2, 0, 5), send(3, 1, 0)], [Ok(1), Ok(2), Ok(3)]);
         assert!(send(4, 0, 0).is_err());

@@ -27,12 +27,12 @@ pub fn check(
     let rows = &map.shards[1..];
     let prefers = |node: NodeId| rows.iter().filter(|row| row.preferred_leader() == Some(node)).count();
     let is_in_zone = |node: NodeId| settings.get(Setting::LeaderZone) == Some(zone_hash(map.zone_of(node)));
-    let is_judged = |row: &&ShardRow| !chosen.contains(&row.shard) && row.nodes().into_iter().all(&serves);
+    let is_checked = |row: &&ShardRow| !chosen.contains(&row.shard) && row.nodes().into_iter().all(&serves);
 
     // Used if leaders are gathered on one node: for each pair of nodes, the first shard that prefers the first node
     // over the second.
     let mut outranks = BTreeMap::new();
-    for row in rows.iter().filter(is_judged) {
+    for row in rows.iter().filter(is_checked) {
         let shard = row.shard;
         let leader = row.replicas[0].node;
         for other in row.nodes().into_iter().skip(1) {

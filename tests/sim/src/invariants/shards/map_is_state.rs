@@ -20,11 +20,11 @@ pub fn check(map: &ShardMap, groups: &ConfigurationHistory) -> Result<(), String
         let Some(group) = groups.newest(row.shard) else {
             return Err(format!("the map has shard {}, and there is no such group", row.shard));
         };
-        let mut told = row.replicas.clone();
-        told.sort_unstable();
-        if !group.voter_places().eq(told.iter().copied()) {
+        let mut listed = row.replicas.clone();
+        listed.sort_unstable();
+        if !group.voter_places().eq(listed.iter().copied()) {
             let voters: Vec<_> = group.voter_places().collect();
-            return Err(format!("the row of shard {} has {told:?}, and its group {voters:?}", row.shard));
+            return Err(format!("the row of shard {} has {listed:?}, and its group {voters:?}", row.shard));
         }
     }
     Ok(())

@@ -42,7 +42,7 @@ pub fn check(map: &ShardMap, groups: &ConfigurationHistory, nodes: &[NodeContent
         }
     }
 
-    let is_up = |node: &NodeId| nodes.iter().any(|holding| holding.node == *node);
+    let is_up = |node: &NodeId| nodes.iter().any(|contents| contents.node == *node);
     if let Some((replica, node)) = map.members.removed.iter().find(|(_, node)| is_up(node)) {
         return Err(format!("node {node} has not told yet that its removed replica {replica} is gone"));
     }
@@ -101,8 +101,8 @@ mod tests {
         NodeContents { node: NodeId(2), replicas, directories: own.clone(), trees: own, staging: Vec::new() }
     }
 
-    fn verdict(holding: NodeContents) -> Result<(), String> {
-        check(&map(), &groups(|_| {}), &[holding])
+    fn verdict(contents: NodeContents) -> Result<(), String> {
+        check(&map(), &groups(|_| {}), &[contents])
     }
 
     #[test]

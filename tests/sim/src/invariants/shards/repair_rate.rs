@@ -45,9 +45,9 @@ impl RepairRate {
         let rate = sent.bytes * 1_000_000 / (sent.last_micros - sent.first_micros).max(1);
 
         // The first tick's chunks are sent in one burst, so every stream appears slightly faster than it is.
-        let was_hurried = rate > move_bytes_per_second * 3 / 2;
+        let was_accelerated = rate > move_bytes_per_second * 3 / 2;
         let is_lowered = move_bytes_per_second < Settings::default().move_bytes_per_second;
-        if was_hurried != is_lowered {
+        if was_accelerated != is_lowered {
             return Ok(());
         }
         Err(format!("{} bytes went at {rate} a second, and the rate of moves is {move_bytes_per_second}", sent.bytes))
@@ -67,11 +67,11 @@ mod tests {
         let piece = PeerMessage::SnapshotChunk { shard, stream: 1, file: 0, offset: 0, bytes };
         let micros = pieces_allowed * PIECE_BYTES * 1_000_000 / move_bytes_per_second;
 
-        let mut judge = RepairRate::default();
+        let mut checker = RepairRate::default();
         for number in 0..=10 {
-            judge.observe(number * micros / 10, &piece);
+            checker.observe(number * micros / 10, &piece);
         }
-        judge.check(shard, move_bytes_per_second).is_ok()
+        checker.check(shard, move_bytes_per_second).is_ok()
     }
 
     #[test]

@@ -119,7 +119,7 @@ pub fn guarantee(property: &str) -> &'static str {
     let known = GUARANTEES.iter().find(|(name, _)| *name == property);
     known.map_or(
         "A property that the checkers judge; its file in tests/sim/src/invariants says which.",
-        |(_, promise)| promise,
+        |(_, description)| description,
     )
 }
 

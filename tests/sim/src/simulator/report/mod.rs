@@ -245,9 +245,9 @@ impl fmt::Display for Report {
             writeln!(f, "  {} leaders lost with what they had just acknowledged", counts.losses)?;
         }
         if counts.stale_leaders > 0 {
-            let unaware = counts.stale_leaders;
+            let stale_leaders = counts.stale_leaders;
             let deposed = counts.stale_leaders_deposed;
-            writeln!(f, "  {unaware} leaders kept from hearing of others, {deposed} of them deposed meanwhile")?;
+            writeln!(f, "  {stale_leaders} leaders kept from hearing of others, {deposed} of them deposed meanwhile")?;
         }
 
         if counts.upgraded + counts.downgraded > 0 {
@@ -298,8 +298,8 @@ impl fmt::Display for Report {
             "\n  operations ({} attempts, {} sessions expired, {} maps):",
             counts.attempts, counts.expired, counts.maps
         )?;
-        for ((asked, told), count) in &counts.operations {
-            write!(f, " {asked}/{told} {count}")?;
+        for ((operation, outcome), count) in &counts.operations {
+            write!(f, " {operation}/{outcome} {count}")?;
         }
         Ok(())
     }

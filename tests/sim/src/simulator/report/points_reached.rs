@@ -179,21 +179,24 @@ mod tests {
     fn what_no_run_came_to_is_missing_and_told_first() {
         let plan = Plan::draw(1, Options { sim_secs: Some(5), light: true });
         let (report, _) = run(plan, Trace::new(None));
-        let mut reach = PointCoverage::default();
-        reach.add(&report);
-        reach.add(&report);
-        assert!(reach.missing(Required::Day).contains(&Point::CorruptLogRefused), "nothing is damaged in a light run");
+        let mut coverage = PointCoverage::default();
+        coverage.add(&report);
+        coverage.add(&report);
+        assert!(
+            coverage.missing(Required::Day).contains(&Point::CorruptLogRefused),
+            "nothing is damaged in a light run"
+        );
         let reached = Point::LeaderTransferToPreferredLeader;
         let count = report.points.of(reached);
-        assert_eq!(count > 0, !reach.missing(Required::Runs).contains(&reached));
-        let table = reach.to_string();
+        assert_eq!(count > 0, !coverage.missing(Required::Runs).contains(&reached));
+        let table = coverage.to_string();
         let rows: Vec<&str> = table.lines().skip(1).collect();
         assert_eq!(rows.len(), Point::COUNT);
         assert!(rows[0].contains("never") || rows[0].contains(" - "), "{}", rows[0]);
         for point in Point::ALL {
             let row = rows.iter().find(|row| row.split(' ').next() == Some(point.name())).unwrap();
-            let told: Option<u64> = row.split_whitespace().nth(1).unwrap().parse().ok();
-            assert_eq!(told.unwrap_or(0), 2 * report.points.of(*point), "{row}");
+            let printed: Option<u64> = row.split_whitespace().nth(1).unwrap().parse().ok();
+            assert_eq!(printed.unwrap_or(0), 2 * report.points.of(*point), "{row}");
         }
     }
 }

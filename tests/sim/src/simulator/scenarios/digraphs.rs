@@ -58,9 +58,9 @@ impl Digraph {
     /// voter can't become leader itself, and no other node can forward the entries to the candidates.
     #[must_use]
     pub fn trap(self) -> Option<usize> {
-        let able = || (0..NODES).filter(|node| self.reaches_quorum(*node));
+        let candidates = || (0..NODES).filter(|node| self.reaches_quorum(*node));
         let traps = |leader: usize| {
-            able().all(|node| {
+            candidates().all(|node| {
                 let voters = (0..NODES).filter(|other| self.joins(node, *other) && (!self.has(leader, *other)));
                 !self.has(leader, node) && voters.count() <= NODES / 2
             })

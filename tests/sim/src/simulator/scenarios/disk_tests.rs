@@ -34,7 +34,7 @@ fn leads_any(world: &World, node: usize) -> bool {
 }
 
 fn served(world: &World) -> u64 {
-    world.counts.operations.iter().filter(|((_, told), _)| *told == "ok").map(|(_, count)| count).sum()
+    world.counts.operations.iter().filter(|((_, outcome), _)| *outcome == "ok").map(|(_, count)| count).sum()
 }
 
 fn end(world: World) {
@@ -135,9 +135,9 @@ fn only_damage_of_all_that_stands_behind_makes_a_block_look_torn() {
     assert_eq!(damaged(&(used / 2..used).collect::<Vec<_>>()), CorruptionEffect::LooksTorn);
     assert_eq!(damaged(&(used / 2..used - 1).collect::<Vec<_>>()), CorruptionEffect::Refused);
     assert_eq!(damaged(&[]), CorruptionEffect::Harmless);
-    let rotten = disk.fork();
-    rotten.flip_bit(&path, (used - 1) * 512 * 8 + 3);
-    assert_eq!(classify_corruption(&disk, &rotten, &settings), CorruptionEffect::Harmless);
+    let corrupted = disk.fork();
+    corrupted.flip_bit(&path, (used - 1) * 512 * 8 + 3);
+    assert_eq!(classify_corruption(&disk, &corrupted, &settings), CorruptionEffect::Harmless);
 }
 
 #[test]
@@ -159,11 +159,11 @@ fn damage_that_leaves_the_stamps_excuses_no_end_of_the_log() {
 
 #[test]
 fn a_log_that_says_something_else_without_such_damage_is_found() {
-    let (disk, settings, says) = log();
+    let (disk, settings, contents) = log();
     assert_eq!(classify_corruption(&disk, &SimDisk::new(), &settings), CorruptionEffect::Refused, "no log at all");
     let other = disk.fork();
     let (mut log, _) = Log::open(other.log(), settings.clone()).unwrap();
-    let (shard, found) = says.shards.iter().next().unwrap();
+    let (shard, found) = contents.shards.iter().next().unwrap();
     let hard_state = HardState { term: found.hard_state.term.next(), ..found.hard_state };
     let records = vec![Record::HardState { shard: *shard, hard_state }];
     log.append(&LogBatch { records, ..LogBatch::default() }).unwrap();

@@ -85,7 +85,7 @@ impl RecoveryStats {
 /// # Errors
 /// Returns a description of the violated property.
 pub fn run(seed: u64, trace: Trace) -> Result<RecoveryStats, String> {
-    recovered(seed, 0, trace).map(|(_, told)| told)
+    recovered(seed, 0, trace).map(|(_, stats)| stats)
 }
 
 /// Runs the recovery scenario like [`run`], except that some or all of the surviving nodes have also lost their WAL.
@@ -102,7 +102,7 @@ pub fn run_without_logs(seed: u64, trace: Trace) -> Result<RecoveryStats, String
         }
         Ok(left[..count].to_vec())
     };
-    recovered_after(seed, 0, trace, lose_logs).map(|(_, told)| told)
+    recovered_after(seed, 0, trace, lose_logs).map(|(_, stats)| stats)
 }
 
 /// Generates the plan for a seed. Each shard gets capacity for one more waiting request, for the watch of a client that
@@ -183,11 +183,11 @@ fn recovered_after(
 
     let logless = lose_logs(&world, &left).map_err(|error| error.to_string())?;
 
-    let mut told = RecoveryStats::default();
+    let mut stats = RecoveryStats::default();
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
     let revision_bump = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
     world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
-    let (recovery, survivors) = world.recover(&left, &logless, revision_bump, &mut rng, &mut told)?;
+    let (recovery, survivors) = world.recover(&left, &logless, revision_bump, &mut rng, &mut stats)?;
 
     world.membership.users.recovered(&left);
     world.data.record_data_loss();
@@ -195,12 +195,12 @@ fn recovered_after(
     // now, so it receives the map when it reconnects, whether or not its router requests it.
     world.plan.clients.pushes = true;
 
-    world.begin_incarnation(&recovery, &survivors, &mut told)?;
+    world.begin_incarnation(&recovery, &survivors, &mut stats)?;
     world.settle();
     places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
     match &world.failure {
         Some(violation) => Err(format!("{violation}; nodes were left at {left:?}")),
-        None => Ok((Some(world), told)),
+        None => Ok((Some(world), stats)),
     }
 }
 
@@ -304,7 +304,7 @@ impl World {
         logless: &[usize],
         revision_bump: Leap,
         rng: &mut Rng,
-        told: &mut RecoveryStats,
+        stats: &mut RecoveryStats,
     ) -> Result<(Recovery, Vec<SurvivingNode>), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let first = self.read_survivors(left, logless, &settings)?;
@@ -323,7 +323,7 @@ impl World {
             let revision_bump = Leap { floor: revision_bump.floor + (attempt - 1) * 1_000_000, ..revision_bump };
             let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(revision_bump);
 
-            let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
+            let is_interrupted = stats.interrupted < INTERRUPTIONS_MAX && rng.bool();
             if is_interrupted {
                 let victim = left[rng.usize(..left.len())];
                 self.machines[victim].disk.power_off_after(rng.u64(..60));
@@ -332,8 +332,9 @@ impl World {
                 let disks = self.disks(survivor.node.0 as usize - 1);
                 (survivor, disks)
             });
-            let life = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
-            let carried_out = execute_recovery(&recovery, record.cluster_id(), life, directories.collect(), &settings);
+            let cluster_incarnation = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
+            let executed =
+                execute_recovery(&recovery, record.cluster_id(), cluster_incarnation, directories.collect(), &settings);
 
             let kept: Vec<_> = recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
             let first_recovery = first_recovery.get_or_insert(recovery);
@@ -346,10 +347,10 @@ impl World {
                 return Err(format!("the interrupted recovery had kept {before:?}, and the next one keeps {now:?}"));
             }
 
-            match carried_out {
+            match executed {
                 Ok(()) if left.iter().all(|node| !self.machines[*node].disk.is_off()) => break,
                 Err(error) if !is_interrupted => return Err(format!("the recovery fails: {error}")),
-                _ => told.interrupted += 1,
+                _ => stats.interrupted += 1,
             }
             for node in left {
                 // All processes exit, and one machine lost power.
@@ -382,7 +383,7 @@ impl World {
         &mut self,
         recovery: &Recovery,
         before: &[SurvivingNode],
-        told: &mut RecoveryStats,
+        stats: &mut RecoveryStats,
     ) -> Result<(), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let left: Vec<usize> = before.iter().map(|survivor| survivor.node.0 as usize - 1).collect();
@@ -411,7 +412,7 @@ impl World {
             });
             match &kept.left {
                 Left::Nothing => {
-                    told.recreated += 1;
+                    stats.recreated += 1;
                     let first = recovery.first_state(kept);
                     model.begin(kept.shard, first, self.plan.settings.session_bounds);
                 }
@@ -421,7 +422,7 @@ impl World {
                         kept.shard
                     ));
                 }
-                _ => *(if is_whole { &mut told.intact } else { &mut told.truncated }) += 1,
+                _ => *(if is_whole { &mut stats.intact } else { &mut stats.truncated }) += 1,
             }
 
             let early = committed.iter().filter(|entry| entry.index <= found.boundary.index);
@@ -462,9 +463,9 @@ fn check_no_shard_lost(recovery: &Recovery, survivors: &[SurvivingNode]) -> Resu
 type Contents = (Vec<Command>, Option<ConfigurationChange>);
 
 fn contents(entry: &LogEntry) -> Result<Contents, String> {
-    let told = |error: CodecError| error.to_string();
+    let stats = |error: CodecError| error.to_string();
     match entry.kind {
-        EntryKind::Commands => Ok((decode_batch(&entry.data).map_err(told)?, None)),
-        _ => Ok((Vec::new(), Some(ConfigurationChange::decode(entry.context.clone()).map_err(told)?))),
+        EntryKind::Commands => Ok((decode_batch(&entry.data).map_err(stats)?, None)),
+        _ => Ok((Vec::new(), Some(ConfigurationChange::decode(entry.context.clone()).map_err(stats)?))),
     }
 }

@@ -190,15 +190,18 @@ impl World {
             self.fail(NAME, format!("a subscriber behind {survivor:?} goes on behind {newcomer:?}"));
         }
         let settlement = Settlement { offset: 0, token: survivor.token, verdict: Verdict::Done };
-        let told = self.transact_at_leader(|_| on_topic(TopicAction::Ack(name(), vec![settlement])));
-        if told != Some(Transacted::Refused(Refusal::Late)) {
-            self.fail(NAME, format!("{survivor:?} acknowledges the message of {newcomer:?}, and is told {told:?}"));
+        let transacted = self.transact_at_leader(|_| on_topic(TopicAction::Ack(name(), vec![settlement])));
+        if transacted != Some(Transacted::Refused(Refusal::Late)) {
+            self.fail(
+                NAME,
+                format!("{survivor:?} acknowledges the message of {newcomer:?}, and is told {transacted:?}"),
+            );
         }
     }
 
     fn transact_at_leader(&mut self, transaction: impl Fn(u64) -> Transaction) -> Option<Transacted> {
         let answer = self.ask_leader(|now| Operation::Transact(Box::new(transaction(now))))?;
-        if let Answer::Transacted(told) = answer { Some(*told) } else { None }
+        if let Answer::Transacted(transacted) = answer { Some(*transacted) } else { None }
     }
 
     fn check_surviving_client(&mut self, how: Restore, survivor: &SurvivingClient, newcomer: &SurvivingClient) {

@@ -18,11 +18,11 @@ pub(crate) fn draw_duration(rng: &mut Rng, mean_micros: u64) -> u64 {
 /// `kinds` gives a kind's average number of events per simulated minute. Returns `None` if `kinds` is empty.
 pub(crate) fn draw_next_event<K: Copy>(rng: &mut Rng, kinds: &[(K, f64)]) -> Option<(u64, K)> {
     let (first, _) = *kinds.first()?;
-    let often: f64 = kinds.iter().map(|(_, often)| often).sum();
-    let delay = exponential(rng, 60_000_000.0 / often);
-    let mut pick = rng.f64() * often;
-    let drawn = kinds.iter().find(|(_, often)| {
-        pick -= often;
+    let per_minute: f64 = kinds.iter().map(|(_, per_minute)| per_minute).sum();
+    let delay = exponential(rng, 60_000_000.0 / per_minute);
+    let mut pick = rng.f64() * per_minute;
+    let drawn = kinds.iter().find(|(_, per_minute)| {
+        pick -= per_minute;
         pick <= 0.0
     });
     Some((delay as u64 + 1, drawn.map_or(first, |(kind, _)| *kind)))

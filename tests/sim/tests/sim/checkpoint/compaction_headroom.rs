@@ -187,8 +187,8 @@ fn compaction_headroom_is_the_size_of_the_files_and_is_reported_when_it_changes(
     let mut bench = Bench::bootstrap(&history);
     for number in 1..=2 {
         bench.write(&history, [number]);
-        let told = scrub(&mut bench, false);
-        assert_eq!(told, Some(bench.stored_bytes()));
+        let reported = scrub(&mut bench, false);
+        assert_eq!(reported, Some(bench.stored_bytes()));
         assert_eq!(scrub(&mut bench, false), None);
     }
 }
@@ -200,9 +200,9 @@ fn without_compression_compaction_headroom_is_the_size_of_the_records() {
     bench.write(&history, [1]);
 
     let mut bench = bench.start_with(&history, AMPLE_PLAN, |worker| worker.with_compression(0));
-    let told = scrub(&mut bench, false).unwrap();
+    let reported = scrub(&mut bench, false).unwrap();
     let record_bytes = record_bytes(&history, 1);
-    assert!((record_bytes..record_bytes * 11 / 10).contains(&told), "{told} for {record_bytes}");
+    assert!((record_bytes..record_bytes * 11 / 10).contains(&reported), "{reported} for {record_bytes}");
 }
 
 #[test]
@@ -217,9 +217,9 @@ fn a_running_compaction_needs_no_headroom_for_what_it_has_written() {
     // The compaction takes one step per record, and the scrub job runs before it finishes.
     bench.confirm(&history.points[2].footer);
     bench.step();
-    let told = scrub(&mut bench, false);
+    let reported = scrub(&mut bench, false);
 
     let written_bytes = bench.stored_bytes() - source_bytes;
     assert!(written_bytes > 0);
-    assert_eq!(told, Some(source_bytes - written_bytes));
+    assert_eq!(reported, Some(source_bytes - written_bytes));
 }

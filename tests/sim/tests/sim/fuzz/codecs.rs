@@ -181,7 +181,7 @@ impl DecodedBootstrap {
     /// Asserts that re-encoding this value yields exactly `bytes`. A mismatch means that the decoder ignores a hash at
     /// some nesting level, some bits of a flag, or trailing bytes.
     fn check(self, bytes: &Bytes) -> String {
-        let (again, record, said) = match self {
+        let (again, record, summary) = match self {
             Self::Record(record) => (record.encode(), Some(record), "a record".to_owned()),
             Self::Identity(file) => (file.encode(), file.record, format!("a file, {:?}", file.lowest.is_some())),
             Self::Message(message) => {
@@ -192,18 +192,18 @@ impl DecodedBootstrap {
                         (again, None, format!("unfounded {}", unbootstrapped.bind))
                     }
                     BootstrapMessage::Refusal { reason, .. } => {
-                        let said = format!("{reason:?}");
-                        (again, None, said.split(' ').next().unwrap_or_default().to_owned())
+                        let summary = format!("{reason:?}");
+                        (again, None, summary.split(' ').next().unwrap_or_default().to_owned())
                     }
                 }
             }
         };
-        assert_eq!(again, bytes, "{said} has two encodings, or a hash that is wrong is taken for right");
+        assert_eq!(again, bytes, "{summary} has two encodings, or a hash that is wrong is taken for right");
         // Computing the placement of many shards is slow.
         if let Some(record) = record.filter(|record| record.shards <= 8) {
             CheckedMap::new(record.layout()).unwrap();
         }
-        said
+        summary
     }
 }
 
@@ -302,7 +302,7 @@ fn state() {
         let (mode, rest) = mode(input);
         let bytes = Bytes::copy_from_slice(rest);
         let length = input.len();
-        let said = match mode % 4 {
+        let summary = match mode % 4 {
             0 => {
                 let mut reader = Reader::new(bytes.clone());
                 bounded(FOOTER_MEMORY_FACTOR, length, || decode_footer(&mut reader)).map(|footer| {
@@ -340,7 +340,7 @@ fn state() {
                 "an entry".to_owned()
             }),
         };
-        said.unwrap_or_else(|error| error.to_string())
+        summary.unwrap_or_else(|error| error.to_string())
     });
 }
 

@@ -289,7 +289,7 @@ fn topic_commands() {
     Target { name: "topic_commands", runs: sized(60_000), bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
         let bytes = Bytes::copy_from_slice(rest);
-        let said = match mode % 3 {
+        let summary = match mode % 3 {
             0 => bounded(COMMAND_MEMORY_FACTOR, input.len(), || decode_batch(&bytes)).map(|batch| {
                 assert!(rest.is_empty() || encode_batch(&batch) == bytes, "one batch has two encodings");
                 batch.iter().filter_map(Command::topic_command).map(|command| outcome(command, &queues[1])).collect()
@@ -307,6 +307,6 @@ fn topic_commands() {
                 "a key".to_owned()
             }),
         };
-        said.unwrap_or_else(|error| error.to_string())
+        summary.unwrap_or_else(|error| error.to_string())
     });
 }

@@ -173,8 +173,8 @@ fn garbage_never_panics_and_never_lies() {
         content.iter_mut().skip(at).take(length).for_each(|byte| *byte = random.u8(..));
         disk.replace(path, content);
         if let Ok(recovered) = sample.open(&disk) {
-            let told = sample.ends.iter().any(|(_, state)| *state == recovered);
-            assert!(told, "{path} from {at}, {length} bytes");
+            let is_known_state = sample.ends.iter().any(|(_, state)| *state == recovered);
+            assert!(is_known_state, "{path} from {at}, {length} bytes");
         }
     }
 }

@@ -132,18 +132,18 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
             disk.crash(&mut random);
 
             // Interrupt the recovery too. Once a recovery succeeds, all later ones must return the same contents.
-            let mut told = None;
+            let mut returned = None;
             for steps in [0, 1, 2, 3, 4, u64::MAX] {
                 disk.power_off_after(steps);
                 if let Ok((_, recovered)) = Log::open(disk.log(), settings(SEGMENT_BYTES)) {
-                    assert!(told.is_none() || told.as_ref() == Some(&recovered), "an opened log changed");
-                    told = Some(recovered);
+                    assert!(returned.is_none() || returned.as_ref() == Some(&recovered), "an opened log changed");
+                    returned = Some(recovered);
                 }
                 disk.crash(&mut random);
             }
 
-            let told = told.expect("the last try was not cut short");
-            assert!(told == model.recovered() || told == in_flight.recovered(), "seed {seed}, step {steps}");
+            let returned = returned.expect("the last try was not cut short");
+            assert!(returned == model.recovered() || returned == in_flight.recovered(), "seed {seed}, step {steps}");
             states += 1;
         }
     }
@@ -165,23 +165,23 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
         let lies_from = random.usize(..story.len());
         let ends = random.usize(1..=story.len());
 
-        let mut told = vec![model.recovered()];
+        let mut returned = vec![model.recovered()];
         for (number, records) in story.into_iter().take(ends).enumerate() {
             if number == lies_from {
                 disk.lie_about_syncs(true);
-                told = vec![model.recovered()];
+                returned = vec![model.recovered()];
             }
             let batch = batch(records);
             log.append(&batch).unwrap();
             model.apply(&batch);
-            told.push(model.recovered());
+            returned.push(model.recovered());
         }
 
         disk.lie_about_syncs(false);
         disk.crash(&mut random);
         match Log::open(disk.log(), settings(SEGMENT_BYTES)) {
             Ok((_, recovered)) => {
-                assert!(told.contains(&recovered), "seed {seed}: the log says what it never said");
+                assert!(returned.contains(&recovered), "seed {seed}: the log says what it never said");
                 shorter += u32::from(recovered != model.recovered());
             }
             Err(error) => {

@@ -58,12 +58,12 @@ pub(crate) async fn settle(client: &Client) -> Result<(), String> {
     let is_led = |status: &ClusterStatus| {
         status.shards.iter().all(|shard| shard.leader.is_some() && shard.leader == shard.owner)
     };
-    let look = async || match client.detailed_status().await {
+    let check = async || match client.detailed_status().await {
         // A new cluster reassigns some preferred leaders after a few seconds.
         Ok(detail) if detail.layout.is_placing_leaders() || !is_led(&detail.status) => Err(()),
         detail => Ok(detail.map(drop).map_err(|error| error.to_string())),
     };
-    until(SETTLE_TIMEOUT, look).await.unwrap_or(Ok(()))
+    until(SETTLE_TIMEOUT, check).await.unwrap_or(Ok(()))
 }
 
 /// Returns the sum of the Raft terms of all shards, which increases with every election.

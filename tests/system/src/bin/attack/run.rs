@@ -141,12 +141,12 @@ async fn try_kind(
         tally.sent_bytes += one.sent_bytes;
         tally.open_max = tally.open_max.max(one.open_max);
         let ended = Instant::now();
-        let look = async || match peak.sample(node) {
+        let check = async || match peak.sample(node) {
             Ok(now) if !files_are_back(before.files, now.files) => Err(()),
             looked => Ok(looked.map(drop)),
         };
         // A timeout is not an error here. `Line::judge` reports any files that are still open.
-        until(CLOSE_TIMEOUT, look).await.unwrap_or(Ok(()))?;
+        until(CLOSE_TIMEOUT, check).await.unwrap_or(Ok(()))?;
         back_secs = back_secs.max(ended.elapsed().as_secs_f64());
         if let Err(ended) = cluster.check_running() {
             broken.push(ended);

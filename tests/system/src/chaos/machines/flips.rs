@@ -142,8 +142,8 @@ mod tests {
         let before: Vec<_> = files.iter().map(|path| whole(path)).collect();
 
         for in_log in [true, false] {
-            let made = if in_log { flip_in_the_log(&files) } else { flip_somewhere(&files, random) };
-            let flip = made.unwrap().unwrap();
+            let flipped = if in_log { flip_in_the_log(&files) } else { flip_somewhere(&files, random) };
+            let flip = flipped.unwrap().unwrap();
             let place = files.iter().position(|path| *path == flip.path).unwrap();
             assert!(!in_log || (place, flip.offset) == (1, 2 * SECTOR_BYTES + 19), "{flip:?}");
 

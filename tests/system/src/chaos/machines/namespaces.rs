@@ -52,15 +52,15 @@ impl Namespaces {
         let id = std::process::id();
         // Use a subnet from the range reserved for network benchmarks (RFC 2544).
         let network = format!("198.{}.{}", 18 + id / 256 % 2, id % 256);
-        let made = Self { network: Network { nodes, network, rules: Arc::default() } };
+        let created = Self { network: Network { nodes, network, rules: Arc::default() } };
         let bridge = bridge(id);
         ip(&["link", "add", &bridge, "type", "bridge"])?;
-        ip(&["addr", "add", &format!("{}.1/24", made.network.network), "dev", &bridge])?;
+        ip(&["addr", "add", &format!("{}.1/24", created.network.network), "dev", &bridge])?;
         ip(&["link", "set", &bridge, "up"])?;
         for node in 1..=nodes {
-            made.network.add(node)?;
+            created.network.add(node)?;
         }
-        Ok(made)
+        Ok(created)
     }
 
     /// Kills all processes in the run's network namespaces.

@@ -67,8 +67,8 @@ impl Tool {
 
     /// Returns an error message with an install hint if the tool is missing, or `None` if it is installed.
     pub(crate) fn missing(self) -> Option<String> {
-        let lacks = self.path().is_none();
-        lacks.then(|| format!("{} is missing: apt-get install {}", self.program(), self.package()))
+        let is_missing = self.path().is_none();
+        is_missing.then(|| format!("{} is missing: apt-get install {}", self.program(), self.package()))
     }
 
     /// Runs the tool to completion. If it fails, the error includes its stderr.
@@ -99,8 +99,8 @@ pub(crate) fn capture_output(command: &mut Command) -> Result<String, String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{command:?} failed: {}", said.trim()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(format!("{command:?} failed: {}", stderr.trim()))
 }
 
 /// Runs `work` on Tokio's blocking thread pool, so that it doesn't stall the workload clients.

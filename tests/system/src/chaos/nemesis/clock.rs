@@ -19,13 +19,13 @@ const OFFSET_SECS_MAX: i64 = 366 * 24 * 3600;
 pub(super) async fn jump(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = world.nodes();
     let node = nodes[random.usize(0..nodes.len())];
-    for look in 0.. {
+    for attempt in 0.. {
         let has_clock = world.cluster.borrow().has_clock(node);
         match has_clock {
             None => return Ok(false),
             Some(true) => break,
             // A node that just started may not have loaded libfaketime yet.
-            Some(false) if look < POLL_ATTEMPTS => sleep(Duration::from_millis(100)).await,
+            Some(false) if attempt < POLL_ATTEMPTS => sleep(Duration::from_millis(100)).await,
             Some(false) => return Err(format!("node {node} runs without libfaketime: its clock can't be set")),
         }
     }

@@ -192,11 +192,11 @@ impl<'a> Victim<'a> {
         world.may_exit.borrow_mut().insert(node);
         world.cluster.borrow_mut().spawn(node)?;
         let ended = world.wait_for_exit(node, REFUSAL_TIMEOUT).await;
-        let said = world.cluster.borrow().log_tail(node);
-        if ended.and_then(|status| status.code()) != Some(code) || !said.contains(word) {
+        let log_tail = world.cluster.borrow().log_tail(node);
+        if ended.and_then(|status| status.code()) != Some(code) || !log_tail.contains(word) {
             world.kill(&[node]);
             world.record_violation(format!(
-                "node {node} had to refuse its start with exit code {code} and the word {word:?}: {ended:?}, {said}"
+                "node {node} had to refuse its start with exit code {code} and the word {word:?}: {ended:?}, {log_tail}"
             ));
         }
         Ok(())

@@ -33,7 +33,7 @@ pub(super) async fn all(world: &World, random: &mut fastrand::Rng) -> Result<boo
     }
     let did = cut(world, random, "power-all", taken).await;
     // Give the cluster a chance to accept some writes before the next cut.
-    let _whole = world.wait_healthy(HEALTHY_TIMEOUT).await;
+    let _healthy = world.wait_healthy(HEALTHY_TIMEOUT).await;
     did
 }
 

@@ -99,7 +99,7 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     }
     world.record("kill-all", from, &nodes, "SIGKILL of all".to_owned());
     // Give the cluster a chance to accept some writes before the next kill.
-    let _whole = world.wait_healthy(HEALTHY_TIMEOUT).await;
+    let _healthy = world.wait_healthy(HEALTHY_TIMEOUT).await;
     Ok(true)
 }
 

@@ -24,7 +24,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// future is dropped.
 pub(crate) async fn watch(world: &World) {
     let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-    let mut said = Instant::now();
+    let mut last_progress = Instant::now();
     loop {
         handle_unexpected_exits(world);
         if let Ok(status) = world.status().await {
@@ -49,8 +49,8 @@ pub(crate) async fn watch(world: &World) {
             }
         }
 
-        if said.elapsed() > PROGRESS_INTERVAL {
-            said = Instant::now();
+        if last_progress.elapsed() > PROGRESS_INTERVAL {
+            last_progress = Instant::now();
             progress(world);
         }
         sleep(POLL_INTERVAL).await;

@@ -122,7 +122,7 @@ mod tests {
         let mut broken = held.clone();
         broken.record_violation("two holders".into());
 
-        for (finding, worst, said) in [
+        for (finding, worst, expected) in [
             (held, None, "7 grants"),
             (idle, Some(Kind::Undecided), "nobody wrote"),
             (broken, Some(Kind::Violation), "two holders"),
@@ -132,7 +132,7 @@ mod tests {
             assert_eq!(outcome.worst(), worst);
 
             let run = Run::default();
-            assert!(report::html(&run, &judge(&run), &outcome, "").contains(said), "{said}");
+            assert!(report::html(&run, &judge(&run), &outcome, "").contains(expected), "{expected}");
         }
     }
 }

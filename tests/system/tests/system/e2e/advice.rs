@@ -101,19 +101,19 @@ impl Machines {
 
     /// Reruns a command until its output contains `words`, and returns the stdout and stderr of that run.
     async fn until_output(&self, line: &str, words: &str) -> String {
-        let look = async || {
+        let check = async || {
             let ran = self.command(line).output().unwrap();
-            let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
-            if said.contains(words) {
-                return Ok(said);
+            let output = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+            if output.contains(words) {
+                return Ok(output);
             }
             // Poll slowly, because each attempt spawns a process.
             tokio::time::sleep(Duration::from_millis(300)).await;
-            Err(said)
+            Err(output)
         };
-        until(TIMEOUT, look).await.unwrap_or_else(|said| {
+        until(TIMEOUT, check).await.unwrap_or_else(|output| {
             let logs = [0, 1, 2].map(|machine| last_lines(&self.log(machine), 4)).join("\n\n");
-            panic!("`{line}` does not say {words:?}: {said}\n{logs}")
+            panic!("`{line}` does not say {words:?}: {output}\n{logs}")
         })
     }
 

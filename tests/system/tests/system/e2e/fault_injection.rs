@@ -40,9 +40,9 @@ async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
     let mut load = Load::start(std::slice::from_ref(&client), &recorder, &shape);
 
     for (kind, seed) in kinds.iter().zip(seed..) {
-        let made = cluster.torment(&[*kind], seed, 1, FAULT_DURATION_MAX).await.unwrap();
-        assert_eq!((made.len(), made[0].nemesis), (1, *kind));
-        assert!(!made[0].nodes.is_empty());
+        let injected = cluster.torment(&[*kind], seed, 1, FAULT_DURATION_MAX).await.unwrap();
+        assert_eq!((injected.len(), injected[0].nemesis), (1, *kind));
+        assert!(!injected[0].nodes.is_empty());
     }
     assert!(cluster.nodes().all(|node| cluster.server(node).is_some()), "a node was left dead");
 

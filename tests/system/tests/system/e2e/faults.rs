@@ -118,20 +118,20 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
 #[tokio::test]
 async fn without_a_majority_calls_end_by_their_deadline_and_say_whether_they_took_effect() {
     let mut cluster = cluster(3).await;
-    let patient = client(&cluster).await;
-    patient.put("hello", "world").await.unwrap();
-    let hasty = client_of(&cluster, Duration::from_secs(1)).await;
+    let long_deadline_client = client(&cluster).await;
+    long_deadline_client.put("hello", "world").await.unwrap();
+    let short_deadline_client = client_of(&cluster, Duration::from_secs(1)).await;
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
-    let error = hasty.get("hello").await.unwrap_err();
+    let error = short_deadline_client.get("hello").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable), "{error:?}");
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    let error = hasty.put("hello", "nobody").await.unwrap_err();
+    let error = short_deadline_client.put("hello", "nobody").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable), "{error:?}");
     let refused = error.outcome() == Outcome::NotApplied;
     cluster.restart(2).unwrap();
     cluster.restart(3).unwrap();
-    let value = patient.get("hello").await.unwrap().unwrap().value;
+    let value = long_deadline_client.get("hello").await.unwrap().unwrap().value;
     assert!(value == "world" || (!refused && value == "nobody"), "{value:?} after {error}");
 }
 

@@ -91,7 +91,7 @@ async fn hand_overs_fail_no_put_that_has_no_session() {
     let puts = Cell::new(0_u64);
     let is_done = Cell::new(false);
     let writers = join_all((0..WRITERS).map(|writer| write_until(&cluster, writer, &puts, &is_done)));
-    let hand_overs = async {
+    let transfers = async {
         for _ in 0..LEADER_TRANSFERS {
             let before = puts.get();
             until(async || puts.get() >= before + WRITERS).await;
@@ -101,7 +101,7 @@ async fn hand_overs_fail_no_put_that_has_no_session() {
         }
         is_done.set(true);
     };
-    let (written, ()) = tokio::join!(writers, hand_overs);
+    let (written, ()) = tokio::join!(writers, transfers);
 
     for (key, number) in written {
         assert_eq!(client.get(&key).await.unwrap().unwrap().value, number.to_string(), "{key}");

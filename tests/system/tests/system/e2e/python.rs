@@ -17,7 +17,7 @@ async fn the_examples_do_what_they_say() {
         let mut command = Command::new(&python);
         command.arg(path).args(&addresses);
         let ran = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-        let said = String::from_utf8_lossy(&ran.stdout);
-        assert!(ran.status.success(), "{example}: {said}{}", String::from_utf8_lossy(&ran.stderr));
+        let stdout = String::from_utf8_lossy(&ran.stdout);
+        assert!(ran.status.success(), "{example}: {stdout}{}", String::from_utf8_lossy(&ran.stderr));
     }
 }

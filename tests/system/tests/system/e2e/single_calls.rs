@@ -141,9 +141,9 @@ async fn a_conflict_brings_what_the_key_holds_to_who_asked_for_it() {
             let revision = revision.into_inner().revision;
             let condition = Some(Condition::IfAbsent(true));
             let put = PutRequest { condition, return_previous: true, ..raw::put(key.clone(), "x") };
-            let told = raw::detail(&client.put(with_deadline(put.clone())).await.unwrap_err());
-            assert_eq!((told.kind(), told.current), (ErrorKind::Conflict, revision));
-            let entry = told.current_entry.map(|entry| (Some(entry.revision), entry.value));
+            let error_detail = raw::detail(&client.put(with_deadline(put.clone())).await.unwrap_err());
+            assert_eq!((error_detail.kind(), error_detail.current), (ErrorKind::Conflict, revision));
+            let entry = error_detail.current_entry.map(|entry| (Some(entry.revision), entry.value));
             let fits = value.len() < 4_096;
             assert_eq!(entry, fits.then(|| (revision, value.to_owned().into())), "at node {node}");
             let unasked = PutRequest { return_previous: false, ..put.clone() };
@@ -153,14 +153,17 @@ async fn a_conflict_brings_what_the_key_holds_to_who_asked_for_it() {
             let (_, leader) = follower_and_leader(&cluster, &key).await;
             let mut stream = Stream::to(&address(&cluster, leader)).await;
             let shard = shard_of(&stream, &key);
-            let told = stream.expect_refusal(shard, 0, Operation::Put(put)).await;
-            assert_eq!(told.current_entry.unwrap().value, value);
+            let error_detail = stream.expect_refusal(shard, 0, Operation::Put(put)).await;
+            assert_eq!(error_detail.current_entry.unwrap().value, value);
         }
         // A conflict on an absent key includes no entry.
         let condition = Some(kv_proto::v1::delete_request::Condition::IfRevision(7));
         let delete = DeleteRequest { key: "nothing".into(), condition, return_previous: true, ..Default::default() };
-        let told = raw::detail(&client.delete(with_deadline(delete)).await.unwrap_err());
-        assert_eq!((told.kind(), told.current, told.current_entry), (ErrorKind::Conflict, Some(0), None));
+        let error_detail = raw::detail(&client.delete(with_deadline(delete)).await.unwrap_err());
+        assert_eq!(
+            (error_detail.kind(), error_detail.current, error_detail.current_entry),
+            (ErrorKind::Conflict, Some(0), None)
+        );
     }
 }
 

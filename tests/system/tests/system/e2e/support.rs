@@ -32,10 +32,10 @@ pub(crate) fn address(cluster: &TestCluster, node: u64) -> String {
     cluster.addresses(node).unwrap().client.to_string()
 }
 
-/// Polls `look` until it returns `Some`, and returns the value. Panics on timeout, using `what` to describe the
+/// Polls `check` until it returns `Some`, and returns the value. Panics on timeout, using `what` to describe the
 /// condition.
-pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
-    let found = harness::until(TIMEOUT, async || look().await.ok_or(())).await;
+pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
+    let found = harness::until(TIMEOUT, async || check().await.ok_or(())).await;
     found.unwrap_or_else(|()| panic!("it never came to be that {what}"))
 }
 
@@ -43,8 +43,8 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look
 pub(crate) async fn wait_until_healthy(cluster: &TestCluster, client: &Client) {
     timeout(TIMEOUT, cluster.ready()).await.expect("the nodes become ready").unwrap();
     let running = cluster.nodes().filter(|node| cluster.server(*node).is_some()).count();
-    let look = async || unhealthy_reason(&client.status().await.unwrap(), running).map_or(Ok(()), Err);
-    harness::until(TIMEOUT, look).await.expect("the cluster becomes whole");
+    let check = async || unhealthy_reason(&client.status().await.unwrap(), running).map_or(Ok(()), Err);
+    harness::until(TIMEOUT, check).await.expect("the cluster becomes whole");
 }
 
 /// Generates `count` test keys, starting at `key-0`, which are spread across many shards.

@@ -69,12 +69,12 @@ fn links_lead_to_files_and_headings() {
     let mut checked = 0;
     for page in pages() {
         for (path, heading) in page.links() {
-            let told = format!("{} links to {}", page.path.display(), path.display());
-            assert!(root().join(&path).exists(), "{told}");
+            let description = format!("{} links to {}", page.path.display(), path.display());
+            assert!(root().join(&path).exists(), "{description}");
             if let Some(heading) = heading {
                 let text = fs::read_to_string(root().join(&path)).unwrap();
                 let headings = text.lines().filter(|line| line.starts_with('#')).map(anchor);
-                assert!(headings.into_iter().any(|anchor| anchor == heading), "{told}#{heading}");
+                assert!(headings.into_iter().any(|anchor| anchor == heading), "{description}#{heading}");
             }
             checked += 1;
         }

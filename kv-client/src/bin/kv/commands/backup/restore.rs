@@ -235,9 +235,9 @@ async fn cancel(common: &Common, output: &Output) -> Result<(), Exit> {
 }
 
 fn exit_unchanged(error: Error) -> Exit {
-    let after_damage = "Nothing was written. `kv backup verify` shows which backups are intact; choose one with --at. \
+    let corruption_advice = "Nothing was written. `kv backup verify` shows which backups are intact; choose one with --at. \
         If this one's manifest is intact, --skip-damaged restores its intact shards.";
-    exit_with_state(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
+    exit_with_state(if matches!(error, Error::Damaged(_)) { corruption_advice } else { UNCHANGED })(error)
 }
 
 fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, args: &Restore) {

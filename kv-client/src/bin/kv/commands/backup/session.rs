@@ -86,7 +86,7 @@ impl Session {
         let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
         let bar = ProgressBar::new(0).with_style(style).with_finish(ProgressFinish::AndClear);
         let mut work = pin!(work);
-        let mut told = Instant::now();
+        let mut last_printed = Instant::now();
         loop {
             let done = timeout(REDRAW_INTERVAL, &mut work).await;
             for warning in self.options.tracker.take_warnings() {
@@ -101,8 +101,8 @@ impl Session {
             bar.set_prefix(doing);
             bar.set_length(total_bytes);
             bar.set_position(done_bytes);
-            if bar.is_hidden() && told.elapsed() >= PROGRESS_LINE_INTERVAL {
-                told = Instant::now();
+            if bar.is_hidden() && last_printed.elapsed() >= PROGRESS_LINE_INTERVAL {
+                last_printed = Instant::now();
                 match total_bytes {
                     0 => log(doing),
                     _ => log(format!("{doing}: {} of {}", size(done_bytes), size(total_bytes))),

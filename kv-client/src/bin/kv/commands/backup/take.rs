@@ -111,12 +111,12 @@ pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(),
 /// all keys are backed up into it.
 fn is_meant_as_subcommand(word: &str) -> bool {
     let word = word.to_ascii_lowercase();
-    let is_slip_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;
+    let is_typo_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;
     let is_known = SUBCOMMANDS.into_iter().chain(GUESSED_SUBCOMMANDS.split(' ')).any(|known| known == word);
     // `last` and `project` are one typo away from `list` and `protect`, but are plausible directory names.
-    let is_slip = !["last", "project"].contains(&word.as_str())
-        && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_slip_of);
-    is_known || (is_slip && word.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    let is_typo = !["last", "project"].contains(&word.as_str())
+        && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_typo_of);
+    is_known || (is_typo && word.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
 pub(super) fn print_result(taken: &Taken, output: &Output) -> Result<(), Exit> {

@@ -132,9 +132,9 @@ async fn prepare(
 }
 
 fn exit_unchanged(error: Error) -> Exit {
-    let after_damage =
+    let corruption_advice =
         "Nothing was written. `kv backup verify` shows which backups are intact; choose two by their ids.";
-    exit_with_state(if matches!(error, Error::Damaged(_)) { after_damage } else { "Nothing was written." })(error)
+    exit_with_state(if matches!(error, Error::Damaged(_)) { corruption_advice } else { "Nothing was written." })(error)
 }
 
 /// Previews the undo, printing one line per changed key. Shows no progress bar, which would garble the lines.

@@ -36,7 +36,7 @@ pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Resu
         backups.push(session.with_progress(store.find(args.at.as_ref().unwrap_or(&At::Newest))).await);
     }
 
-    let mut whole = Vec::new();
+    let mut intact = Vec::new();
     let mut errors = Vec::new();
     for backup in backups {
         let id = backup.as_ref().ok().filter(|_| args.at.is_none()).map(|backup| backup.id.clone());
@@ -44,7 +44,9 @@ pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Resu
             Err(Error::Store(_)) if is_removed(&store, id.as_deref()).await => {
                 eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
             }
-            Ok((backup, keys)) if output.format == Format::Json => whole.push(json!({ "id": backup.id, "keys": keys })),
+            Ok((backup, keys)) if output.format == Format::Json => {
+                intact.push(json!({ "id": backup.id, "keys": keys }))
+            }
             Ok((backup, keys)) => {
                 let verification = keys.map_or_else(|| "hashes only; its content needs --identity".to_owned(), counted);
                 output.line(format!("OK  {}: {verification}", name(&backup)))?;
@@ -55,10 +57,10 @@ pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Resu
     }
 
     if output.format == Format::Json {
-        output.line(json!({ "whole": whole }))?;
+        output.line(json!({ "whole": intact }))?;
     }
-    let is_damaged = errors.iter().any(|error| matches!(error, Error::Damaged(_)));
-    report_errors(errors, if is_damaged { CORRUPTION_ADVICE } else { "" })
+    let is_corrupt = errors.iter().any(|error| matches!(error, Error::Damaged(_)));
+    report_errors(errors, if is_corrupt { CORRUPTION_ADVICE } else { "" })
 }
 
 /// Verifies a backup and returns it with its key count. For an encrypted backup without a decryption key, only the file

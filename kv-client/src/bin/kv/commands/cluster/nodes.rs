@@ -145,13 +145,14 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
 /// unchanged.
 async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &Output) -> Result<(), Exit> {
     let layout = admin.layout().await?;
-    let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
+    let (members, non_members): (Vec<NodeId>, Vec<NodeId>) =
+        nodes.iter().partition(|node| layout.node(**node).is_some());
     let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
     let leaving: Vec<_> = members.iter().copied().filter(is_leaving).collect();
 
     // Cancel all removals before waiting for any of them. Unknown node ids go last, so that the cluster's error for
     // them doesn't prevent the other cancellations.
-    for node in leaving.iter().chain(&strangers) {
+    for node in leaving.iter().chain(&non_members) {
         admin.cancel_drain(*node).await.map_err(Exit::Admin)?;
     }
 
@@ -246,12 +247,12 @@ async fn remove(
     }
 
     let nodes_are = nodes_with_verb(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
-    let told = OperationMessages {
+    let messages = OperationMessages {
         begun: format!("{nodes_are} being removed"),
         done: format!("{nodes_are} removed"),
         status_command: "kv node list",
     };
-    submit(removal, wait, told, output).await
+    submit(removal, wait, messages, output).await
 }
 
 /// Asks the user to confirm a node removal that reduces the fault tolerance of some shards. Fails if the user declines,
@@ -298,12 +299,12 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
 
     for node in layout.nodes.iter().filter(|node| node.node == node.host || differs_from_host(layout, node)) {
         if let Err(reason) = &node.report {
-            let heard = match node.is_heard {
+            let leader_contact = match node.is_heard {
                 Some(true) => "; other nodes can reach it",
                 Some(false) => "; other nodes can't reach it either",
                 None => "",
             };
-            text += &format!("\n\nnode {} does not answer: {reason}{heard}", node.node);
+            text += &format!("\n\nnode {} does not answer: {reason}{leader_contact}", node.node);
         }
     }
 
@@ -311,14 +312,14 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
 }
 
 fn row(name: String, node: &Node) -> [String; 12] {
-    let standing = (node.standing != Standing::Active).then(|| node.standing.name());
+    let member_state = (node.standing != Standing::Active).then(|| node.standing.name());
     let contact = match &node.report {
         Err(_) => "silent",
         Ok(_) if node.is_unreachable => "unreachable",
         Ok(report) if report.ready => "ready",
         Ok(_) => "not ready",
     };
-    let state = standing.map_or_else(|| contact.to_owned(), |standing| format!("{contact}, {standing}"));
+    let state = member_state.map_or_else(|| contact.to_owned(), |member_state| format!("{contact}, {member_state}"));
 
     let report = node.report.as_ref().ok();
     let of = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());

@@ -58,11 +58,11 @@ pub(crate) fn nodes_with_verb(nodes: impl Iterator<Item = NodeId>, one: &str, se
     })
 }
 
-/// Formats the start of a sentence about the shards that match `is_such`, for example "shard 7 has" or "12 shards and
+/// Formats the start of a sentence about the shards that match `predicate`, for example "shard 7 has" or "12 shards and
 /// the meta shard have". Returns `None` if no shard matches.
-pub(crate) fn shards_have(layout: &Layout, is_such: impl Fn(&Shard) -> bool) -> Option<String> {
-    let such: Vec<_> = layout.shards.iter().filter(|shard| is_such(shard)).map(|shard| shard.shard).collect();
-    Some(match such.as_slice() {
+pub(crate) fn shards_have(layout: &Layout, predicate: impl Fn(&Shard) -> bool) -> Option<String> {
+    let matching: Vec<_> = layout.shards.iter().filter(|shard| predicate(shard)).map(|shard| shard.shard).collect();
+    Some(match matching.as_slice() {
         [] => return None,
         [META] => "the meta shard has".to_owned(),
         [shard] => format!("shard {shard} has"),
@@ -163,7 +163,7 @@ pub(crate) fn differs_from_host(layout: &Layout, node: &Node) -> bool {
 
 fn node_note(layout: &Layout, node: &Node) -> Option<String> {
     let id = node.node;
-    let takers = layout.active_hosts();
+    let active_hosts = layout.active_hosts();
     let is_planned = layout.shards.iter().any(|shard| shard.planned_nodes().contains(&id));
 
     Some(match node.standing {
@@ -189,7 +189,8 @@ fn node_note(layout: &Layout, node: &Node) -> Option<String> {
              unless repairs are paused"
         ),
         Standing::Active | Standing::Filling if node.is_silent() => {
-            let has_capacity = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
+            let has_capacity =
+                layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < active_hosts);
             let first = if has_capacity {
                 String::new()
             } else {
@@ -198,10 +199,12 @@ fn node_note(layout: &Layout, node: &Node) -> Option<String> {
             format!("node {id} is silent. If it is permanently lost, {first}run `kv node remove {id}`")
         }
         Standing::Filling if node.is_unreachable => format!("node {id} gets no replicas until its peers reach it"),
-        Standing::Filling if takers == 2 && !is_planned => {
+        Standing::Filling if active_hosts == 2 && !is_planned => {
             format!("node {id} waits for a third node: two replicas tolerate no more failures than one")
         }
-        Standing::Filling if takers > 1 => format!("node {id} is getting its share of the replicas and leaderships"),
+        Standing::Filling if active_hosts > 1 => {
+            format!("node {id} is getting its share of the replicas and leaderships")
+        }
         _ => return None,
     })
 }

@@ -53,13 +53,13 @@ pub(crate) async fn run(common: &Common, args: Status, output: &Output) -> Resul
     if let Some(wait) = args.wait
         && let Some(awaited) = unmet_conditions(&detail, args.settled)
     {
-        let lacks = match (status.is_whole(), detail.is_caught_up()) {
+        let problem = match (status.is_whole(), detail.is_caught_up()) {
             _ if detail.layout.restoring.is_some() => "the cluster was still closed",
             (_, true) => "the cluster had not settled",
             (false, false) => "not every node was ready",
             (true, false) => "not every node had caught up",
         };
-        let message = format!("{lacks} after {}: {awaited}", humantime::format_duration(wait));
+        let message = format!("{problem} after {}: {awaited}", humantime::format_duration(wait));
         return Err(Exit::NotReady { message, waited: true });
     }
     Ok(())
@@ -69,7 +69,7 @@ pub(crate) async fn run(common: &Common, args: Status, output: &Output) -> Resul
 async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
     let began = Instant::now();
     let wait = args.wait.unwrap_or_default();
-    let mut tell = |percent, awaited| {
+    let mut show_progress = |percent, awaited| {
         if let Some(display) = &mut display {
             display.show_wait(percent, awaited);
         }
@@ -79,7 +79,7 @@ async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>)
     let client = loop {
         match tokio::time::timeout(POLL_INTERVAL, &mut connecting).await {
             Ok(client) => break client?,
-            Err(_) => tell(0, format!("no node at {} is serving yet", common.endpoints)),
+            Err(_) => show_progress(0, format!("no node at {} is serving yet", common.endpoints)),
         }
     };
 
@@ -93,7 +93,7 @@ async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>)
         // condition is unmet.
         let left = steps_left(&detail, args.settled);
         most = most.max(left);
-        tell((100 * (most - left) / most).min(99), awaited);
+        show_progress((100 * (most - left) / most).min(99), awaited);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -109,16 +109,16 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     }
 
     let nodes = |ready: Option<bool>| {
-        let such =
+        let matching =
             layout.nodes.iter().filter(move |node| node.report.as_ref().ok().map(|report| report.ready) == ready);
-        such.map(|node| node.node).filter(|node| !layout.can_spare(*node))
+        matching.map(|node| node.node).filter(|node| !layout.can_spare(*node))
     };
     let is_behind = |node: &NodeId| detail.nodes.get(node).is_some_and(|node| node.caught_up == Some(false));
-    let has_to_go = |node: &NodeId| member_state(layout, *node).is_some_and(|standing| !standing.takes_replicas());
+    let is_leaving = |node: &NodeId| member_state(layout, *node).is_some_and(|standing| !standing.takes_replicas());
 
     let parts = [
         nodes_with_verb(nodes(None), "does not answer", "do not answer"),
-        nodes_with_verb(nodes(None).filter(has_to_go), "still has", "still have")
+        nodes_with_verb(nodes(None).filter(is_leaving), "still has", "still have")
             .map(|nodes| format!("{nodes} replicas of shards that would stop if another node stopped")),
         nodes_with_verb(nodes(Some(false)), "is not ready", "are not ready"),
         nodes_with_verb(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
@@ -146,20 +146,20 @@ fn unjoined(detail: &ClusterDetail) -> Option<String> {
 fn unsettled(layout: &Layout) -> Option<String> {
     // In a single-host cluster, nodes stay in the filling state until other hosts join. Such a cluster counts as
     // settled once its shards are split and spread about evenly across the host's nodes.
-    let mut takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas());
+    let mut active_nodes = layout.nodes.iter().filter(|node| node.standing.takes_replicas());
     let shards = layout.shards.len().saturating_sub(1);
     let has_split =
         layout.awaits_acceptance || layout.outlook.as_ref().is_none_or(|outlook| shards as u64 >= outlook.shards_min);
-    let share = shards / takers.clone().count().max(1);
-    let is_filled = layout.hosts().len() <= 1 && has_split && takers.all(|node| node.replicas >= share);
+    let share = shards / active_nodes.clone().count().max(1);
+    let is_filled = layout.hosts().len() <= 1 && has_split && active_nodes.all(|node| node.replicas >= share);
     let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
     // If no other node can take a dead node's replica, the replica stays where it is, which counts as settled. Drains
     // and removals were requested by an operator, so keep waiting for those.
-    let is_at_rest = |shard: &Shard| {
+    let is_stable = |shard: &Shard| {
         let drains = shard.nodes().into_iter().any(|node| member_state(layout, node) == Some(Standing::Draining));
         shard.reason.as_ref().is_none_or(|reason| *reason == Reason::NoRoom && !drains)
     };
-    if !layout.shards.iter().all(is_at_rest) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
+    if !layout.shards.iter().all(is_stable) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
         return Some([layout.sentences(), notes(layout)].concat().join("; "));
     }
 
@@ -191,9 +191,9 @@ fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
     let nodes = &detail.layout.nodes;
     let replicas = shards.iter().flat_map(|shard| &shard.replicas);
     let loading = replicas.clone().filter(|replica| replica.report.as_ref().is_none_or(|report| !report.verified));
-    let takers = nodes.iter().filter(|node| node.standing.takes_replicas());
+    let active_nodes = nodes.iter().filter(|node| node.standing.takes_replicas());
     let total = replicas.count();
-    let weights = takers.map(|node| node.weight as usize).sum::<usize>().max(1);
+    let weights = active_nodes.map(|node| node.weight as usize).sum::<usize>().max(1);
     let to_move = nodes.iter().filter(|_| settled).map(|node| match node.standing {
         Standing::Active => 0,
         Standing::Filling => (total * node.weight as usize / weights).saturating_sub(node.replicas),

@@ -131,11 +131,11 @@ pub(crate) async fn auth(common: &Common, command: AuthCommand, output: &Output)
     if let Some(name) = keep.iter().find(|name| before.iter().all(|user| user.name != **name)) {
         return Err(Exit::Usage(format!("there is no user {name:?} to keep; `kv user list` shows all")));
     }
-    let made = admin.enable_authentication(&administrator, &keep).await.map_err(Exit::Users)?;
+    let issued = admin.enable_authentication(&administrator, &keep).await.map_err(Exit::Users)?;
     for User { name, rights, .. } in before.iter().filter(|user| user.name != administrator) {
         eprintln!("user {name} {}: {rights}", if keep.contains(&name.as_str()) { "stays" } else { "is removed" });
     }
-    report_token(&format!("authentication is on, and user {administrator} has all rights"), &made, output)
+    report_token(&format!("authentication is on, and user {administrator} has all rights"), &issued, output)
 }
 
 /// Runs a subcommand of `user`.
@@ -144,17 +144,17 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
     let (changed, done) = match command {
         UserCommand::List => return list(&admin.users().await.map_err(Exit::Users)?, output),
         UserCommand::Add(grant) => {
-            let made = admin.add_user(&grant.name, grant.rights()).await.map_err(Exit::Users)?;
-            return report_token(&format!("user {} is added: {}", grant.name, grant.rights()), &made, output);
+            let issued = admin.add_user(&grant.name, grant.rights()).await.map_err(Exit::Users)?;
+            return report_token(&format!("user {} is added: {}", grant.name, grant.rights()), &issued, output);
         }
         UserCommand::Rotate { name, overlap } => {
-            let made = admin.rotate_token(&name, overlap).await.map_err(Exit::Users)?;
+            let issued = admin.rotate_token(&name, overlap).await.map_err(Exit::Users)?;
             let end = if overlap.as_secs() == 0 {
                 "has expired".to_owned()
             } else {
                 format!("expires at {}", time(SystemTime::now() + overlap))
             };
-            return report_token(&format!("the old token of user {name} {end}"), &made, output);
+            return report_token(&format!("the old token of user {name} {end}"), &issued, output);
         }
         UserCommand::Rights(grant) => {
             let done = format!("user {} has these rights now: {}", grant.name, grant.rights());
@@ -189,8 +189,8 @@ pub(crate) async fn audit(common: &Common, output: &Output) -> Result<(), Exit> 
     output.line(table(["ACT", "TIME", "NODE", "USER", "FROM", "WHAT"], rows.collect()))
 }
 
-fn report_token(done: &str, made: &NewToken, output: &Output) -> Result<(), Exit> {
-    report(&format!("{done}; the new token is shown only now"), Some(made.token.reveal()), &made.changed, output)
+fn report_token(done: &str, issued: &NewToken, output: &Output) -> Result<(), Exit> {
+    report(&format!("{done}; the new token is shown only now"), Some(issued.token.reveal()), &issued.changed, output)
 }
 
 fn report(done: &str, token: Option<&str>, changed: &Changed, output: &Output) -> Result<(), Exit> {

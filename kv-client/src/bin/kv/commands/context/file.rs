@@ -82,13 +82,14 @@ impl Contexts {
         if has_token && found.permissions().mode() & 0o077 != 0 {
             return Err(refused("it holds tokens, and other users can access it; run chmod 600 on it"));
         }
-        let beside = clusters_path(&path);
-        let clusters = match fs::read(&beside) {
+        let clusters_file = clusters_path(&path);
+        let clusters = match fs::read(&clusters_file) {
             Ok(bytes) => Self::parse(&bytes),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
             Err(error) => Err(error.to_string()),
         };
-        contexts.clusters = clusters.map_err(|cause| Exit::Usage(format!("{}: {cause}", shown_path(&beside))))?;
+        contexts.clusters =
+            clusters.map_err(|cause| Exit::Usage(format!("{}: {cause}", shown_path(&clusters_file))))?;
         Ok(contexts)
     }
 

@@ -40,12 +40,12 @@ pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, outp
     .await
 }
 
-async fn write_all(mut parts: ScanBatches, output: &Output) -> Result<(), Exit> {
+async fn write_all(mut batches: ScanBatches, output: &Output) -> Result<(), Exit> {
     // If the entries go to the terminal too, the progress bar would be interleaved with them.
     let bar = if io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::bar("exporting", None) };
     let incomplete =
         |error| Exit::stopped(error, format!("The export is incomplete: it has {}.", counted(bar.position())));
-    while let Some(part) = parts.next().await.map_err(incomplete)? {
+    while let Some(part) = batches.next().await.map_err(incomplete)? {
         let mut text = Vec::new();
         part.iter().for_each(|entry| json_line(&mut text, &record::of_entry(entry)));
         output.write_chunk(text).await?;

@@ -50,21 +50,21 @@ impl ScanBatches {
 
     /// Returns the next batch of entries, or `None` when the scan is complete.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyEntry>>, Error> {
-        let mut part = Vec::new();
+        let mut batch = Vec::new();
         let mut bytes = 0;
         while self.end.is_none() && bytes < BATCH_BYTES {
             match self.entries.next().await {
                 Some(Ok(entry)) => {
                     bytes += size_of::<KeyEntry>() + entry.key.len() + entry.value.len();
-                    part.push(entry);
+                    batch.push(entry);
                 }
                 Some(Err(error)) => self.end = Some(Err(error)),
                 None => self.end = Some(Ok(())),
             }
         }
         match &self.end {
-            Some(end) if part.is_empty() => end.clone().map(|()| None),
-            _ => Ok(Some(part)),
+            Some(end) if batch.is_empty() => end.clone().map(|()| None),
+            _ => Ok(Some(batch)),
         }
     }
 }
@@ -79,10 +79,10 @@ pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<
     .await
 }
 
-async fn write_all(mut parts: ScanBatches, mut list: List<'_>) -> Result<(), Exit> {
+async fn write_all(mut batches: ScanBatches, mut list: List<'_>) -> Result<(), Exit> {
     loop {
-        match parts.next().await {
-            Ok(Some(part)) => list.write(&part).await?,
+        match batches.next().await {
+            Ok(Some(batch)) => list.write(&batch).await?,
             Ok(None) => return list.end(),
             Err(error) if list.listed == 0 => return Err(error.into()),
             Err(error) => {
@@ -105,14 +105,14 @@ impl<'a> List<'a> {
         Self { output, keys_only, table: Listing::new(keys_only), listed: 0 }
     }
 
-    pub(crate) async fn write(&mut self, part: &[KeyEntry]) -> Result<(), Exit> {
-        self.listed += part.len() as u64;
+    pub(crate) async fn write(&mut self, batch: &[KeyEntry]) -> Result<(), Exit> {
+        self.listed += batch.len() as u64;
         let mut text = Vec::new();
         match self.output.format {
-            Format::Table => text.extend((self.table.lines(part).join("\n") + "\n").bytes()),
-            Format::Json => part.iter().for_each(|entry| json_line(&mut text, &as_json(entry, self.keys_only))),
+            Format::Table => text.extend((self.table.lines(batch).join("\n") + "\n").bytes()),
+            Format::Json => batch.iter().for_each(|entry| json_line(&mut text, &as_json(entry, self.keys_only))),
             Format::Raw => {
-                for entry in part {
+                for entry in batch {
                     self.output.raw_line(&mut text, &[&entry.key], (!self.keys_only).then_some(&entry.value));
                 }
             }

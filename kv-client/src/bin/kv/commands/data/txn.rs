@@ -271,8 +271,8 @@ mod tests {
         for (text, later) in [(LINES, 0), (&objects, OBJECTS.len()), (&array, OBJECTS.len())] {
             let mut refused = 0;
             for (bytes, line) in corrupt::in_one_line(text) {
-                let Some(told) = place(&bytes) else { continue };
-                assert!((line..=line + later).contains(&told), "{told} for {line}: {}", bytes.escape_ascii());
+                let Some(reported) = place(&bytes) else { continue };
+                assert!((line..=line + later).contains(&reported), "{reported} for {line}: {}", bytes.escape_ascii());
                 refused += 1;
             }
             assert!(refused > 500, "{refused}");

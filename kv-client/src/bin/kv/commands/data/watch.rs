@@ -69,8 +69,8 @@ async fn follow(
     loop {
         // Batch the events that have already arrived into one write. `written` advances only after a write completes,
         // so a watch that resumes from it misses nothing.
-        let at_hand = if text.len() < BATCH_BYTES { watching.next().now_or_never() } else { None };
-        if !matches!(at_hand, Some(Some(Ok(_)))) {
+        let ready = if text.len() < BATCH_BYTES { watching.next().now_or_never() } else { None };
+        if !matches!(ready, Some(Some(Ok(_)))) {
             let mut writing = pin!(output.write_chunk(std::mem::take(&mut text)));
             tokio::select! {
                 result = &mut writing => result?,
@@ -84,7 +84,7 @@ async fn follow(
             *written = watching.token();
         }
 
-        let next = match at_hand {
+        let next = match ready {
             Some(next) => next,
             None => tokio::select! {
                 next = watching.next() => next,
@@ -100,24 +100,24 @@ async fn follow(
             None => return Ok(()),
         };
 
-        let told = Told::of(&event, keys_only);
-        match (output.format, told.key) {
-            (Format::Json, _) => json_line(&mut text, &as_json(&told, &watching.token())),
-            _ if told.is_progress() => {}
-            (Format::Table, _) => text.extend((told.line() + "\n").bytes()),
-            (Format::Raw, Some((key, _))) => output.raw_line(&mut text, &[told.kind.as_bytes(), key], told.value),
-            (Format::Raw, None) => output.raw_line(&mut text, &[told.kind.as_bytes()], None),
+        let fields = Told::of(&event, keys_only);
+        match (output.format, fields.key) {
+            (Format::Json, _) => json_line(&mut text, &as_json(&fields, &watching.token())),
+            _ if fields.is_progress() => {}
+            (Format::Table, _) => text.extend((fields.line() + "\n").bytes()),
+            (Format::Raw, Some((key, _))) => output.raw_line(&mut text, &[fields.kind.as_bytes(), key], fields.value),
+            (Format::Raw, None) => output.raw_line(&mut text, &[fields.kind.as_bytes()], None),
         }
     }
 }
 
-fn as_json(told: &Told, token: &WatchToken) -> serde_json::Value {
-    let mut object = json!({ "event": told.kind, "token": token.to_string() });
-    if let Some((key, revision)) = told.key {
+fn as_json(fields: &Told, token: &WatchToken) -> serde_json::Value {
+    let mut object = json!({ "event": fields.kind, "token": token.to_string() });
+    if let Some((key, revision)) = fields.key {
         json_bytes(&mut object, "key", key);
         object["revision"] = json!(revision.0);
     }
-    if let Some(value) = told.value {
+    if let Some(value) = fields.value {
         json_bytes(&mut object, "value", value);
     }
     object

@@ -147,9 +147,9 @@ impl Lines {
     /// Publishes a batch of lines. If a batch is rejected because it is invalid or the topic is full, halves the batch
     /// size and retries. This publishes as many lines as possible, and identifies the first line that fails.
     async fn publish(&mut self, mut lines: &[Bytes]) -> Result<(), Exit> {
-        let mut at_once = lines.len();
+        let mut batch_size = lines.len();
         while !lines.is_empty() {
-            let (batch, rest) = lines.split_at(at_once.min(lines.len()));
+            let (batch, rest) = lines.split_at(batch_size.min(lines.len()));
             let behind = self.next + batch.len() as u64;
             match self.target.publish(batch.to_vec()).await {
                 Ok(_) => {
@@ -157,11 +157,11 @@ impl Lines {
                     self.next = behind;
                 }
                 Err(error) if error.outcome() == Outcome::Unknown => {
-                    let doubt = format!("That may store lines {} to {} twice.", self.next, behind - 1);
-                    return Err(Exit::stopped(error, format!("{} {doubt}", self.resume())));
+                    let duplicate_warning = format!("That may store lines {} to {} twice.", self.next, behind - 1);
+                    return Err(Exit::stopped(error, format!("{} {duplicate_warning}", self.resume())));
                 }
                 Err(error) if batch.len() > 1 && matches!(error.kind(), ErrorKind::Full | ErrorKind::Invalid) => {
-                    at_once = batch.len() / 2;
+                    batch_size = batch.len() / 2;
                 }
                 Err(error) => return Err(Exit::stopped(error, self.resume())),
             }

@@ -80,10 +80,10 @@ fn a_node_that_named_the_frozen_leader_is_asked_again_without_a_wait() {
     let led_by = |leader| not_leader().with(|detail| detail.leader = Some(leader));
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
-    let mut asks = |last: LastResult<'_>, now| sent_to(&attempt.next(&mut router, last, Time(now), 0));
+    let mut next_node = |last: LastResult<'_>, now| sent_to(&attempt.next(&mut router, last, Time(now), 0));
 
-    assert_eq!(asks(LastResult::Nothing, 0), Some(follower));
-    assert_eq!(asks(LastResult::Refused(&led_by(frozen)), 0), Some(frozen));
-    assert_eq!(asks(LastResult::NoAnswer, SILENCE_TIMEOUT_MICROS), Some(follower));
-    assert_eq!(asks(LastResult::Refused(&led_by(other)), SILENCE_TIMEOUT_MICROS), Some(other));
+    assert_eq!(next_node(LastResult::Nothing, 0), Some(follower));
+    assert_eq!(next_node(LastResult::Refused(&led_by(frozen)), 0), Some(frozen));
+    assert_eq!(next_node(LastResult::NoAnswer, SILENCE_TIMEOUT_MICROS), Some(follower));
+    assert_eq!(next_node(LastResult::Refused(&led_by(other)), SILENCE_TIMEOUT_MICROS), Some(other));
 }

@@ -10,8 +10,8 @@ const SHORT: u64 = 50;
 fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
     let asked = sent_to(&read.next(router, LastResult::Nothing, at, u64::MAX));
-    let told = read.next(router, last, at.plus_micros(SHORT), u64::MAX);
-    assert!(matches!(told, Decision::GiveUp(_)), "{told:?}");
+    let decision = read.next(router, last, at.plus_micros(SHORT), u64::MAX);
+    assert!(matches!(decision, Decision::GiveUp(_)), "{decision:?}");
     asked
 }
 

@@ -53,12 +53,12 @@ pub(super) fn has_order(operations: &[Operation]) -> bool {
     })
 }
 
-fn tokens(operations: &[Operation], told: Durability) -> BTreeMap<kv_core::types::Token, u64> {
+fn tokens(operations: &[Operation], durability: Durability) -> BTreeMap<kv_core::types::Token, u64> {
     let mut tokens = BTreeMap::new();
     for operation in operations {
         if let (Call::WaitDurable { token }, Some((at, Answer::Durability(answer)))) =
             (&operation.call, &operation.completed)
-            && *answer == told
+            && *answer == durability
         {
             let until = tokens.entry(*token).or_insert(at.event);
             *until = (*until).min(at.event);

@@ -33,19 +33,19 @@ struct Draft {
 
 /// Generates a linearizable history by simulating an atomic register per key. Each operation takes effect at a random
 /// point between its invocation and its response.
-pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: HistoryParams) -> History {
-    let mut drafts: Vec<_> = (0..shape.operations).map(|i| draft(rng, i, shape)).collect();
+pub(super) fn linearizable(rng: &mut fastrand::Rng, params: HistoryParams) -> History {
+    let mut drafts: Vec<_> = (0..params.operations).map(|i| draft(rng, i, params)).collect();
     drafts.sort_by_key(|draft| draft.effect_time);
 
     let mut registers: BTreeMap<Name, ObservedEntry> = BTreeMap::new();
     let mut revision = 0;
     let mut waits = Vec::new();
     for (number, draft) in drafts.iter_mut().enumerate() {
-        let open = rng.u64(0..100) < shape.open_percent && matches!(draft.call, Call::Write { .. });
+        let open = rng.u64(0..100) < params.open_percent && matches!(draft.call, Call::Write { .. });
         if open && rng.bool() {
             // The write never takes effect, and its response may or may not say so.
-            let told = Answer::Failed { kind: ErrorKind::Overloaded, outcome: Outcome::NotApplied, current: None };
-            draft.answer = if rng.bool() { Some(told) } else { open_answer(rng, number) };
+            let rejection = Answer::Failed { kind: ErrorKind::Overloaded, outcome: Outcome::NotApplied, current: None };
+            draft.answer = if rng.bool() { Some(rejection) } else { open_answer(rng, number) };
         } else {
             let answer = take_effect(rng, &draft.call, &mut registers, &mut revision);
             draft.answer = if open { open_answer(rng, number) } else { Some(answer) };
@@ -71,10 +71,10 @@ pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: HistoryParams) -> His
     numbered(drafts)
 }
 
-fn draft(rng: &mut fastrand::Rng, number: u64, shape: HistoryParams) -> Draft {
-    let mut times = [0; 3].map(|_| number * 100 + rng.u64(0..100 * shape.concurrency));
+fn draft(rng: &mut fastrand::Rng, number: u64, params: HistoryParams) -> Draft {
+    let mut times = [0; 3].map(|_| number * 100 + rng.u64(0..100 * params.concurrency));
     times.sort_unstable();
-    let key = Name::of(format!("k{}", rng.u64(0..shape.keys)).as_bytes());
+    let key = Name::of(format!("k{}", rng.u64(0..params.keys)).as_bytes());
     let condition = match rng.u8(0..6) {
         0 => Condition::Absent,
         // Use small revisions, so that some conditions hold.

@@ -176,10 +176,10 @@ fn a_wrong_previous_entry_is_found() {
 
 #[test]
 fn accepted_writes_are_open_until_wait_durable_has_spoken() {
-    let history = |told: &str| {
+    let history = |response: &str| {
         format!(
             "0 c1 1@1 put k a async => 2@2 accepted 1/2/7\n\
-             1 c1 3@3 wait_durable 1/2/7 => 4@4 {told}\n\
+             1 c1 3@3 wait_durable 1/2/7 => 4@4 {response}\n\
              2 c2 5@5 get k linearizable => 6@6 read absent age:0\n"
         )
     };
@@ -203,8 +203,8 @@ fn a_search_without_an_end_counts_as_a_violation() {
 fn random_histories_of_an_atomic_register_pass() {
     for seed in 0..300 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = HistoryParams { operations: 200, keys: 3, concurrency: 1 + seed % 12, open_percent: 10 };
-        let history = linearizable(&mut rng, shape);
+        let params = HistoryParams { operations: 200, keys: 3, concurrency: 1 + seed % 12, open_percent: 10 };
+        let history = linearizable(&mut rng, params);
         assert_eq!(check(&history), Ok(()), "seed {seed}");
     }
 }
@@ -215,8 +215,8 @@ fn verdicts_equal_those_of_trying_everything() {
     let mut bad = 0;
     for seed in 0..6_000 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = HistoryParams { operations: 2 + seed % 6, keys: 1, concurrency: 1 + seed % 5, open_percent: 25 };
-        let mut history = linearizable(&mut rng, shape);
+        let params = HistoryParams { operations: 2 + seed % 6, keys: 1, concurrency: 1 + seed % 5, open_percent: 25 };
+        let mut history = linearizable(&mut rng, params);
         for _ in 0..rng.u8(0..3) {
             history = mutated(&mut rng, &history);
         }
@@ -239,8 +239,8 @@ fn verdicts_equal_those_of_trying_everything() {
 #[ignore = "slow"]
 fn a_violation_in_a_long_history_is_shrunk_to_a_few_lines() {
     let mut rng = fastrand::Rng::with_seed(7);
-    let shape = HistoryParams { operations: 2_000, keys: 2, concurrency: 8, open_percent: 5 };
-    let history = linearizable(&mut rng, shape);
+    let params = HistoryParams { operations: 2_000, keys: 2, concurrency: 8, open_percent: 5 };
+    let history = linearizable(&mut rng, params);
     let mut lines = Vec::new();
     for _ in 0..20 {
         if let Err(violation) = check(&mutated(&mut rng, &history)) {
@@ -258,8 +258,8 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
     let mut decided = 0;
     for seed in 0..10 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = HistoryParams { operations: 1_000, keys: 1, concurrency: 20, open_percent: 2 };
-        let mut operations = linearizable(&mut rng, shape).operations().to_vec();
+        let params = HistoryParams { operations: 1_000, keys: 1, concurrency: 20, open_percent: 2 };
+        let mut operations = linearizable(&mut rng, params).operations().to_vec();
 
         let written = operations.iter().find_map(|operation| match (&operation.call, operation.answer()) {
             (Call::Write { value: Some(value), .. }, Some(Answer::Written { revision, .. })) => {
@@ -295,8 +295,8 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
 #[ignore = "slow"]
 fn a_hundred_thousand_operations_are_judged_in_few_steps() {
     let mut rng = fastrand::Rng::with_seed(1);
-    let shape = HistoryParams { operations: 100_000, keys: 100, concurrency: 10, open_percent: 3 };
-    let history = linearizable(&mut rng, shape);
+    let params = HistoryParams { operations: 100_000, keys: 100, concurrency: 10, open_percent: 3 };
+    let history = linearizable(&mut rng, params);
     let start = Instant::now();
     assert_eq!(check(&history), Ok(()));
     println!("judged {} operations in {:?}", history.operations().len(), start.elapsed());

@@ -255,12 +255,12 @@ impl Deliveries {
     fn check_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &CommandTimes<'_>) -> CheckResult {
         let choice = self.claim_candidates(rules, times);
         let is_new_first = choice.compete && self.prefers_new_message;
-        let right = if is_new_first { choice.new } else { choice.retry.or(choice.new) };
+        let expected = if is_new_first { choice.new } else { choice.retry.or(choice.new) };
         self.prefers_new_message ^= choice.compete;
 
         let is_unfair = choice.compete && [choice.retry, choice.new].contains(&Some(delivery));
-        ensure(right == Some(delivery), if is_unfair { FAIR } else { IN_ORDER }, || {
-            format!("a claim gets {delivery:?}, and not {right:?} of {choice:?}")
+        ensure(expected == Some(delivery), if is_unfair { FAIR } else { IN_ORDER }, || {
+            format!("a claim gets {delivery:?}, and not {expected:?} of {choice:?}")
         })
     }
 
@@ -371,10 +371,14 @@ impl Deliveries {
         let backoff = (1..open.attempts).fold(backoff_min.millis(), |pause, _| backoff_max.millis().min(2 * pause));
         let hidden = HiddenPeriod::new(failure.pause.unwrap_or(Ttl::clamped(backoff)), times);
 
-        let dies = (failure.is_final || open.is_last(rules)) && self.has_capacity_for_dead();
+        let is_dead_lettered = (failure.is_final || open.is_last(rules)) && self.has_capacity_for_dead();
         self.states.insert(
             offset,
-            if dies { DeliveryState::Dead } else { DeliveryState::Open(OpenDelivery { token: None, hidden, ..open }) },
+            if is_dead_lettered {
+                DeliveryState::Dead
+            } else {
+                DeliveryState::Open(OpenDelivery { token: None, hidden, ..open })
+            },
         );
         Ok(())
     }

@@ -117,10 +117,10 @@ impl Ledger {
     /// the partition's head. Only kv-client scans for messages outside the head.
     pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> CheckResult {
         let passed = from..to - u64::from(last.is_some());
-        let is_right = (from..=self.next()).contains(&passed.end)
+        let is_correct = (from..=self.next()).contains(&passed.end)
             && last.is_none_or(|last| self.published.get(passed.end as usize) == Some(last))
             && self.stored.range(passed).all(|offset| self.records.ever_outside_head.contains(offset));
-        ensure(is_right, IN_ORDER, || {
+        ensure(is_correct, IN_ORDER, || {
             format!("a subscriber goes from {from} to {to} with {last:?}, of {:?}", self.stored)
         })
     }
@@ -192,8 +192,8 @@ impl Ledger {
 
         match (action, &run.result) {
             (_, Ok(TopicResult::Appended(first))) => self.append(*first, new)?,
-            (TopicAction::Publish(publishing), Ok(TopicResult::Published(told))) => {
-                self.publish(publishing, *told, times)?
+            (TopicAction::Publish(publishing), Ok(TopicResult::Published(reported))) => {
+                self.publish(publishing, *reported, times)?
             }
             _ => {}
         }
@@ -203,8 +203,8 @@ impl Ledger {
         if let (Some(name), Ok(TopicResult::Claimed(claimed))) = (action.group(), &run.result) {
             let can_claim = self.groups[name].can_claim(self.rules(times), times);
             let has_returns = self.records.extra.group(name).is_some_and(|group| group.returns.count() > 0);
-            let is_right = claimed.has_more == can_claim || (claimed.has_more && (has_returns || self.may_search));
-            ensure(is_right, IN_ORDER, || format!("whether another claim gets something is {can_claim}"))?;
+            let is_correct = claimed.has_more == can_claim || (claimed.has_more && (has_returns || self.may_search));
+            ensure(is_correct, IN_ORDER, || format!("whether another claim gets something is {can_claim}"))?;
         }
         Ok(())
     }
@@ -246,9 +246,9 @@ impl Ledger {
     ) -> CheckResult {
         let mut group = self.groups.remove(name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))?;
         group.forget_dropped(self.rules(times), times);
-        let judged = change(&mut group, self);
+        let checked = change(&mut group, self);
         self.groups.insert(name.clone(), group);
-        judged
+        checked
     }
 
     fn done(&mut self, action: &TopicAction, result: &TopicResult, times: &CommandTimes<'_>) -> CheckResult {
@@ -360,19 +360,19 @@ impl Ledger {
         })
     }
 
-    fn publish(&mut self, publishing: &Publishing, told: Publication, times: &CommandTimes<'_>) -> CheckResult {
+    fn publish(&mut self, publishing: &Publishing, reported: Publication, times: &CommandTimes<'_>) -> CheckResult {
         let Publishing { messages, delay, id } = publishing;
         let first = Publication { offset: self.next(), is_delayed: delay.is_some(), is_duplicate: false };
         let earlier = id.as_ref().and_then(|id| self.ids.get(&id[..]));
-        let right = earlier.map_or(first, |earlier| Publication { is_duplicate: true, ..*earlier });
-        ensure(told == right, STORED_ONCE, || format!("the result should be {right:?}"))?;
-        if told.is_duplicate {
+        let expected = earlier.map_or(first, |earlier| Publication { is_duplicate: true, ..*earlier });
+        ensure(reported == expected, STORED_ONCE, || format!("the result should be {expected:?}"))?;
+        if reported.is_duplicate {
             return Ok(());
         }
 
         self.ids.extend(id.as_ref().map(|id| (id.to_vec(), first)));
         delay.map_or(Ok(()), |delay| self.delay(messages, delay, times))?;
-        if delay.is_none() { self.append(told.offset, messages) } else { Ok(()) }
+        if delay.is_none() { self.append(reported.offset, messages) } else { Ok(()) }
     }
 
     fn delay(&mut self, new: &[Value], delay: Ttl, times: &CommandTimes<'_>) -> CheckResult {
@@ -493,10 +493,10 @@ impl Ledger {
         let counts = (size_of_all(self.messages(&self.listed)).1, self.dropped, self.limits);
         let mut named: Vec<_> = head.stored.from(0).chain(self.records.paged()).collect();
         named.sort();
-        let is_true = (head.bytes, head.dropped, head.limits) == counts
+        let is_accurate = (head.bytes, head.dropped, head.limits) == counts
             && named.iter().eq(&self.listed)
             && BTreeSet::from_iter(&head.groups).into_iter().eq(self.groups.keys());
-        ensure(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
+        ensure(is_accurate, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
 
         // After a rewind or the removal of a group, an obsolete retry may keep its message stored until the retry
         // finishes.

@@ -160,13 +160,13 @@ impl TopicChecker {
     /// Fails if the command's result or changes violate a guarantee.
     pub fn ran(&mut self, run: &TopicRun, ran_micros: u64, rate_ppm: u64, expiry: &mut ExpiryChecker) -> CheckResult {
         let called_micros = self.calls.get(&format!("{:?}", run.command)).copied().unwrap_or(0);
-        let judged = match self.ledgers.get_mut(&run.command.partition).filter(|ledger| ledger.exists) {
+        let checked = match self.ledgers.get_mut(&run.command.partition).filter(|ledger| ledger.exists) {
             Some(ledger) => {
                 ledger.ran(run, &mut CommandTimes::of(&run.step, called_micros, ran_micros, rate_ppm, expiry))
             }
             None => ensure(run.result == Err(Refusal::NoTopic), COUNTED, || "there is no such topic".to_owned()),
         };
-        judged.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
+        checked.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
     }
 
     /// Checks the changes that a shard made after some of a partition's keys expired. The timing parameters are as for
@@ -184,8 +184,8 @@ impl TopicChecker {
     ) -> CheckResult {
         // An expiry has no client request that would indicate when the leader read its clock.
         let mut times = CommandTimes::of(step, 0, ran_micros, rate_ppm, expiry);
-        let judged = self.ledgers.entry(partition.clone()).or_default().expired(step, &mut times);
-        judged.map_err(|(property, what)| (property, format!("{what}, in the expiry {step:?}")))
+        let checked = self.ledgers.entry(partition.clone()).or_default().expired(step, &mut times);
+        checked.map_err(|(property, what)| (property, format!("{what}, in the expiry {step:?}")))
     }
 }
 

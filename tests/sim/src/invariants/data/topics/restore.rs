@@ -52,8 +52,8 @@ impl<'a> RestoredPartition<'a> {
     }
 
     /// Checks that no consumer from the old cluster can settle a message, and that a new consumer receives exactly the
-    /// messages in `owed`. This includes any message that was on its last attempt.
-    pub(super) fn consume(&mut self, name: &Name, before: &Group, owed: &ExpectedDeliveries) -> CheckResult {
+    /// messages in `expected`. This includes any message that was on its last attempt.
+    pub(super) fn consume(&mut self, name: &Name, before: &Group, expected: &ExpectedDeliveries) -> CheckResult {
         let ack =
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);
         for old in &before.pending {
@@ -68,18 +68,18 @@ impl<'a> RestoredPartition<'a> {
         {
             for (offset, _) in claimed.deliveries {
                 let is_there = self.entries.contains_key(&self.partition.message(offset));
-                let is_first = got.insert(offset) && owed.once.contains(&offset);
-                let is_right = is_there
-                    && (is_first || owed.retried.contains(&offset))
+                let is_first = got.insert(offset) && expected.once.contains(&offset);
+                let is_correct = is_there
+                    && (is_first || expected.retried.contains(&offset))
                     && self.run(ack(offset, claimed.token)).is_ok();
-                ensure(is_right, RESTORED, || format!("{name} gets {offset}, after {before:?}"))?;
+                ensure(is_correct, RESTORED, || format!("{name} gets {offset}, after {before:?}"))?;
             }
         }
 
         let after = self.entries.get(&self.partition.group(name)).and_then(|entry| Group::decode(entry.clone()).ok());
         let living =
-            owed.retried.iter().filter(|offset| after.as_ref().is_none_or(|after| !after.dead.contains(**offset)));
-        let missed: Vec<_> = owed.once.iter().chain(living).filter(|offset| !got.contains(offset)).collect();
+            expected.retried.iter().filter(|offset| after.as_ref().is_none_or(|after| !after.dead.contains(**offset)));
+        let missed: Vec<_> = expected.once.iter().chain(living).filter(|offset| !got.contains(offset)).collect();
         ensure(missed.is_empty(), RESTORED, || format!("{name} never gets {missed:?}, after {before:?}"))
     }
 

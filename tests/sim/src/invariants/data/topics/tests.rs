@@ -86,15 +86,15 @@ impl Fixture {
         self.checker.ran(&run, self.micros, 1_000_000, &mut ExpiryChecker::default()).map_err(|(property, _)| property)
     }
 
-    /// Expires the first key whose kind matches `is_it`, and lets `forge` tamper with the resulting writes before they
+    /// Expires the first key whose kind matches `matches_kind`, and lets `forge` tamper with the resulting writes before they
     /// are checked.
     fn expire(
         &mut self,
-        is_it: fn(KeyKind) -> bool,
+        matches_kind: fn(KeyKind) -> bool,
         forge: impl FnOnce(&mut Vec<PlannedWrite>),
     ) -> Result<(), &'static str> {
         let kind_of = |key: &Key| Partition::of_key(key.as_bytes()).unwrap().1;
-        let (key, entry) = self.entries.clone().into_iter().find(|(key, _)| is_it(kind_of(key))).unwrap();
+        let (key, entry) = self.entries.clone().into_iter().find(|(key, _)| matches_kind(kind_of(key))).unwrap();
         self.change(EventKind::Expired, key.clone(), Value::default());
 
         let expired = [ExpiredKey::of(kind_of(&key), entry)];
@@ -193,14 +193,14 @@ fn an_uncounted_expiry_and_a_needless_refusal_are_refused() {
 
 #[test]
 fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
-    for (time, micros, judged) in
+    for (time, micros, checked) in
         [(SECOND, SECOND, Ok(())), (SECOND - 1, SECOND, Err(ONE_CONSUMER)), (SECOND, SECOND - 1, Err(ONE_CONSUMER))]
     {
         let mut fixture = Fixture::new();
         fixture.claim("a");
         fixture.time = LogTime(time);
         fixture.micros = micros;
-        assert_eq!(fixture.forge(claim("a"), delivers(0, 2)), judged);
+        assert_eq!(fixture.forge(claim("a"), delivers(0, 2)), checked);
     }
 }
 
@@ -274,8 +274,8 @@ fn a_repeated_id_that_counts_as_new_is_refused() {
     fixture.run(publish("z", None, Some("id"))).unwrap();
     assert_eq!(fixture.run(publish("again", None, Some("id"))), Ok(()));
 
-    let anew = TopicResult::Published(Publication { offset: 3, is_delayed: false, is_duplicate: false });
-    assert_eq!(fixture.forge(publish("again", None, Some("id")), |plan| plan.result = Ok(anew)), Err(STORED_ONCE));
+    let as_new = TopicResult::Published(Publication { offset: 3, is_delayed: false, is_duplicate: false });
+    assert_eq!(fixture.forge(publish("again", None, Some("id")), |plan| plan.result = Ok(as_new)), Err(STORED_ONCE));
 }
 
 #[test]

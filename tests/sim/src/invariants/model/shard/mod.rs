@@ -335,13 +335,13 @@ impl Shard {
         let rows = self.rows.iter().filter(|(_, key)| has_left(key));
         let locks = self.locks.values().filter(|lock| has_left(&lock.key)).map(KeyLock::record);
         let listed = self.commit_list.iter().filter(|(primary, _)| arc.contains(*primary));
-        let handed = self.child_sessions.iter().filter(|(key, _)| key[1..9] == shard.0.to_be_bytes());
+        let child_records = self.child_sessions.iter().filter(|(key, _)| key[1..9] == shard.0.to_be_bytes());
         let gone: Vec<_> = entries
             .map(|(key, stored)| (entry_key(key).to_vec(), stored.encode().len()))
             .chain(rows.map(|(deadline, key)| (deadline_key(*deadline, key).to_vec(), 0)))
             .chain(locks.map(|(key, value)| (key.to_vec(), value.len())))
             .chain(listed.map(|(primary, lock)| (commit_list_key(*primary, *lock).to_vec(), 0)))
-            .chain(handed.map(|(key, value)| (key.clone(), value.len())))
+            .chain(child_records.map(|(key, value)| (key.clone(), value.len())))
             .collect();
 
         gone.iter().for_each(|(key, _)| self.discard(key));

@@ -160,10 +160,10 @@ impl Plan {
     /// Returns the highest shard id that can occur in this run.
     #[must_use]
     pub fn shards_max(&self) -> u64 {
-        let given_up = if self.members.own_splits > 0 { ABANDONED_SPLITS_MAX } else { 0 };
+        let abandoned = if self.members.own_splits > 0 { ABANDONED_SPLITS_MAX } else { 0 };
         // Requested splits count twice, because a recovery assigns a new id to a lost shard that no shard map has
         // listed.
-        self.shards + 2 * self.members.splits + self.members.own_splits + given_up
+        self.shards + 2 * self.members.splits + self.members.own_splits + abandoned
     }
 
     /// Returns the settings for a node whose build has the given feature level.

@@ -44,10 +44,10 @@ pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the base is under way", |world| catch_up::streams(world, receiver) != Ok(0))?;
 
     hold_level(stage.world, false);
-    let has_come = stage
+    let has_arrived = stage
         .until("a further round brings format 2", |world| has_file(world, receiver, "/staging-", COMPRESSED_FORMAT));
     catch_up::end_with_one_base(stage, receiver);
-    has_come
+    has_arrived
 }
 
 /// Raises the feature level during a split, after a node has started writing the child's base file but before the split
@@ -58,9 +58,9 @@ pub(super) fn during_a_split(stage: &mut ScenarioDriver) -> StepResult {
 
     // The split waits for a majority of replicas to copy their files, so stall two checkpoint threads. No step is
     // scheduled while `step_scheduled` is already set.
-    let is_resting =
+    let is_idle =
         |world: &World, node: usize| world.machines[node].process.as_ref().is_some_and(|it| !it.step_scheduled);
-    stage.until("two checkpoint threads rest", |world| is_resting(world, b) && is_resting(world, c))?;
+    stage.until("two checkpoint threads rest", |world| is_idle(world, b) && is_idle(world, c))?;
     for node in [b, c] {
         set_step_scheduled(stage.world, node, true);
     }

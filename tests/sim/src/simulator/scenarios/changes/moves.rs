@@ -11,10 +11,10 @@ use kv_core::{
 use super::stage::{SECOND, SHARD, ScenarioDriver, StepResult, holds, writes, writes_entry};
 use crate::simulator::world::{World, cluster::disturbances::MessageFilter};
 
-/// Returns whether the node is about to write a Raft configuration change that matches `is_such` to its WAL.
-pub(super) fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bool) -> bool {
+/// Returns whether the node is about to write a Raft configuration change that matches `predicate` to its WAL.
+pub(super) fn writes_step(world: &World, node: usize, predicate: fn(&ConfigurationStep) -> bool) -> bool {
     writes_entry(world, node, |entry| {
-        ConfigurationChange::decode(entry.context.clone()).is_ok_and(|change| is_such(&change.step))
+        ConfigurationChange::decode(entry.context.clone()).is_ok_and(|change| predicate(&change.step))
     })
 }
 
@@ -232,8 +232,9 @@ pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     stage.crash(c);
     // Check member states instead of replica moves, because the meta shard drops a long-unreachable node without
     // waiting for it to be declared dead.
-    let moves =
-        |world: &World| world.membership.map.members.standings.values().any(|standing| *standing == Standing::Dead);
+    let moves = |world: &World| {
+        world.membership.map.members.standings.values().any(|member_state| *member_state == Standing::Dead)
+    };
     if stage.within(20 * SECOND, moves) {
         let what = format!(
             "with two of six nodes silent the standings are {:?}",

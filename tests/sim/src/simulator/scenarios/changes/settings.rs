@@ -49,7 +49,7 @@ pub(super) fn repair_waits(stage: &mut ScenarioDriver) -> StepResult {
 
 /// Changes a cluster setting, retrying until the meta shard's leader has the new value.
 pub(crate) fn set(stage: &mut ScenarioDriver, setting: Setting, value: Option<u64>) -> StepResult {
-    let has_it = |world: &World| {
+    let has_value = |world: &World| {
         let leader = world.leader_of(META_SHARD).and_then(|leader| world.machines[leader].process.as_ref());
         leader.and_then(|leader| leader.node.policy()).is_some_and(|policy| policy.settings.get(setting) == value)
     };
@@ -58,7 +58,7 @@ pub(crate) fn set(stage: &mut ScenarioDriver, setting: Setting, value: Option<u6
             let command = ClusterCommand::Policy(PolicyChange::Set(setting, value));
             stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
         }
-        if stage.within(SECOND, has_it) {
+        if stage.within(SECOND, has_value) {
             return Ok(());
         }
     }

@@ -74,10 +74,10 @@ impl<'a> ScenarioDriver<'a> {
         self.world.run_until(self.world.now + micros);
     }
 
-    /// Runs the simulation until `condition` first holds. On timeout, returns `moment`, which describes the condition,
+    /// Runs the simulation until `condition` first holds. On timeout, returns `description`, which describes the condition,
     /// as the error.
-    pub(crate) fn until(&mut self, moment: &'static str, condition: impl Fn(&World) -> bool) -> StepResult {
-        self.within(WAIT_MICROS_MAX, condition).then_some(()).ok_or(moment)
+    pub(crate) fn until(&mut self, description: &'static str, condition: impl Fn(&World) -> bool) -> StepResult {
+        self.within(WAIT_MICROS_MAX, condition).then_some(()).ok_or(description)
     }
 
     /// Runs the simulation until `condition` holds, for at most `micros` microseconds. Returns false on timeout or if
@@ -93,20 +93,20 @@ impl<'a> ScenarioDriver<'a> {
         false
     }
 
-    /// Sends a cluster command for `shard` to the meta shard's leader, retrying every second until `shows` holds for
+    /// Sends a cluster command for `shard` to the meta shard's leader, retrying every second until `is_reflected` holds for
     /// the shard map.
     fn request(
         &mut self,
         shard: ShardId,
         command: impl Fn(&ShardRow) -> ClusterCommand,
-        shows: impl Fn(&ShardMap) -> bool,
+        is_reflected: impl Fn(&ShardMap) -> bool,
     ) -> StepResult {
         for _ in 0..WAIT_MICROS_MAX / SECOND {
             let command = self.world.membership.map.shards.iter().find(|row| row.shard == shard).map(&command);
             if let Some((leader, command)) = self.world.leader_of(META_SHARD).zip(command) {
                 self.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
             }
-            if self.within(SECOND, |world| shows(&world.membership.map)) {
+            if self.within(SECOND, |world| is_reflected(&world.membership.map)) {
                 return Ok(());
             }
         }
@@ -183,10 +183,10 @@ impl<'a> ScenarioDriver<'a> {
     /// Waits until the latest committed Raft configuration of [`SHARD`] matches `predicate`.
     pub(super) fn until_group(
         &mut self,
-        moment: &'static str,
+        description: &'static str,
         predicate: impl Fn(&Configuration) -> bool,
     ) -> StepResult {
-        self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&predicate))
+        self.until(description, |world| world.observer.groups.newest(SHARD).is_some_and(&predicate))
     }
 
     /// Waits until [`SHARD`] has entered and left a joint configuration. At that point, only the leader knows that the

@@ -96,9 +96,9 @@ pub(super) fn parts(moments: &[(Image, ExpectedState)]) -> Result<Vec<Part>, Str
 
     let mut parts = Vec::new();
     let mut from = 0;
-    for (name, shows) in results {
-        let is_done = |(image, promise): &(Image, ExpectedState)| {
-            shows(&image.disk().files().list("").unwrap_or_default(), &promise.settled)
+    for (name, shows_result) in results {
+        let is_done = |(image, expected): &(Image, ExpectedState)| {
+            shows_result(&image.disk().files().list("").unwrap_or_default(), &expected.settled)
         };
         let steps = moments[from..].iter().position(is_done).filter(|steps| *steps > 0);
         let end = from + steps.ok_or_else(|| format!("the recorded disk shows no {name}"))?;

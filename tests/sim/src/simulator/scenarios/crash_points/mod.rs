@@ -87,11 +87,11 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let looks = &self.stats;
+        let stats = &self.stats;
         writeln!(
             f,
             "{} steps of a disk; {} checkpoints, {} merges, {} snapshots installed, {} states fetched, {} segments recycled",
-            looks.steps, looks.checkpoints, looks.major_compactions, looks.installs, looks.states_lost, looks.recycled
+            stats.steps, stats.checkpoints, stats.major_compactions, stats.installs, stats.states_lost, stats.recycled
         )?;
         writeln!(
             f,
@@ -118,17 +118,17 @@ impl fmt::Display for Summary {
 /// Runs a crash-point test: records a run, then crashes the recorded machine at every disk step and checks its
 /// recovery.
 #[must_use]
-pub fn run(effort: CrashTestConfig) -> Summary {
+pub fn run(config: CrashTestConfig) -> Summary {
     let mut summary = Summary::default();
-    match Recording::record(effort.kind, effort.seed) {
+    match Recording::record(config.kind, config.seed) {
         Err(what) => summary.failure = Some(format!("the story does not hold: {what}")),
         Ok(recording) => {
             summary.stats = recording.stats;
             summary.parts.clone_from(&recording.parts);
             let mut crasher = Crasher {
                 restarter: Restarter::new(&recording),
-                rng: Rng::with_seed(effort.seed),
-                states: effort.states,
+                rng: Rng::with_seed(config.seed),
+                states: config.states,
                 summary: &mut summary,
             };
             let failure = crasher.crash_everywhere(&recording).err();
@@ -139,7 +139,7 @@ pub fn run(effort: CrashTestConfig) -> Summary {
             summary.failure = failure;
             if summary.failure.is_none() {
                 summary.failure =
-                    cluster::continue_after_crashes(&recording, effort.clusters, &mut summary.clusters).err();
+                    cluster::continue_after_crashes(&recording, config.clusters, &mut summary.clusters).err();
             }
         }
     }
@@ -169,9 +169,9 @@ impl Crasher<'_> {
     /// second crashes.
     fn crash_everywhere(&mut self, recording: &Recording) -> Result<(), String> {
         let steps = recording.moments.len() as u64;
-        for (number, (image, promise)) in (0..).zip(&recording.moments) {
-            let promise = &self.with_stale_tree(recording, number as usize, promise);
-            self.kill_first(image, promise, self.states / 8 * (number + 1) / steps)
+        for (number, (image, expected)) in (0..).zip(&recording.moments) {
+            let expected = &self.with_stale_tree(recording, number as usize, expected);
+            self.kill_first(image, expected, self.states / 8 * (number + 1) / steps)
                 .map_err(|what| format!("step {number}, killed: {what}"))?;
 
             let left = (self.states / 2).saturating_sub(self.summary.first);
@@ -190,7 +190,7 @@ impl Crasher<'_> {
             for subset in chosen {
                 let disk = image.after_power_loss(&unsynced, |number| subset.has(number));
                 self.summary.first += 1;
-                self.crash_twice(&disk, promise, self.states * 3 / 8 * (number + 1) / steps)
+                self.crash_twice(&disk, expected, self.states * 3 / 8 * (number + 1) / steps)
                     .map_err(|what| format!("step {number}, {unsynced:?}, of which survives {subset:?}: {what}"))?;
             }
         }
@@ -199,11 +199,11 @@ impl Crasher<'_> {
 
     /// Restarts the machine from `disk` and checks it. Until `second_most` states have been checked after second
     /// crashes, half of the restarts are also crashed at every step of recovery.
-    fn crash_twice(&mut self, disk: &SimDisk, promise: &ExpectedState, second_most: u64) -> Result<(), String> {
+    fn crash_twice(&mut self, disk: &SimDisk, expected: &ExpectedState, second_most: u64) -> Result<(), String> {
         if self.summary.in_recovery + self.summary.same_block >= second_most || self.rng.bool() {
-            return self.restarter.restart_and_check(disk.clone(), promise, None).map(drop);
+            return self.restarter.restart_and_check(disk.clone(), expected, None).map(drop);
         }
-        let (in_recovery, same_block) = self.crash_at_each_recovery_step(disk, promise)?;
+        let (in_recovery, same_block) = self.crash_at_each_recovery_step(disk, expected)?;
         self.summary.in_recovery += in_recovery;
         self.summary.same_block += same_block;
         Ok(())
@@ -211,38 +211,38 @@ impl Crasher<'_> {
 
     /// Restarts the machine as if its process had been killed, then crashes it at every step of recovery. Does nothing
     /// once `most` states have been checked after kills.
-    fn kill_first(&mut self, image: &Image, promise: &ExpectedState, most: u64) -> Result<(), String> {
+    fn kill_first(&mut self, image: &Image, expected: &ExpectedState, most: u64) -> Result<(), String> {
         if self.summary.after_kill < most {
-            let (in_recovery, same_block) = self.crash_at_each_recovery_step(&image.disk(), promise)?;
+            let (in_recovery, same_block) = self.crash_at_each_recovery_step(&image.disk(), expected)?;
             self.summary.after_kill += 1 + in_recovery + same_block;
         }
         Ok(())
     }
 
-    /// Returns a copy of `promise` whose key index is rolled back to an older state half of the time, because the index
+    /// Returns a copy of `expected` whose key index is rolled back to an older state half of the time, because the index
     /// is never synced.
-    fn with_stale_tree(&mut self, recording: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
+    fn with_stale_tree(&mut self, recording: &Recording, number: usize, expected: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
         let (_, older) = &recording.moments[number.saturating_sub(back)];
-        ExpectedState { tree: older.tree.clone(), ..promise.clone() }
+        ExpectedState { tree: older.tree.clone(), ..expected.clone() }
     }
 
     /// Restarts the machine, then crashes it at every disk step of its recovery and of the next WAL batch. Returns the
     /// number of states checked in each of those two phases.
-    fn crash_at_each_recovery_step(&mut self, disk: &SimDisk, promise: &ExpectedState) -> Result<(u64, u64), String> {
+    fn crash_at_each_recovery_step(&mut self, disk: &SimDisk, expected: &ExpectedState) -> Result<(u64, u64), String> {
         let mut tape = Tape::new(self.restarter.node, disk);
-        let told = self.restarter.restart_and_check(disk.clone(), promise, Some(&mut tape))?;
+        let recovered_log = self.restarter.restart_and_check(disk.clone(), expected, Some(&mut tape))?;
         let recovered = disk.images_taken();
         let bytes = self.rng.usize(..SAME_BLOCK_BYTES);
-        self.restarter.write_another(&told, bytes, &mut tape)?;
-        let shards: Vec<_> = told.shards.keys().copied().collect();
-        let moments = tape.end(promise.clone(), &shards)?;
+        self.restarter.write_another(&recovered_log, bytes, &mut tape)?;
+        let shards: Vec<_> = recovered_log.shards.keys().copied().collect();
+        let moments = tape.end(expected.clone(), &shards)?;
         let mut in_recovery = 0;
         let mut same_block = 0;
-        for (number, (image, promise)) in moments.iter().enumerate() {
+        for (number, (image, expected)) in moments.iter().enumerate() {
             let is_recovery = number < recovered;
             let most = if is_recovery { RECOVERY_SUBSETS } else { SAME_BLOCK_SUBSETS };
-            let visited = self.crash_again(image, promise, most);
+            let visited = self.crash_again(image, expected, most);
             let what = if is_recovery { "of the recovery" } else { "to the end of the next batch" };
             let visited = visited.map_err(|why| format!("and again at step {number} {what}, {why}"))?;
             *(if is_recovery { &mut in_recovery } else { &mut same_block }) += visited;
@@ -250,13 +250,13 @@ impl Crasher<'_> {
         Ok((in_recovery, same_block))
     }
 
-    fn crash_again(&mut self, image: &Image, promise: &ExpectedState, most: usize) -> Result<u64, String> {
+    fn crash_again(&mut self, image: &Image, expected: &ExpectedState, most: usize) -> Result<u64, String> {
         let unsynced = image.unsynced();
         let (chosen, _) = subsets(unsynced.count(), most, &mut self.rng);
         for subset in &chosen {
             let disk = image.after_power_loss(&unsynced, |number| subset.has(number));
             self.restarter
-                .restart_and_check(disk, promise, None)
+                .restart_and_check(disk, expected, None)
                 .map_err(|what| format!("{unsynced:?}, of which survives {subset:?}: {what}"))?;
         }
         Ok(chosen.len() as u64)

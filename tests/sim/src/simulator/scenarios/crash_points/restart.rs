@@ -53,7 +53,7 @@ impl<'a> Restarter<'a> {
         Self { recording, node, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
     }
 
-    /// Restarts the machine from `disk` and checks its recovery against `promise`. If `tape` is given, also records the
+    /// Restarts the machine from `disk` and checks its recovery against `expected`. If `tape` is given, also records the
     /// disk activity. Returns the recovered WAL contents.
     ///
     /// # Errors
@@ -61,7 +61,7 @@ impl<'a> Restarter<'a> {
     pub(super) fn restart_and_check(
         &mut self,
         disk: SimDisk,
-        promise: &ExpectedState,
+        expected: &ExpectedState,
         mut tape: Option<&mut Tape>,
     ) -> Result<Recovered, String> {
         self.machine.process = None;
@@ -69,12 +69,12 @@ impl<'a> Restarter<'a> {
         self.machine.disk = disk;
         // Only a machine without an identity file joins again, and it takes the shard map from this response.
         self.machine.join_response.clone_from(&self.recording.newcomer);
-        self.machine.store = promise.tree.fork();
+        self.machine.store = expected.tree.fork();
         self.outputs.clear();
         self.inputs.clear();
 
-        self.check_durable(promise)?;
-        let told = match self.machine.open(&self.recording.plan, NOW_MICROS, &mut self.outputs) {
+        self.check_durable(expected)?;
+        let recovered_log = match self.machine.open(&self.recording.plan, NOW_MICROS, &mut self.outputs) {
             Ok(StartOutcome::Node(recovered)) => recovered,
             Ok(StartOutcome::Bootstrapping(_)) | Err(StartError::SettingsMismatch(_) | StartError::BuildTooOld) => {
                 return Err("the node of a founded cluster does not know its cluster".to_owned());
@@ -82,23 +82,28 @@ impl<'a> Restarter<'a> {
             Err(StartError::Corrupt(reason)) => return Err(format!("the node refuses a whole log: {reason}")),
             Err(StartError::Disk(reason)) => return Err(format!("the start fails on a whole disk: {reason}")),
         };
-        if !promise.allows(&told) {
-            return Err(format!("the log says {told:?}, and promised was {:?}", promise.settled));
+        if !expected.allows(&recovered_log) {
+            return Err(format!("the log says {recovered_log:?}, and promised was {:?}", expected.settled));
         }
 
         if let Some(tape) = &mut tape {
-            tape.record(self.node, || TapeEvent::Opened(told.clone()));
+            tape.record(self.node, || TapeEvent::Opened(recovered_log.clone()));
         }
 
         self.settle(tape)?;
-        self.check_states(promise, &told)?;
-        Ok(told)
+        self.check_states(expected, &recovered_log)?;
+        Ok(recovered_log)
     }
 
     /// Makes the restarted machine write another WAL batch with a payload of `bytes` bytes, at the position where the
     /// first crash may have left a torn batch.
-    pub(super) fn write_another(&mut self, told: &Recovered, bytes: usize, tape: &mut Tape) -> Result<(), String> {
-        let Some((shard, found)) = told.shards.iter().next() else { return Ok(()) };
+    pub(super) fn write_another(
+        &mut self,
+        recovered_log: &Recovered,
+        bytes: usize,
+        tape: &mut Tape,
+    ) -> Result<(), String> {
+        let Some((shard, found)) = recovered_log.shards.iter().next() else { return Ok(()) };
         let process = self.machine.process.as_mut().expect("it was started");
         let last = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
         let term = found.hard_state.term.next();
@@ -162,50 +167,53 @@ impl<'a> Restarter<'a> {
             if !self.inputs.is_empty() {
                 let process = self.machine.process.as_mut().expect("it was started");
                 let panicked = process.turn(Time(NOW_MICROS), &mut self.inputs, &mut self.outputs);
-                panicked.map_err(|words| format!("the node panics: {words}"))?;
+                panicked.map_err(|message| format!("the node panics: {message}"))?;
             }
         }
 
         Err(format!("the node is not at rest after {ROUNDS_MAX} rounds"))
     }
 
-    fn check_durable(&mut self, promise: &ExpectedState) -> Result<(), String> {
+    fn check_durable(&mut self, expected: &ExpectedState) -> Result<(), String> {
         // Use a copy of the disk. Inspecting the files may make them durable, which must not help the restart that
         // follows.
         let footers = newest_footers(&mut self.machine.disk.fork().files()).map_err(|error| format!("{error:?}"))?;
         let found: BTreeMap<ReplicaId, LogIndex> =
             footers.into_iter().map(|(replica, footer)| (replica, footer.header.index)).collect();
-        for (shard, recovered) in &promise.settled.shards {
-            let durable = promise.durable.get(&recovered.replica).copied().unwrap_or_default();
+        for (shard, recovered) in &expected.settled.shards {
+            let durable = expected.durable.get(&recovered.replica).copied().unwrap_or_default();
             let there = found.get(&recovered.replica).copied().unwrap_or_default();
-            if there < durable && !promise.lost.contains(shard) {
+            if there < durable && !expected.lost.contains(shard) {
                 return Err(format!("shard {shard} has a checkpoint at {there}; one at {durable} was told as durable"));
             }
         }
         Ok(())
     }
 
-    fn check_states(&mut self, promise: &ExpectedState, told: &Recovered) -> Result<(), String> {
+    fn check_states(&mut self, expected: &ExpectedState, recovered_log: &Recovered) -> Result<(), String> {
         let directories = self.machine.disk.files().list("").map_err(|error| error.to_string())?;
-        if let Some(replica) = told.tombstones.keys().find(|replica| directories.contains(&format!("r{replica}"))) {
+        if let Some(replica) =
+            recovered_log.tombstones.keys().find(|replica| directories.contains(&format!("r{replica}")))
+        {
             return Err(format!("replica {replica} was removed, and still has files"));
         }
 
         let is_initial_member = self.recording.newcomer.is_none();
-        let is_here = |shard: &ShardId| is_initial_member || told.shards.contains_key(shard);
+        let is_here = |shard: &ShardId| is_initial_member || recovered_log.shards.contains_key(shard);
         for shard in (0..=self.recording.plan.shards_max()).map(ShardId).filter(is_here) {
             let Some(status) = self.machine.shard_status(shard) else {
                 return Err(format!("the node has no replica of shard {shard}"));
             };
             if !status.live {
-                let is_empty = told.shards.get(&shard).is_some_and(|found| found.boundary.index == LogIndex(0));
-                if is_empty || promise.lost.contains(&shard) {
+                let is_empty =
+                    recovered_log.shards.get(&shard).is_some_and(|found| found.boundary.index == LogIndex(0));
+                if is_empty || expected.lost.contains(&shard) {
                     continue;
                 }
                 return Err(format!("the state of shard {shard} is not proven"));
             }
 
-            let committed = told.shards.get(&shard).map_or(LogIndex(1), |found| found.hard_state.commit);
+            let committed = recovered_log.shards.get(&shard).map_or(LogIndex(1), |found| found.hard_state.commit);
             if status.applied < committed {
                 return Err(format!("shard {shard} stands at {}, and {committed} is committed", status.applied));
             }

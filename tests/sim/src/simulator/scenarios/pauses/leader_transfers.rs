@@ -44,7 +44,7 @@ pub(super) fn under_load(stage: &mut ScenarioDriver) -> StepResult {
     if let Some(call) = bad {
         stage.world.fail(NO_PAUSE, format!("a hand-over has disturbed {call:?}"));
     }
-    if stage.world.counts.operations.keys().any(|(_, told)| *told == "lost") {
+    if stage.world.counts.operations.keys().any(|(_, outcome)| *outcome == "lost") {
         stage.world.fail(NO_PAUSE, "a hand-over has lost an async write".to_owned());
     }
     Ok(())

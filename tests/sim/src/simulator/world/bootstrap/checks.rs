@@ -71,10 +71,10 @@ impl World {
             return;
         }
         // Messages sent before the correction may still be in flight.
-        let lately = self.settings_corrected_at.is_some_and(|at| self.now < at + GRACE_PERIOD_MICROS);
+        let was_recently_corrected = self.settings_corrected_at.is_some_and(|at| self.now < at + GRACE_PERIOD_MICROS);
         let is_misconfigured =
             |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.wrong_settings.is_some());
-        if !wiped && !lately && !self.machines.iter().any(is_misconfigured) {
+        if !wiped && !was_recently_corrected && !self.machines.iter().any(is_misconfigured) {
             self.fail("a node ends only for a reason", format!("node {} ended: {exit_reason}", node + 1));
         }
     }

@@ -35,8 +35,8 @@ impl Machine {
             Some(_) => {
                 let cluster = record.cluster_id();
                 let incarnation = member.incarnation();
-                let life = member.starts.cluster_incarnation();
-                let own = Identity { cluster, node: self.id(), incarnation, cluster_incarnation: life };
+                let cluster_incarnation = member.starts.cluster_incarnation();
+                let own = Identity { cluster, node: self.id(), incarnation, cluster_incarnation };
                 Some(LocalNodeState::Bootstrapped { own, record })
             }
             None => member.bootstrapper.as_ref().map(|_| LocalNodeState::Unbootstrapped(self.id())),
@@ -49,8 +49,8 @@ impl Machine {
         let member = self.member.as_ref()?;
         let cluster = self.process.as_ref().map(|_| self.record().cluster_id());
         let incarnation = member.incarnation();
-        let life = member.starts.cluster_incarnation();
-        Some(Hello { protocol: PEER_PROTOCOL, cluster, node: self.id(), incarnation, cluster_incarnation: life })
+        let cluster_incarnation = member.starts.cluster_incarnation();
+        Some(Hello { protocol: PEER_PROTOCOL, cluster, node: self.id(), incarnation, cluster_incarnation })
     }
 }
 
@@ -103,14 +103,14 @@ impl World {
 
         let handshake_state =
             identity::check_handshake(receiver.handshake_state()?, NodeId(to as u64 + 1), &connection.hello);
-        let met = handshake_state.and_then(|admission| match admission {
+        let checked = handshake_state.and_then(|admission| match admission {
             // A message may arrive long after its connection's handshake, which was validated at the time.
             Admission::Member if self.has_counted_since(to, from, &connection.introduction) => Ok(admission),
             Admission::Member => self.receive_introduction(to, from, &connection.introduction).map(|()| admission),
             Admission::BootstrapOnly => Ok(admission),
         });
 
-        match met {
+        match checked {
             Ok(admission) => {
                 if let Some(member) = &mut self.machines[from].member {
                     member.refusals.record_acceptance(NodeId(to as u64 + 1));
@@ -132,10 +132,10 @@ impl World {
         let machine = &mut self.machines[node];
         let runs = machine.process.is_some() || machine.is_bootstrapping();
         let Some(member) = machine.member.as_mut().filter(|_| runs && machine.start == start) else { return };
-        let words = refusal.to_string();
+        let reason = refusal.to_string();
         let now = machine.clock.at(self.now);
         if let Some(expelled) =
-            member.refusals.record_refusal(now, NodeId(by as u64 + 1), refusal.kind(), &words, nodes)
+            member.refusals.record_refusal(now, NodeId(by as u64 + 1), refusal.kind(), &reason, nodes)
         {
             self.exit_with_reason(node, expelled.message);
         }

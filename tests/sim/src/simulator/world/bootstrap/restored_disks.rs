@@ -104,10 +104,10 @@ impl World {
     }
 
     /// Checks whether `node` has already seen the same process of node `other` with a higher start count than the one
-    /// in `met`.
-    pub(crate) fn has_counted_since(&mut self, node: usize, other: usize, met: &Introduction) -> bool {
+    /// in `introduction`.
+    pub(crate) fn has_counted_since(&mut self, node: usize, other: usize, introduction: &Introduction) -> bool {
         let known = self.member(node).starts.known(NodeId(other as u64 + 1));
-        known.is_some_and(|known| known.run == met.start.run && known.number > met.start.number)
+        known.is_some_and(|known| known.run == introduction.start.run && known.number > introduction.start.number)
     }
 
     /// Has `node` validate and record the start history that node `other` sent in its handshake. Fails the run if
@@ -116,7 +116,7 @@ impl World {
         &mut self,
         node: usize,
         other: usize,
-        met: &Introduction,
+        introduction: &Introduction,
     ) -> Result<(), Refusal> {
         let id = NodeId(other as u64 + 1);
         let now = self.now;
@@ -125,11 +125,12 @@ impl World {
         let answers =
             silent.is_some_and(|silent| now < silent.until && Some(silent.run) == known.map(|start| start.run));
         let mut starts = self.member(node).starts.clone();
-        let is_new = starts.meet(id, met, answers)?;
+        let is_new = starts.meet(id, introduction, answers)?;
 
         // A node whose own disk is an older copy has lost track of the starts it saw, but no node accepts its messages.
         let is_heard = !self.is_rolled_back(node);
-        if is_heard && self.is_rolled_back(other) && met.start.run == self.member(other).starts.own().start.run {
+        if is_heard && self.is_rolled_back(other) && introduction.start.run == self.member(other).starts.own().start.run
+        {
             let what = format!("node {} listens to node {}, whose disk was put back", node + 1, other + 1);
             self.fail("an older copy takes no part", what);
         }
@@ -148,8 +149,8 @@ impl World {
         if self.machines[from].process.is_none() || self.machines[to].process.is_none() {
             return true;
         }
-        let met = self.member(to).starts.own().clone();
-        self.receive_introduction(from, to, &met).is_ok()
+        let introduction = self.member(to).starts.own().clone();
+        self.receive_introduction(from, to, &introduction).is_ok()
     }
 
     /// Persists a node's start history. Returns false if the disk is full, or if another disk error stopped the node.
@@ -188,7 +189,7 @@ impl World {
         let others: Vec<usize> = (0..self.plan.nodes as usize).filter(|other| *other != node).collect();
         let copy = self.member(node).copy.clone();
         let next = copy.as_ref().and_then(|copy| Some(remembered(copy)?.own().start.number + 1));
-        let is_noticed = next.is_some_and(|next| {
+        let is_detected = next.is_some_and(|next| {
             are_initial_members
                 && !others.is_empty()
                 && others.iter().all(|other| {
@@ -197,7 +198,7 @@ impl World {
                 })
         });
 
-        let Some(copy) = copy.filter(|_| is_noticed) else {
+        let Some(copy) = copy.filter(|_| is_detected) else {
             let copy = self.machines[node].disk.fork();
             copy.kill();
             // Usually keep the existing copy, since the other nodes may still see a later start.

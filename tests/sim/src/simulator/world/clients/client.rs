@@ -298,8 +298,8 @@ impl World {
                 self.counts.attempts += 1;
 
                 // A sessionless write is not resent after a timeout, so a short timeout would gain nothing.
-                let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
-                let timeout = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
+                let times_out_early = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
+                let timeout = if times_out_early { self.plan.clients.answer_micros_max } else { u64::MAX };
                 let waits = answer_micros_max.min(timeout) + wait_micros(&request.operation);
                 self.queue.push(self.now + waits, Event::NoAnswer { client, request: id });
                 if ends_at_silence {
@@ -411,8 +411,8 @@ impl World {
             _ => {}
         }
 
-        let told = record::answer(&answer);
-        self.record_answer(client, &open, told);
+        let recorded_answer = record::answer(&answer);
+        self.record_answer(client, &open, recorded_answer);
     }
 
     fn give_up(&mut self, client: usize, number: u64, error: Error) {
@@ -467,18 +467,18 @@ impl World {
         self.record_answer(client, open, record::failure(error));
     }
 
-    fn record_answer(&mut self, client: usize, open: &PendingOperation, told: history::Answer) {
+    fn record_answer(&mut self, client: usize, open: &PendingOperation, recorded_answer: history::Answer) {
         let Some(recorded) = open.recorded else { return };
-        self.record_latency(open, &told);
-        let key = (record::operation_label(&open.operation), record::result_label(&told));
+        self.record_latency(open, &recorded_answer);
+        let key = (record::operation_label(&open.operation), record::result_label(&recorded_answer));
         if let Operation::Write { write, .. } = &open.operation {
-            self.keys.record_write(&write.key, &told);
+            self.keys.record_write(&write.key, &recorded_answer);
         }
         *self.counts.operations.entry(key).or_default() += 1;
         self.trace.record([self.now, client as u64, recorded]);
-        self.trace.log(self.now, || format!("c{client} is told {recorded}: {told:?}"));
+        self.trace.log(self.now, || format!("c{client} is told {recorded}: {recorded_answer:?}"));
         let moment = self.observer.own_moment();
-        self.observer.history.complete(recorded, told, moment);
+        self.observer.history.complete(recorded, recorded_answer, moment);
     }
 }
 

@@ -74,17 +74,17 @@ impl World {
     pub(crate) fn answered_directly(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let pending = self.direct_callers.pending.remove(&request);
         let PendingCall { episode, recorded, operation } = pending.expect("a direct caller's request is answered once");
-        let told = match &result {
+        let recorded_answer = match &result {
             Ok(answer) => record::answer(answer),
             Err(error) => record::failure(error),
         };
         *self
             .counts
             .operations
-            .entry((record::operation_label(&operation), record::result_label(&told)))
+            .entry((record::operation_label(&operation), record::result_label(&recorded_answer)))
             .or_default() += 1;
-        self.record_episode_answer(episode, &operation, &told);
+        self.record_episode_answer(episode, &operation, &recorded_answer);
         let moment = self.observer.own_moment();
-        self.observer.history.complete(recorded, told, moment);
+        self.observer.history.complete(recorded, recorded_answer, moment);
     }
 }

@@ -24,9 +24,9 @@ impl World {
     }
 
     /// Records the timing and result of a finished operation, if this run collects latencies.
-    pub(super) fn record_latency(&mut self, open: &PendingOperation, told: &history::Answer) {
+    pub(super) fn record_latency(&mut self, open: &PendingOperation, answer: &history::Answer) {
         let Some(calls) = &mut self.completed_calls else { return };
-        let failure = match told {
+        let failure = match answer {
             history::Answer::Failed { kind, .. } if *kind != ErrorKind::Conflict => Some(*kind),
             _ => None,
         };

@@ -81,9 +81,9 @@ impl World {
     pub(crate) fn push_map(&mut self, client: usize, node: usize) {
         let Some(process) = self.machines[node].process.as_ref().filter(|_| self.plan.clients.pushes) else { return };
         let version = process.node.map().version;
-        let told = self.maps_pushed.entry((client, node, self.machines[node].start)).or_default();
-        if version > *told {
-            *told = version;
+        let pushed = self.maps_pushed.entry((client, node, self.machines[node].start)).or_default();
+        if version > *pushed {
+            *pushed = version;
             self.send_map(client, node);
         }
     }

@@ -108,9 +108,9 @@ impl Keys {
 
     /// Records the result of a write. A key with too many unknown outcomes is retired and replaced by a new key in the
     /// same shard.
-    pub fn record_write(&mut self, key: &Key, told: &Answer) {
+    pub fn record_write(&mut self, key: &Key, answer: &Answer) {
         let Some(place) = self.in_use.iter().position(|other| other == key) else { return };
-        self.unknown[place] += match told {
+        self.unknown[place] += match answer {
             Answer::Failed { outcome: Outcome::Unknown, .. } => 1,
             _ => 0,
         };

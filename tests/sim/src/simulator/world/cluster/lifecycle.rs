@@ -158,8 +158,8 @@ impl World {
 }
 
 /// Checks whether an exit message names a legitimate reason to stop: an injected fault or a power loss.
-fn is_valid_stop_reason(words: &str) -> bool {
-    is_injected_fault(words) || words.contains("the power was lost")
+fn is_valid_stop_reason(message: &str) -> bool {
+    is_injected_fault(message) || message.contains("the power was lost")
 }
 
 #[cfg(test)]
@@ -172,15 +172,15 @@ mod tests {
 
     #[test]
     fn a_node_that_stops_for_nothing_is_noticed() {
-        for (words, fails) in [
+        for (message, fails) in [
             ("the log's disk failed: log/1: the sync failed", false),
             ("the log rejected a batch, which is a bug in kv: out of order", true),
         ] {
             let plan = Plan::draw(1, Options { light: true, ..Options::default() });
             let mut world = World::new(plan, Trace::new(None));
             world.run_until(2_000_000);
-            world.fail_stop(0, words);
-            assert_eq!(world.failure.is_some(), fails, "{words}");
+            world.fail_stop(0, message);
+            assert_eq!(world.failure.is_some(), fails, "{message}");
         }
     }
 }

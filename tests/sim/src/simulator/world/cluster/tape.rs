@@ -71,9 +71,9 @@ impl Tape {
     }
 
     /// Adds an event to the recording if `node` is the machine being recorded.
-    pub(crate) fn record(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
+    pub(crate) fn record(&mut self, node: usize, event: impl FnOnce() -> TapeEvent) {
         if node == self.node {
-            self.events.push((self.disk.images_taken(), note()));
+            self.events.push((self.disk.images_taken(), event()));
         }
     }
 
@@ -83,27 +83,27 @@ impl Tape {
     /// # Errors
     /// Fails if a start recovered contents that contradict what was expected at that point.
     pub(crate) fn end(self, begin: ExpectedState, shards: &[ShardId]) -> Result<Vec<(Image, ExpectedState)>, String> {
-        let mut promise = begin;
-        let mut notes = self.events.into_iter().peekable();
+        let mut expected = begin;
+        let mut events = self.events.into_iter().peekable();
         let mut out = Vec::new();
         for (number, image) in self.disk.take_images().into_iter().enumerate() {
-            while let Some((_, note)) = notes.next_if(|(at, _)| *at <= number) {
-                promise.apply(note, shards)?;
+            while let Some((_, event)) = events.next_if(|(at, _)| *at <= number) {
+                expected.apply(event, shards)?;
             }
-            out.push((image, promise.clone()));
+            out.push((image, expected.clone()));
         }
         Ok(out)
     }
 }
 
 impl ExpectedState {
-    /// Checks whether `told` is an acceptable result of recovering the WAL, either with or without the in-flight batch.
-    pub(crate) fn allows(&self, told: &Recovered) -> bool {
-        *told == *self.settled || self.in_flight.as_deref() == Some(told)
+    /// Checks whether `recovered` is an acceptable result of recovering the WAL, either with or without the in-flight batch.
+    pub(crate) fn allows(&self, recovered: &Recovered) -> bool {
+        *recovered == *self.settled || self.in_flight.as_deref() == Some(recovered)
     }
 
-    fn apply(&mut self, note: TapeEvent, shards: &[ShardId]) -> Result<(), String> {
-        match note {
+    fn apply(&mut self, event: TapeEvent, shards: &[ShardId]) -> Result<(), String> {
+        match event {
             TapeEvent::Begun(batch) => {
                 let mut with = (*self.settled).clone();
                 expected_log::add(&mut with, &batch);

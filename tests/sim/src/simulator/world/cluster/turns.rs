@@ -231,8 +231,8 @@ impl World {
         self.counts.messages += messages.len() as u64;
 
         let build = self.machines[to].build;
-        let fate = self.network.send(self.now, from, to, lane);
-        match fate {
+        let delivery = self.network.send(self.now, from, to, lane);
+        match delivery {
             Delivery::Arrives(at, again) => {
                 self.trace.record([at, messages.len() as u64]);
                 let connection = self.connection(from, to);
@@ -262,8 +262,8 @@ impl World {
         let has_handshake = on.is_none_or(|connection| {
             self.is_introduction_accepted(from, to) && self.admit(from, to, &connection) == Some(Admission::Member)
         });
-        let is_heard = has_handshake && self.machines[to].build == build && self.admits_peer(from, to);
-        if self.machines[to].process.is_none() || !is_heard {
+        let is_accepted = has_handshake && self.machines[to].build == build && self.admits_peer(from, to);
+        if self.machines[to].process.is_none() || !is_accepted {
             let start = self.machines[from].start;
             let at = self.now + self.plan.links.delay_micros_min;
             self.queue.push(at, Event::Undelivered { node: from, start, to });

@@ -114,8 +114,8 @@ impl World {
         }
 
         self.take_effects();
-        if let Some(owed) = self.data.cross_shard.unfinished_change() {
-            self.fail(atomic::NAME, format!("{owed:?} is committed, and no lock is left to do it"));
+        if let Some(unfinished) = self.data.cross_shard.unfinished_change() {
+            self.fail(atomic::NAME, format!("{unfinished:?} is committed, and no lock is left to do it"));
         }
     }
 }

@@ -227,10 +227,10 @@ impl World {
         }
         self.take_effects();
         self.trace.log(self.now, || format!("data {number} is told {result:?} to {operation:?}"));
-        let told = result
+        let outcome = result
             .as_ref()
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
-        *self.counts.operations.entry((record::operation_label(operation), told)).or_default() += 1;
+        *self.counts.operations.entry((record::operation_label(operation), outcome)).or_default() += 1;
         let is_on_topic = self.topic_answered(number, operation, &result);
         match operation {
             Operation::AwaitMessages(_) | Operation::GetTtl { .. } if is_on_topic => {}
@@ -248,7 +248,7 @@ impl World {
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
 
         let mut timed = Vec::new();
-        let mut is_spread = false;
+        let mut is_cross_shard = false;
         for (at, effect) in self.observer.take_effects() {
             match &effect {
                 Effect::Ran(Command::Transact(ran), CommandOutcome::Transacted(outcome)) => {
@@ -256,9 +256,9 @@ impl World {
                 }
                 Effect::Committed(decide, outcome) => {
                     self.data.backups.ran(&decide.transaction, outcome);
-                    is_spread = decide.transaction.topic.is_some();
+                    is_cross_shard = decide.transaction.topic.is_some();
                 }
-                Effect::OnTopic(run) if std::mem::take(&mut is_spread) => {
+                Effect::OnTopic(run) if std::mem::take(&mut is_cross_shard) => {
                     self.data.backups.also_wrote(&run.step.writes)
                 }
                 Effect::Changed(change) | Effect::LockReleased(_, Some(change)) if !is_forged(&change.key) => {
@@ -319,11 +319,11 @@ impl World {
         }
     }
 
-    /// Fails the run if a key selected by `is_judged` still exists `late_micros_max` microseconds after its deadline.
+    /// Fails the run if a key selected by `is_selected` still exists `late_micros_max` microseconds after its deadline.
     /// An earlier call is needed to establish when a key came due.
-    pub(crate) fn check_expiry_lateness(&mut self, late_micros_max: u64, is_judged: impl Fn(&Key) -> bool) {
+    pub(crate) fn check_expiry_lateness(&mut self, late_micros_max: u64, is_selected: impl Fn(&Key) -> bool) {
         let mut deadlines = self.observer.deadlines();
-        deadlines.retain(|deadline| is_judged(deadline.key));
+        deadlines.retain(|deadline| is_selected(deadline.key));
         if let Err(what) = self.data.lateness.check(self.now, &deadlines, late_micros_max) {
             self.fail(lateness::NAME, what);
         }

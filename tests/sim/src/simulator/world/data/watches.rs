@@ -190,19 +190,19 @@ impl World {
     fn deliver_to_watch(&mut self, number: usize, news: Vec<(News, WatchToken)>) {
         let percent = if self.quiet || news.is_empty() { 0 } else { self.plan.data.interrupted_percent };
         let is_interrupted = self.data.rng.u32(..100) < percent;
-        let breaks_off = is_interrupted && self.data.rng.bool();
+        let aborts = is_interrupted && self.data.rng.bool();
 
         for (news, token) in news {
             self.trace.log(self.now, || format!("watch {number} is told {news:?} with {token:?}"));
             let now = self.observer.own_moment();
-            match self.read_news(number, &news, token, breaks_off, now) {
+            match self.read_news(number, &news, token, aborts, now) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(what) => return self.fail(watch::NAME, format!("watch {number}: {what}")),
             }
         }
 
-        if breaks_off {
+        if aborts {
             self.restart_watch(number);
         } else if is_interrupted {
             let micros = self.data.rng.u64(..self.plan.data.pause_micros_max.max(1));
@@ -260,12 +260,12 @@ impl World {
 
     /// Describes a change that some watch has not received yet, or returns `None` if all watches are up to date.
     pub(crate) fn undelivered_change(&self) -> Option<String> {
-        let lacking =
+        let missing =
             |watching: &ActiveWatch| watching.checker.missing_change(&self.data.versions, self.observer.moment());
         self.data
             .watches
             .iter()
             .enumerate()
-            .find_map(|(number, watching)| Some(format!("watch {number}: {}", lacking(watching)?)))
+            .find_map(|(number, watching)| Some(format!("watch {number}: {}", missing(watching)?)))
     }
 }

@@ -188,7 +188,8 @@ impl Episode {
         };
         match message {
             PeerMessage::Raft { shard, message } if *shard == self.shard => {
-                let is_news = to == self.node && leader_term.is_some_and(|leader_term| message.term > leader_term);
+                let reveals_newer_term =
+                    to == self.node && leader_term.is_some_and(|leader_term| message.term > leader_term);
                 let is_silent =
                     matches!(self.method, DeposeMethod::FallsSilent | DeposeMethod::IsCutOff) || now >= self.cut_off_at;
                 let is_silenced = from == self.node && is_silent;
@@ -198,10 +199,10 @@ impl Episode {
                         MessageAction::DeliverAt(now + self.timeout_now_late_micros)
                     }
                     () if is_silenced && message.term <= self.term => MessageAction::Lost,
-                    () if is_news && self.method != DeposeMethod::Unanswered && self.is_held => {
+                    () if reveals_newer_term && self.method != DeposeMethod::Unanswered && self.is_held => {
                         MessageAction::DeliverAt(self.until)
                     }
-                    () if is_news && self.method != DeposeMethod::Unanswered => MessageAction::Lost,
+                    () if reveals_newer_term && self.method != DeposeMethod::Unanswered => MessageAction::Lost,
                     () => MessageAction::Deliver,
                 }
             }
@@ -227,11 +228,11 @@ impl World {
         self.queue.push_at_random_time(self.now, rng, *per_minute, Event::StaleLeader(StaleLeaderEvent::Begin));
     }
 
-    pub(crate) fn stale_leader_event(&mut self, unaware: &StaleLeaderEvent) {
+    pub(crate) fn stale_leader_event(&mut self, event: &StaleLeaderEvent) {
         if self.quiet {
             return self.stale_leaders.episodes.clear();
         }
-        match unaware {
+        match event {
             StaleLeaderEvent::Begin => {
                 self.stale_leaders.drawn += 1;
                 self.counts.stale_leaders_drawn = self.stale_leaders.drawn;
@@ -332,8 +333,8 @@ impl World {
         let node = episode.node;
         let shard = episode.shard;
         let random = episode.rng.usize(..);
-        let stands = |other: &usize| *other != node && self.machines[*other].shard_status(shard).is_some();
-        let others: Vec<usize> = (0..self.machines.len()).filter(stands).collect();
+        let has_other_replica = |other: &usize| *other != node && self.machines[*other].shard_status(shard).is_some();
+        let others: Vec<usize> = (0..self.machines.len()).filter(has_other_replica).collect();
         if !others.is_empty() {
             self.ask_for_transfer(node, shard, NodeId(others[random % others.len()] as u64 + 1));
         }
@@ -359,7 +360,7 @@ impl World {
         let reads = episode.reads < READS_MAX;
         let until = episode.until;
         let term = episode.term;
-        let is_left_alone = episode.method == DeposeMethod::Unanswered;
+        let keeps_leadership = episode.method == DeposeMethod::Unanswered;
 
         let status = self.machines[node].shard_status(shard);
         let leads = status.is_some_and(|status| status.role == Role::Leader && status.term == term);
@@ -372,7 +373,7 @@ impl World {
             self.read_directly(node, shard, key.clone(), number);
         }
 
-        let newest = self.newest_leader(shard).filter(|(other, _)| *other != node || is_left_alone);
+        let newest = self.newest_leader(shard).filter(|(other, _)| *other != node || keeps_leadership);
         if let Some((other, _)) = newest {
             let episode = self.stale_leaders.episode(number).expect("it goes on");
             self.counts.stale_leaders_deposed += u64::from(other != node && !episode.is_deposed);
@@ -400,12 +401,12 @@ impl World {
     }
 
     /// Records that a direct caller's read or write in stale-leader episode `number` completed.
-    pub(crate) fn record_episode_answer(&mut self, number: u64, operation: &Operation, told: &history::Answer) {
+    pub(crate) fn record_episode_answer(&mut self, number: u64, operation: &Operation, answer: &history::Answer) {
         let Some(episode) = self.stale_leaders.episode(number) else { return };
         match operation {
             Operation::Write { write, .. } => {
                 episode.writes = false;
-                self.keys.record_write(&write.key, told);
+                self.keys.record_write(&write.key, answer);
             }
             _ => episode.reads -= 1,
         }

@@ -126,10 +126,10 @@ impl Injector {
     /// Creates an injector for the kinds of basic fault that `plan` enables.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
-        let often = plan.faults.kinds().map(|(_, often)| often);
+        let per_minute = plan.faults.kinds().map(|(_, per_minute)| per_minute);
         Self {
             rng: plan.stream("faults"),
-            kinds: KINDS.into_iter().zip(often).filter(|(_, often)| *often > 0.0).collect(),
+            kinds: KINDS.into_iter().zip(per_minute).filter(|(_, per_minute)| *per_minute > 0.0).collect(),
             lasts_micros: plan.faults.lasts_micros,
             atlas: Atlas::new(plan),
             drawn: 0,

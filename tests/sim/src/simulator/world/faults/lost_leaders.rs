@@ -76,9 +76,9 @@ impl World {
     fn isolate_leader(&mut self, shard: ShardId, cut_micros: u64) {
         let Some(node) = self.leader_of(shard) else { return };
         self.counts.losses += 1;
-        let hears = self.losses.rng.bool();
+        let can_receive = self.losses.rng.bool();
         let mut links = self.peer_links_of(node);
-        links.retain(|(from, _)| *from == node || !hears);
+        links.retain(|(from, _)| *from == node || !can_receive);
         self.network.cut_all(&links);
         self.trace.log(self.now, || format!("LOSS of node {}, the leader of shard {shard}", node + 1));
         let number = self.losses.drawn;

@@ -56,8 +56,8 @@ impl World {
         self.queue.push_at_random_time(self.now, rng, *stops, Event::PlannedStop(PlannedStopEvent::RequestStop));
     }
 
-    pub(crate) fn planned_stop_event(&mut self, operating: &PlannedStopEvent) {
-        match operating {
+    pub(crate) fn planned_stop_event(&mut self, stop_event: &PlannedStopEvent) {
+        match stop_event {
             PlannedStopEvent::RequestStop if self.quiet => {}
             PlannedStopEvent::RequestStop => {
                 let node = self.operator.rng.usize(..self.machines.len());

@@ -19,9 +19,9 @@ const DOWN_MICROS_MAX: u64 = 2_000_000;
 impl World {
     /// Schedules the next upgrade or downgrade of a node, if the plan enables them.
     pub(super) fn schedule_build(&mut self) {
-        let often = self.plan.members.upgrades;
-        if often > 0.0 {
-            let after = random::exponential(&mut self.membership.builds_rng, 60_000_000.0 / often);
+        let per_minute = self.plan.members.upgrades;
+        if per_minute > 0.0 {
+            let after = random::exponential(&mut self.membership.builds_rng, 60_000_000.0 / per_minute);
             self.push_member_event(after as u64 + 1, MemberEvent::Build);
         }
     }
@@ -34,12 +34,13 @@ impl World {
         let rng = &mut self.membership.builds_rng;
         // Clients and checkers assume that `older == 0` means a run without older builds, even if a hint or the
         // shrinker set that value.
-        let goes_back = rng.u32(..100) < self.plan.members.back_percent && self.plan.members.older > 0;
+        let downgrades = rng.u32(..100) < self.plan.members.back_percent && self.plan.members.older > 0;
         let node = rng.usize(..self.plan.nodes as usize);
         let down_micros = rng.u64(..=DOWN_MICROS_MAX);
-        let build = if goes_back { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };
+        let build =
+            if downgrades { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };
         if self.machines[node].build != build {
-            *(if goes_back { &mut self.counts.downgraded } else { &mut self.counts.upgraded }) += 1;
+            *(if downgrades { &mut self.counts.downgraded } else { &mut self.counts.upgraded }) += 1;
             self.begin_build(node, build, down_micros);
         }
         self.schedule_build();

@@ -140,25 +140,26 @@ impl World {
     fn poll_connection(&mut self, node: usize, other: usize) {
         let peer = NodeId(other as u64 + 1);
         let starts = (self.machines[node].start, self.machines[other].start);
-        let is_let_in = self.machines[other].process.is_some() && self.are_builds_compatible(node, other);
+        let is_admitted = self.machines[other].process.is_some() && self.are_builds_compatible(node, other);
         // A CPU-starved node is paused at nearly every poll, but runs in between.
-        let answers = is_let_in
+        let answers = is_admitted
             && self.machines[other].frozen_until(self.now) < self.now + POLL_MICROS
             && self.network.is_open(node, other)
             && self.network.is_open(other, node);
-        let is_dark = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];
+        let is_powered_off = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];
 
         let contact = self.membership.contacts.of(node, other);
         if let Some(known) = contact {
             known.missed_polls = if answers { 0 } else { known.missed_polls + 1 };
-            let seems_open = known.starts.0 == starts.0 && (is_dark || (known.starts.1 == starts.1 && is_let_in));
+            let seems_open =
+                known.starts.0 == starts.0 && (is_powered_off || (known.starts.1 == starts.1 && is_admitted));
             if seems_open && known.missed_polls <= MISSED_POLLS_MAX {
                 return;
             }
             // The current process doesn't know about connections that an earlier process on this node opened.
-            let was_told = known.starts.0 == starts.0;
+            let was_reported = known.starts.0 == starts.0;
             *contact = None;
-            if was_told {
+            if was_reported {
                 self.enqueue_input(node, Input::Contact { peer, level: None });
             }
         }

@@ -39,12 +39,12 @@ impl World {
         let mut moves = MovesEnd::within(self.plan.quiet_micros_max);
         let mut operations_at = self.now;
         while self.failure.is_none() {
-            let lacking = match moves.check(self.now, &self.membership.map) {
+            let unmet = match moves.check(self.now, &self.membership.map) {
                 Err(what) => return self.fail(moves_end::NAME, what),
                 Ok(false) => Some((moves_end::NAME, "there are plans".to_owned())),
                 Ok(true) => self.unmet_membership_condition(),
             };
-            let Some((property, what)) = lacking else { return self.check_splits() };
+            let Some((property, what)) = unmet else { return self.check_splits() };
             if self.now >= limit {
                 return self.fail(property, what);
             }
@@ -98,8 +98,8 @@ impl World {
             return Some((map_is_state::NAME, what));
         }
 
-        let holdings: Vec<NodeContents> = self.machines.iter().filter_map(Machine::contents).collect();
-        let left = nothing_left_over::check(&map, groups, &holdings).err();
+        let all_contents: Vec<NodeContents> = self.machines.iter().filter_map(Machine::contents).collect();
+        let left = nothing_left_over::check(&map, groups, &all_contents).err();
         let left = left.or_else(|| (0..self.machines.len()).find_map(|node| self.dropped_on_disk(node)))?;
         Some((nothing_left_over::NAME, left))
     }
@@ -109,11 +109,11 @@ impl World {
         let map = &self.membership.map;
         let running = map.nodes.iter().filter_map(|node| self.machines.get(node.node.0 as usize - 1)?.process.as_ref());
         let known: Vec<_> = running.clone().map(|process| *process.node.cluster_settings().of_cluster()).collect();
-        let takers =
+        let eligible =
             running.map(|process| process.node.id()).filter(|node| map.members.standing(*node).takes_replicas());
-        let takers = map.members.hosts.of_all(takers).len();
+        let eligible = map.members.hosts.of_all(eligible).len();
         let replicas: Vec<_> = map.shards.iter().skip(1).map(|row| row.replicas.len()).collect();
-        settings_hold::check(&known, &replicas, takers)
+        settings_hold::check(&known, &replicas, eligible)
     }
 
     /// Checks that the shards' preferred leaders are placed as intended, if the cluster places leaders automatically.
@@ -154,7 +154,7 @@ impl Machine {
     fn contents(&self) -> Option<NodeContents> {
         let status = self.process.as_ref()?.node.status();
         let mut files = self.disk.files();
-        let mut holding = NodeContents {
+        let mut contents = NodeContents {
             node: NodeId(self.id().0),
             replicas: status.shards.iter().map(|status| (status.shard, status.replica)).collect(),
             trees: self.store.trees().into_iter().collect(),
@@ -164,11 +164,11 @@ impl Machine {
         for directory in directories {
             let replica = directory.strip_prefix('r').and_then(|number| number.parse().ok()).map(ReplicaId);
             let Some(replica) = replica else { continue };
-            holding.directories.insert(replica);
+            contents.directories.insert(replica);
             let inside = files.list(&directory).unwrap_or_default();
             let staging = inside.into_iter().filter(|name| name.starts_with("staging-"));
-            holding.staging.extend(staging.map(|name| format!("{directory}/{name}")));
+            contents.staging.extend(staging.map(|name| format!("{directory}/{name}")));
         }
-        Some(holding)
+        Some(contents)
     }
 }

@@ -76,8 +76,9 @@ impl World {
     /// Returns the host on which a node actually runs, identified by the id of the host's first node.
     pub(crate) fn host_of(&self, node: NodeId) -> NodeId {
         let newcomer = self.machines.get(node.0 as usize - 1).and_then(|machine| machine.join_response.as_ref());
-        let is_it = |joiner: &&Joiner| newcomer.is_some_and(|it| it.description.incarnation == joiner.incarnation);
-        self.membership.joiners.iter().find(is_it).and_then(|joiner| joiner.host).unwrap_or(node)
+        let is_this_joiner =
+            |joiner: &&Joiner| newcomer.is_some_and(|it| it.description.incarnation == joiner.incarnation);
+        self.membership.joiners.iter().find(is_this_joiner).and_then(|joiner| joiner.host).unwrap_or(node)
     }
 
     /// Returns the machines that share a host with `node` and therefore fail together with it, including `node` itself.
@@ -137,7 +138,7 @@ impl World {
     pub(super) fn join_refused(&mut self, joiner: usize, error: &Error) {
         let here = &mut self.membership.joiners[joiner];
         let is_final =
-            ["was removed from the cluster", "has no node"].iter().any(|words| error.message().contains(words));
+            ["was removed from the cluster", "has no node"].iter().any(|phrase| error.message().contains(phrase));
         here.was_removed |= error.kind() == ErrorKind::Invalid && is_final;
     }
 
@@ -147,14 +148,14 @@ impl World {
         let place = self.plan.nodes as usize + joiner;
         if let (Some(map), Delivery::Arrives(at, _)) = (map, self.network.send(self.now, from, place, 0)) {
             let record = self.machines[from].record().clone();
-            let welcome = Box::new(JoinAccepted { joiner, node, record, map });
-            self.push_member_event(at - self.now, MemberEvent::JoinAccepted(welcome));
+            let accepted = Box::new(JoinAccepted { joiner, node, record, map });
+            self.push_member_event(at - self.now, MemberEvent::JoinAccepted(accepted));
         }
     }
 
     /// Handles a successful join response: checks the assigned node id and starts the machine as that node.
-    pub(super) fn join(&mut self, welcome: JoinAccepted) {
-        let JoinAccepted { joiner, node: id, record, map } = welcome;
+    pub(super) fn join(&mut self, accepted: JoinAccepted) {
+        let JoinAccepted { joiner, node: id, record, map } = accepted;
         let here = &mut self.membership.joiners[joiner];
         let node = id.0 as usize - 1;
         if here.node.is_some() || here.was_removed {

@@ -155,8 +155,8 @@ impl World {
     /// quorum of the new voters would not be intact.
     fn draw_replicas(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
         let map = self.membership.map.clone();
-        let is_to_go = |node: NodeId| !map.members.standing(node).takes_replicas();
-        let has_to_move = |row: &&ShardRow| row.replicas.iter().any(|place| is_to_go(place.node));
+        let is_departing = |node: NodeId| !map.members.standing(node).takes_replicas();
+        let has_to_move = |row: &&ShardRow| row.replicas.iter().any(|place| is_departing(place.node));
         let moves = |row: &&ShardRow| map.members.plans.contains_key(&row.shard);
         let rows: Vec<&ShardRow> = match rng.u32(..4) {
             0 => map.shards.iter().filter(has_to_move).collect(),
@@ -176,8 +176,8 @@ impl World {
 
     /// Chooses random nodes for a shard's replicas. The first node is the preferred leader.
     fn draw_nodes(&self, rng: &mut Rng, map: &ShardMap, row: &ShardRow) -> Vec<NodeId> {
-        let mut fit = self.eligible_nodes(map);
-        rng.shuffle(&mut fit);
+        let mut eligible = self.eligible_nodes(map);
+        rng.shuffle(&mut eligible);
         let usual = if row.shard == META_SHARD { REPLICAS_MAX } else { self.plan.replication as usize };
         let count = match rng.u32(..6) {
             0 => rng.usize(1..=REPLICAS_MAX),
@@ -186,10 +186,10 @@ impl World {
         };
         // Keep most replicas on their current nodes.
         let stays = |node: &NodeId| row.replicas.iter().any(|place| place.node == *node);
-        fit.sort_by_key(|node| !stays(node) || rng.u32(..3) == 0);
-        fit.truncate(count);
-        rng.shuffle(&mut fit);
-        fit
+        eligible.sort_by_key(|node| !stays(node) || rng.u32(..3) == 0);
+        eligible.truncate(count);
+        rng.shuffle(&mut eligible);
+        eligible
     }
 
     /// Returns the nodes that can receive replicas, that is, those that are active and not permanently down.
@@ -207,10 +207,10 @@ impl World {
         let map = &self.membership.map;
         let node = map.nodes[rng.usize(..map.nodes.len())].node;
         let is_active = map.members.standing(node).takes_replicas();
-        let may_go = map.members.hosts.of_all(self.eligible_nodes(map)).len() > ACTIVE_MIN;
+        let may_remove = map.members.hosts.of_all(self.eligible_nodes(map)).len() > ACTIVE_MIN;
         let member_state = match rng.u32(..3) {
             _ if !is_active => Standing::Active,
-            _ if !may_go => return None,
+            _ if !may_remove => return None,
             0 => Standing::Leaving,
             _ => Standing::Draining,
         };

@@ -160,12 +160,13 @@ impl World {
     /// Describes a running member that hasn't confirmed the newest user table, or whose meta shard replica doesn't have
     /// that table. Returns `None` if all members are up to date.
     pub(super) fn member_missing_users(&self) -> Option<String> {
-        let judge = &self.membership.users.checker;
+        let checker = &self.membership.users.checker;
         self.membership.map.nodes.iter().find_map(|member| {
             let node = member.node.0 as usize - 1;
             let store = self.machines[node].process.as_ref().filter(|_| !self.is_rolled_back(node))?.node.user_store();
-            let version = store.map_or(u64::MAX, |store| store.users.version()).min(judge.version_of(node));
-            (version < judge.newest()).then(|| format!("node {} has version {version} of {}", node + 1, judge.newest()))
+            let version = store.map_or(u64::MAX, |store| store.users.version()).min(checker.version_of(node));
+            (version < checker.newest())
+                .then(|| format!("node {} has version {version} of {}", node + 1, checker.newest()))
         })
     }
 }

@@ -102,8 +102,8 @@ impl World {
                         &mut facts,
                     );
                 }
-                let told = self.observer.known(node, *shard).appended;
-                for entry in found.entries.iter().filter(|entry| entry.index > told) {
+                let last_reported = self.observer.known(node, *shard).appended;
+                for entry in found.entries.iter().filter(|entry| entry.index > last_reported) {
                     self.observer.record_change(*shard, entry);
                     facts.push(Fact::Appended { place, entry: fingerprint(entry) });
                 }

@@ -218,10 +218,10 @@ impl Observer {
         self.checkers.take_effects()
     }
 
-    /// Returns a key that has an expiry deadline and hasn't expired yet, considering only keys accepted by `is_judged`.
+    /// Returns a key that has an expiry deadline and hasn't expired yet, considering only keys accepted by `is_selected`.
     #[must_use]
-    pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
-        self.checkers.model().key_with_deadline(is_judged)
+    pub fn key_with_deadline(&self, is_selected: impl Fn(&Key) -> bool) -> Option<&Key> {
+        self.checkers.model().key_with_deadline(is_selected)
     }
 
     /// Returns the deadlines of all keys that their shards haven't expired yet.

@@ -192,7 +192,7 @@ impl World {
                     return self.fail("what is applied decodes", format!("{place}, index {}: {what}", entry.index));
                 }
             };
-            let told = applied_commands(&commands, &entry);
+            let reported = applied_commands(&commands, &entry);
             let shard = entry.shard;
             let index = entry.index;
             let term = entry.term;
@@ -211,9 +211,9 @@ impl World {
 
             let entry = EntryFingerprint { index, term, hash: hash_entry(entry.kind as u8, &entry.data) };
             if self.divergence.is_altered(node, shard) {
-                self.divergence.repaired.keep(node, UnreportedEntry { place, entry, commands: told });
+                self.divergence.repaired.keep(node, UnreportedEntry { place, entry, commands: reported });
             } else {
-                facts.push(Fact::Applied { place, entry, commands: told });
+                facts.push(Fact::Applied { place, entry, commands: reported });
             }
         }
     }
@@ -364,7 +364,7 @@ fn contents(entry: &AppliedEntry) -> Result<(Vec<Command>, Option<ConfigurationC
 }
 
 fn applied_commands(commands: &[Command], entry: &AppliedEntry) -> Vec<AppliedCommand> {
-    let told = commands.iter().zip(&entry.outcomes).map(|(command, outcome)| {
+    let reported = commands.iter().zip(&entry.outcomes).map(|(command, outcome)| {
         let write = match command {
             Command::Write(write) if !write.action.has_result() => write,
             _ => return AppliedCommand { stamp: None, write: None, outcome: outcome.clone() },
@@ -375,5 +375,5 @@ fn applied_commands(commands: &[Command], entry: &AppliedEntry) -> Vec<AppliedCo
             outcome: outcome.clone(),
         }
     });
-    told.collect()
+    reported.collect()
 }

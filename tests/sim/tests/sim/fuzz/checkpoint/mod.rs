@@ -138,7 +138,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         run(&mut worker)
     });
 
-    let mut is_damaged = false;
+    let mut is_corrupt = false;
     for (file, (_, bytes)) in (0..).zip(files) {
         // Flip one bit in transit in about one of every four files.
         let bytes = match xxh3_128(&bytes) as usize {
@@ -146,7 +146,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
                 let mut bytes = bytes;
                 let at = (hash / 4) % bytes.len();
                 bytes[at] ^= 1 << (at % 8);
-                is_damaged = true;
+                is_corrupt = true;
                 bytes
             }
             _ => bytes,
@@ -160,7 +160,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         run(&mut worker)
     }));
     match events.pop() {
-        Some(CheckpointEvent::Verified { .. }) if is_damaged => panic!("a file is taken for whole that is not"),
+        Some(CheckpointEvent::Verified { .. }) if is_corrupt => panic!("a file is taken for whole that is not"),
         Some(CheckpointEvent::Verified { header, .. }) => format!("verified, {}", header.configurations.len().min(2)),
         Some(CheckpointEvent::StageFailed { reason, .. }) => reason,
         other => panic!("{other:?}"),
@@ -172,9 +172,9 @@ fn checkpoint_files() {
     let target = Target { name: "checkpoint", runs: sized(50_000), bytes_max: 4_096, seeds: seeds::all() };
     target.run(|input| {
         let files = files(input);
-        let said = if mode(input).0 & 4 == 0 { load(files) } else { gather(files) };
+        let summary = if mode(input).0 & 4 == 0 { load(files) } else { gather(files) };
         // The message contains a reason for every file and every candidate checkpoint. Use the last one as the result.
-        let last = said.rsplit("; ").nth(usize::from(said.contains("can be read"))).unwrap_or_default();
+        let last = summary.rsplit("; ").nth(usize::from(summary.contains("can be read"))).unwrap_or_default();
         last.rsplit(": ").next().unwrap_or_default().to_owned()
     });
 }
@@ -182,7 +182,7 @@ fn checkpoint_files() {
 #[test]
 fn each_forged_seed_reaches_the_check_that_it_is_made_for() {
     for (number, (file, words)) in seeds::forged_bases().into_iter().enumerate() {
-        let said = load(files(&seeds::input(seeds::OWN_FILES, &[file])));
-        assert!(said.contains(words), "seed {number}: {said}");
+        let summary = load(files(&seeds::input(seeds::OWN_FILES, &[file])));
+        assert!(summary.contains(words), "seed {number}: {summary}");
     }
 }

@@ -105,9 +105,9 @@ impl Chain {
             [look_up(&store), scan(&store, false), scan(&store, true)]
         });
 
-        let mut said = Vec::new();
+        let mut summary = Vec::new();
         for result in read {
-            said.push(match result {
+            summary.push(match result {
                 Ok(found) => {
                     assert!(found.iter().all(|record| self.records.contains(record)), "no file has all of {found:?}");
                     format!("{} records", found.len())
@@ -115,7 +115,7 @@ impl Chain {
                 Err(error) => error.to_string(),
             });
         }
-        said.join("; ")
+        summary.join("; ")
     }
 }
 

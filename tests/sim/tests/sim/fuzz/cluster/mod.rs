@@ -185,11 +185,11 @@ fn run(input: &[u8], sums: &RunTotals) -> String {
     // The fuzzer decides for each line as a whole whether it is new.
     let out: Vec<_> =
         cluster.driver.hooks.quarantined.iter().map(|((_, shard), reason)| (*shard == ShardId(0), reason)).collect();
-    let mut said = format!("healed {}, out of service {out:?}\n", "x".repeat(healed as usize));
+    let mut summary = format!("healed {}, out of service {out:?}\n", "x".repeat(healed as usize));
     for reason in cluster.driver.hooks.refused.keys() {
-        let _ = writeln!(said, "refused: {reason}");
+        let _ = writeln!(summary, "refused: {reason}");
     }
-    said
+    summary
 }
 
 #[test]
@@ -204,11 +204,11 @@ fn three_nodes() {
 
     let sums = RunTotals::default();
     target.run(|input| {
-        let mut said = String::new();
-        let info = allocation_counter::measure(|| said = run(input, &sums));
+        let mut summary = String::new();
+        let info = allocation_counter::measure(|| summary = run(input, &sums));
         assert!(info.bytes_max <= HELD_BYTES_MAX, "three nodes held {} bytes", info.bytes_max);
         sums.held_bytes_max.set(sums.held_bytes_max.get().max(info.bytes_max));
-        said
+        summary
     });
 
     let [runs, plain_lies, reads, healed, out, held] =

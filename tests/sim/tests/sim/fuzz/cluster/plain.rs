@@ -110,18 +110,18 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
         outputs.iter().filter(is_theirs).count() as u64
     };
 
-    let heard = || lies.iter().filter(|((_, about), _)| is_in_service(at, *about));
-    for ((from, about), told) in heard() {
-        let (told, refused) = match about {
-            LieSubject::One(shard) => (*told, refused(from, Some(*shard))),
+    let received = || lies.iter().filter(|((_, about), _)| is_in_service(at, *about));
+    for ((from, about), sent) in received() {
+        let (sent, refused) = match about {
+            LieSubject::One(shard) => (*sent, refused(from, Some(*shard))),
             LieSubject::Several => {
-                let all = heard().filter(|((other, _), _)| other == from).map(|(_, told)| told).sum();
+                let all = received().filter(|((other, _), _)| other == from).map(|(_, sent)| sent).sum();
                 (all, refused(from, None))
             }
         };
-        assert!(refused >= told, "of {told} plain lies of node {from} about {about:?} {refused} were refused");
+        assert!(refused >= sent, "of {sent} plain lies of node {from} about {about:?} {refused} were refused");
     }
-    heard().map(|(_, told)| told).sum()
+    received().map(|(_, sent)| sent).sum()
 }
 
 /// Returns `false` if a forged message concerns a shard whose replica on this node is out of service. A replica that is
@@ -164,7 +164,7 @@ fn is_lying_response(
 pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &PeerMessage) -> bool {
     let row = message.shard().and_then(|shard| shared_row(map, shard, [to, from]));
     match (message, row) {
-        (PeerMessage::MapTell(told), _) => is_foreign(map, told),
+        (PeerMessage::MapTell(sent), _) => is_foreign(map, sent),
         (PeerMessage::DescribeNode(own), _) => own.node != from || own.weight == 0,
         (PeerMessage::MapAsk { .. } | PeerMessage::LeadershipAsk { .. } | PeerMessage::LeadershipAnswer { .. }, _) => {
             false
@@ -193,11 +193,11 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
     }
 }
 
-/// Returns whether the shard map `told` differs from the bootstrap map `known` in its shards or node identities, or has
+/// Returns whether the shard map `sent` differs from the bootstrap map `known` in its shards or node identities, or has
 /// an impossibly high version.
-fn is_foreign(known: &ShardMap, told: &ShardMap) -> bool {
+fn is_foreign(known: &ShardMap, sent: &ShardMap) -> bool {
     let ids = |map: &ShardMap| map.nodes.iter().map(|node| (node.node, node.incarnation)).collect::<Vec<_>>();
-    told.shards != known.shards || ids(told) != ids(known) || told.version.0 > INDEX_MAX
+    sent.shards != known.shards || ids(sent) != ids(known) || sent.version.0 > INDEX_MAX
 }
 
 fn is_invalid_manifest(manifest: &Manifest) -> bool {

@@ -37,14 +37,14 @@ pub(super) fn read(
     let mut objects = Objects::new(input, from_line)?;
     let mut dump = Dump::new(options);
     while let Some(object) = objects.next()? {
-        let goes_on = match recognize(&object).map_err(|cause| InputError { line: object.line, cause })? {
+        let resume = match recognize(&object).map_err(|cause| InputError { line: object.line, cause })? {
             ParsedObject::Etcd(part) => dump.take(part, &object)?.all(&mut take),
             ParsedObject::Entry(entry) => {
                 dump.inspect_native_entry(&entry)?;
                 take(entry)
             }
         };
-        if !goes_on {
+        if !resume {
             break;
         }
     }
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn objects_may_stand_in_arrays_and_over_lines_and_an_import_can_go_on_behind_each() {
         let spread = "{\n \"key\": \"}\\\"\",\n \"value\": [{},\n{}]\n}";
-        for (text, begins, goes_on) in [
+        for (text, begins, resume) in [
             (format!("\u{feff}[{GOOD},{GOOD}]"), [1, 1], [1, 2]),
             (format!("[\n{GOOD},\n{GOOD}\n]\n"), [2, 3], [3, 4]),
             (format!("[{spread}, {spread}]"), [1, 5], [5, 10]),
@@ -172,9 +172,9 @@ mod tests {
                 true
             };
             read(text.as_bytes(), 1, take).unwrap();
-            assert_eq!(entries, [(begins[0], goes_on[0]), (begins[1], goes_on[1])], "{text}");
-            assert_eq!(lines(&text, goes_on[0]).unwrap().last(), Some(&begins[1]), "{text}");
-            assert_eq!(lines(&text, goes_on[1]), Ok(vec![]), "{text}");
+            assert_eq!(entries, [(begins[0], resume[0]), (begins[1], resume[1])], "{text}");
+            assert_eq!(lines(&text, resume[0]).unwrap().last(), Some(&begins[1]), "{text}");
+            assert_eq!(lines(&text, resume[1]), Ok(vec![]), "{text}");
         }
         assert!(lines(&format!("[{GOOD},\n{GOOD}"), 1).unwrap_err().cause.contains("cut short"));
         let endless = b"{\"key\":\"".chain(std::io::repeat(b'a'));
@@ -237,8 +237,8 @@ mod tests {
                 taken += 1;
                 true
             };
-            let Err(InputError { line: told, cause }) = read(&bytes[..], 1, take) else { continue };
-            assert_eq!((told, taken + 1), (line as u64, line), "{}: {cause}", bytes.escape_ascii());
+            let Err(InputError { line: reported_line, cause }) = read(&bytes[..], 1, take) else { continue };
+            assert_eq!((reported_line, taken + 1), (line as u64, line), "{}: {cause}", bytes.escape_ascii());
             refused += 1;
         }
         assert!(refused > 500, "{refused}");

@@ -144,9 +144,9 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
                 has_dump.fetch_or(entry.is_from_etcd, Ordering::Relaxed);
                 runtime.block_on(enqueue(entry, &budget, &sender))
             });
-            report.unwrap_or_else(|mistake| {
+            report.unwrap_or_else(|input_error| {
                 // The receiver is gone if a write already failed.
-                let _unheard = sender.blocking_send(Err(mistake));
+                let _ignored = sender.blocking_send(Err(input_error));
                 Report::default()
             })
         }
@@ -269,14 +269,14 @@ async fn write(
             }
             next = receive(&mut read, &mut taken), if end.is_none() && waiting.is_none() => match next {
                 Some(Ok(entry)) => waiting = Some(entry),
-                Some(Err(mistake)) => end = Some(Err(StopReason::InvalidInput(mistake))),
+                Some(Err(input_error)) => end = Some(Err(StopReason::InvalidInput(input_error))),
                 None => end = Some(Ok(())),
             },
         }
     }
 
-    if let Some(Err(StopReason::InvalidInput(mistake))) = &end {
-        *next_line = mistake.line;
+    if let Some(Err(StopReason::InvalidInput(input_error))) = &end {
+        *next_line = input_error.line;
     }
     *next_line = first_part_line.unwrap_or(u64::MAX).min(*next_line);
     end.unwrap_or(Ok(()))?;

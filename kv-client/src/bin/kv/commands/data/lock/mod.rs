@@ -76,8 +76,8 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
             eprintln!("kv: the lock \"{name}\" may stay until its time to live expires: {error}");
         }
         _ => {
-            let fate = if ended?.is_none() { "was terminated" } else { "ran to completion" };
-            return Err(Exit::Status(8, Some(format!("the lock \"{name}\" was lost, and the command {fate}"))));
+            let outcome = if ended?.is_none() { "was terminated" } else { "ran to completion" };
+            return Err(Exit::Status(8, Some(format!("the lock \"{name}\" was lost, and the command {outcome}"))));
         }
     }
     match ended?.map_or(1, Termination::code) {
@@ -137,26 +137,26 @@ async fn supervise(
 ) -> Result<Option<Termination>, Exit> {
     let failure = |error: io::Error| Exit::Failure(format!("can't wait for the command: {error}"));
     let mut children = signal(SignalKind::child()).map_err(failure)?;
-    let mut family = start(command, guard)?;
+    let mut process_tree = start(command, guard)?;
 
     let mut was_stopped = false;
-    let mut is_tidying = false;
+    let mut is_cleaning_up = false;
     loop {
-        if let Some(fate) = family.termination() {
+        if let Some(outcome) = process_tree.termination() {
             // A command that exits normally may leave a background service running on purpose.
-            if !(was_stopped || fate.is_by_signal()) || !family.is_alive() {
-                return Ok(Some(fate));
+            if !(was_stopped || outcome.is_by_signal()) || !process_tree.is_alive() {
+                return Ok(Some(outcome));
             }
-            if !is_tidying {
-                is_tidying = true;
-                family.send_to_all(Signal::SIGTERM);
+            if !is_cleaning_up {
+                is_cleaning_up = true;
+                process_tree.send_to_all(Signal::SIGTERM);
             }
         }
 
         tokio::select! {
             biased;
             () = guard.lost() => {
-                terminate(&mut family).await;
+                terminate(&mut process_tree).await;
                 return Ok(None);
             }
             Some(kind) = signals.next() => {
@@ -165,12 +165,12 @@ async fn supervise(
                     // The terminal already sent this signal to the command, and many commands treat a second one as a
                     // request to quit immediately.
                     Signal::SIGINT | Signal::SIGQUIT if processes::is_in_foreground() => {}
-                    _ if is_tidying => family.send_to_all(kind),
-                    _ => family.send_to_command(kind),
+                    _ if is_cleaning_up => process_tree.send_to_all(kind),
+                    _ => process_tree.send_to_command(kind),
                 }
             }
             _ = children.recv() => {}
-            () = sleep(POLL_INTERVAL), if is_tidying => {}
+            () = sleep(POLL_INTERVAL), if is_cleaning_up => {}
         }
     }
 }
@@ -189,11 +189,11 @@ pub(crate) fn not_started(program: &OsStr, error: &io::Error) -> Exit {
 }
 
 /// Terminates the command and all its descendants, with SIGTERM first and SIGKILL after a grace period.
-pub(crate) async fn terminate(family: &mut ProcessTree) {
-    family.send_to_all(Signal::SIGTERM);
+pub(crate) async fn terminate(process_tree: &mut ProcessTree) {
+    process_tree.send_to_all(Signal::SIGTERM);
     let until = Instant::now() + GRACE;
-    while family.is_alive() && Instant::now() < until {
+    while process_tree.is_alive() && Instant::now() < until {
         sleep(POLL_INTERVAL).await;
     }
-    family.send_to_all(Signal::SIGKILL);
+    process_tree.send_to_all(Signal::SIGKILL);
 }

@@ -51,16 +51,16 @@ impl Commands {
                 Err(_) => {
                     std::mem::take(&mut self.running)
                         .into_values()
-                        .for_each(|fate| _ = fate.set(Termination::Exited(1)));
+                        .for_each(|exit_slot| _ = exit_slot.set(Termination::Exited(1)));
                     return false;
                 }
             };
             let ended =
                 status.exit_status().map(Termination::Exited).or(status.terminating_signal().map(Termination::Killed));
             if let Some(ended) = ended
-                && let Some(fate) = self.running.remove(&id.as_raw_nonzero().get().cast_unsigned())
+                && let Some(exit_slot) = self.running.remove(&id.as_raw_nonzero().get().cast_unsigned())
             {
-                fate.get_or_init(|| ended);
+                exit_slot.get_or_init(|| ended);
             }
         }
     }
@@ -188,8 +188,8 @@ impl ProcessTree {
     /// descendant, even if it cleared its environment.
     fn is_own(&self, id: u32, process: &Process) -> bool {
         match &self.preexisting_children {
-            Some(strangers) if Commands::lock().started == self.number => {
-                strangers.get(&id).is_none_or(|old| old.started != process.started)
+            Some(preexisting) if Commands::lock().started == self.number => {
+                preexisting.get(&id).is_none_or(|old| old.started != process.started)
             }
             _ => {
                 let own = format!("{COMMAND_ID_VARIABLE}={}", command_id(self.number));

@@ -47,18 +47,18 @@ pub(super) async fn run(topic: &Topic, args: Consume) -> Result<u64, Exit> {
     // own signal before it counts the failure against a message.
     let mut stops = signals()?;
     let mut cancels = signals()?;
-    let mut heard = signals()?;
+    let mut signal_stream = signals()?;
     let stop = async move { stops.next().await };
     let shared = Arc::clone(&runner);
     let cancel = async move {
-        let is_impatient = async {
+        let should_cancel = async {
             if cancels.next().await == Some(Signal::SIGTERM) {
                 cancels.next().await;
             }
         };
         let mut has_exit = shared.has_exit.subscribe();
         tokio::select! {
-            () = is_impatient => {}
+            () = should_cancel => {}
             _ = has_exit.wait_for(|has_exit| *has_exit) => {}
             () = shared.pipe.closed() => shared.end_with(Exit::OutputClosed),
         }
@@ -81,7 +81,7 @@ pub(super) async fn run(topic: &Topic, args: Consume) -> Result<u64, Exit> {
 
     let worked = work.await?;
     let exit = runner.exit.lock().ok().and_then(|mut exit| exit.take());
-    let has_signal = timeout(Duration::ZERO, heard.next()).await.is_ok();
+    let has_signal = timeout(Duration::ZERO, signal_stream.next()).await.is_ok();
     exit.map_or(Ok(if has_signal { 0 } else { worked.failed + worked.lost }), Err)
 }
 
@@ -106,13 +106,13 @@ impl Runner {
         let failure = |error| Exit::Failure(format!("can't wait for the command: {error}"));
         let mut children = signal(SignalKind::child()).map_err(failure)?;
         let mut signals = signals()?;
-        let mut family = dispatch::start(&self.args.command, job)?;
+        let mut process_tree = dispatch::start(&self.args.command, job)?;
         let status = async {
             loop {
                 // Wait before checking, so that `kv` notices its own signal before the command's exit.
                 children.recv().await;
-                if let Some(fate) = family.termination() {
-                    return fate.code();
+                if let Some(termination) = process_tree.termination() {
+                    return termination.code();
                 }
             }
         };
@@ -133,7 +133,7 @@ impl Runner {
         };
 
         // No process from this attempt may still be running when the next attempt starts.
-        lock::terminate(&mut family).await;
+        lock::terminate(&mut process_tree).await;
         ended.map(Some)
     }
 

@@ -72,14 +72,14 @@ impl TopicUsers {
     pub(super) fn new(plan: &Plan) -> Self {
         let mut rng = plan.stream("topic users");
         let mut users = Vec::new();
-        let mut styles = plan.stream("topic styles");
+        let mut patterns = plan.stream("topic styles");
         // The topic's name determines its partitions' positions on the hash ring, and therefore whether a split moves a
         // partition.
         let topic = Name::new(format!("t{}", rng.u8(..))).expect("it is a name");
         for number in 0..plan.data.partitions {
             let partition = Partition::new(&topic, number).expect("a plan has few");
             let groups = rng.usize(1..=3);
-            let pattern = UsagePattern::draw(&mut styles, plan);
+            let pattern = UsagePattern::draw(&mut patterns, plan);
             let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
             let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
             users.extend(roles.map(|role| User { partition: partition.clone(), groups, pattern, role, is_idle: true }));
@@ -195,7 +195,7 @@ impl World {
             ledger.last_micros + MISSED_WAKEUP_MICROS < now && ledger.longest_wait() <= 1_000 * TIME_MILLIS_MAX
         };
         let idle = draw.ledger.filter(|_| draw.is_draining).filter(is_idle);
-        let judged = match (result, idle.and_then(|ledger| role.unprocessed_offset(ledger))) {
+        let checked = match (result, idle.and_then(|ledger| role.unprocessed_offset(ledger))) {
             (Ok(Answer::Awaited(false)), Some(offset)) => {
                 Err(("in quiet, a wait ends when its message is there", format!("{operation:?} misses {offset}")))
             }
@@ -203,27 +203,27 @@ impl World {
         };
 
         let pause = role.pause_micros(&mut draw) + if result.is_ok() { 0 } else { 200_000 };
-        self.fail_on_violation(judged);
+        self.fail_on_violation(checked);
         self.schedule_topic_user(user, pause);
         true
     }
 
     pub(super) fn check_topic_change(&mut self, change: &watch::Event) {
-        let judged = self.data.topic_checker.changed(change);
-        self.fail_on_violation(judged);
+        let checked = self.data.topic_checker.changed(change);
+        self.fail_on_violation(checked);
     }
 
     pub(super) fn check_topic_run(&mut self, run: &TopicRun, micros: u64, rate_ppm: u64) {
         *self.counts.operations.entry(("topic", kind_of(run))).or_default() += 1;
         self.count_topic_writes(&run.step, None);
-        let judged = self.data.topic_checker.ran(run, micros, rate_ppm, &mut self.data.expiry);
-        self.fail_on_violation(judged);
+        let checked = self.data.topic_checker.ran(run, micros, rate_ppm, &mut self.data.expiry);
+        self.fail_on_violation(checked);
     }
 
     pub(super) fn check_topic_expiry(&mut self, partition: &Partition, step: &TopicStep, micros: u64, rate_ppm: u64) {
         self.count_topic_writes(step, Some("fired"));
-        let judged = self.data.topic_checker.expired(partition, step, micros, rate_ppm, &mut self.data.expiry);
-        self.fail_on_violation(judged);
+        let checked = self.data.topic_checker.expired(partition, step, micros, rate_ppm, &mut self.data.expiry);
+        self.fail_on_violation(checked);
     }
 
     /// Updates the report's counts of topic steps that wrote the rarer kinds of key. A step that wrote a message is
@@ -241,8 +241,8 @@ impl World {
         }
     }
 
-    fn fail_on_violation(&mut self, judged: CheckResult) {
-        if let Err((property, what)) = judged {
+    fn fail_on_violation(&mut self, checked: CheckResult) {
+        if let Err((property, what)) = checked {
             self.fail(property, what);
         }
     }

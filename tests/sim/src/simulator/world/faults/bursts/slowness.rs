@@ -43,13 +43,13 @@ impl World {
         let rng = &mut self.bursts.rng;
         let how = SlownessKind::ALL[rng.usize(..SlownessKind::ALL.len())];
         let count = [1, 1, 1, 2, nodes][rng.usize(..5)].min(nodes);
-        let spells = [1, 1, 3][rng.usize(..3)];
-        let spell_micros = rng.u64(4_000_000..30_000_000) / spells;
+        let periods = [1, 1, 3][rng.usize(..3)];
+        let period_micros = rng.u64(4_000_000..30_000_000) / periods;
 
         for node in (first..first + count).map(|node| node % nodes) {
-            for change in 0..2 * spells {
+            for change in 0..2 * periods {
                 self.schedule_burst_event(
-                    change * spell_micros,
+                    change * period_micros,
                     BurstEvent::Slow { node, how, is_slow: change % 2 == 0 },
                 );
             }

@@ -207,13 +207,13 @@ pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
 /// Corrupts the WAL up to five times, each time in a randomly chosen way, and returns a description of the faults.
 /// `older` is an earlier copy of the disk that supplies stale sectors.
 pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mut Rng) -> Option<String> {
-    let mut told = Vec::new();
+    let mut description = Vec::new();
     for _ in 0..rng.u32(1..6) {
         let written = written_sectors(disk);
         let (path, sector, _) = rng.choice(&written)?.clone();
         let (other, from, _) = rng.choice(&written)?.clone();
 
-        told.push(match rng.u32(..12) {
+        description.push(match rng.u32(..12) {
             0..5 => corrupt_log(disk, rng)?,
             5..8 => {
                 let bytes = sector_of(disk, &other, from)?;
@@ -230,9 +230,9 @@ pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rn
             10 => {
                 let mut content = disk.content(&path)?;
                 content.truncate(rng.usize(..content.len()));
-                let told = format!("{path} is cut to {} bytes", content.len());
+                let description = format!("{path} is cut to {} bytes", content.len());
                 disk.replace(&path, content);
-                told
+                description
             }
             _ => {
                 disk.lose_file(&path);
@@ -241,7 +241,7 @@ pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rn
         });
     }
 
-    Some(told.join(", "))
+    Some(description.join(", "))
 }
 
 fn sector_of(disk: &SimDisk, path: &str, sector: usize) -> Option<Vec<u8>> {
@@ -266,19 +266,23 @@ pub enum CorruptionEffect {
 #[must_use]
 pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSettings) -> CorruptionEffect {
     let open = |disk: &SimDisk| Log::open(disk.fork().log(), settings.clone()).map(|(_, recovered)| recovered);
-    let Ok(said) = open(before) else { return CorruptionEffect::Refused };
-    let says = match open(after) {
-        Ok(says) => says,
+    let Ok(recovered_before) = open(before) else { return CorruptionEffect::Refused };
+    let recovered_after = match open(after) {
+        Ok(recovered_after) => recovered_after,
         Err(LogError::Corrupt { .. } | LogError::Format { .. }) => return CorruptionEffect::Refused,
         Err(error) => return CorruptionEffect::Wrong(format!("its start fails: {error}")),
     };
-    if says == said {
+    if recovered_after == recovered_before {
         return CorruptionEffect::Harmless;
     }
-    if allowed_truncations(before, after).iter().any(|end| open(end).is_ok_and(|shorter| shorter == says)) {
+    if allowed_truncations(before, after).iter().any(|end| open(end).is_ok_and(|shorter| shorter == recovered_after)) {
         return CorruptionEffect::LooksTorn;
     }
-    CorruptionEffect::Wrong(format!("the log says {} instead of {}", summarize(&says), summarize(&said)))
+    CorruptionEffect::Wrong(format!(
+        "the log says {} instead of {}",
+        summarize(&recovered_after),
+        summarize(&recovered_before)
+    ))
 }
 
 /// Returns copies of the uncorrupted disk, with the WAL truncated at each point where corruption is indistinguishable

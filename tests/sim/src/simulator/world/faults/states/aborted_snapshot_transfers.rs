@@ -43,7 +43,7 @@ impl World {
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let mut followers =
             processes.flat_map(|process| process.node.status().shards).flat_map(|status| status.followers);
-        let takes = followers.find(|follower| follower.active && follower.snapshot)?;
-        Some(takes.node.0 as usize - 1)
+        let receiver = followers.find(|follower| follower.active && follower.snapshot)?;
+        Some(receiver.node.0 as usize - 1)
     }
 }

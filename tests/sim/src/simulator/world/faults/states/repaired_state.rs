@@ -104,12 +104,12 @@ impl World {
     }
 
     /// Reports to the checkers the entries that a replica applied since its state was altered, now that the state is
-    /// known to be correct at `right_at`. If the entire state was reloaded (`loaded`), entries after `right_at` are
+    /// known to be correct at `correct_at`. If the entire state was reloaded (`loaded`), entries after `correct_at` are
     /// omitted, because the replica will apply them again.
-    pub(crate) fn report_withheld_entries(&mut self, node: usize, shard: ShardId, right_at: LogIndex, loaded: bool) {
+    pub(crate) fn report_withheld_entries(&mut self, node: usize, shard: ShardId, correct_at: LogIndex, loaded: bool) {
         let mut last = None;
         for UnreportedEntry { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
-            if entry.index <= right_at {
+            if entry.index <= correct_at {
                 if let Some(outcomes) = self.observer.outcomes_at(shard, entry.index) {
                     commands.iter_mut().zip(outcomes).for_each(|(command, outcome)| command.outcome = outcome.clone());
                 }
