@@ -417,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_begin_anew_when_they_are_taken() {
+    fn take_resets_the_counts() {
         let _before = take();
         point!(TornBlockCut);
         point!(TornBlockCut if 1 > 0);
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_sentences_differ() {
+    fn names_and_descriptions_are_unique() {
         let mut texts: Vec<_> = Point::ALL.iter().flat_map(|point| [point.name(), point.sentence()]).collect();
         texts.sort_unstable();
         texts.dedup();

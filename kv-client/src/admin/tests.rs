@@ -66,7 +66,7 @@ fn layout(nodes: Vec<Node>, shards: Vec<Shard>) -> Layout {
 }
 
 #[test]
-fn a_new_replica_comes_to_another_zone_and_to_the_node_with_the_least_load() {
+fn a_new_replica_goes_to_another_zone_and_the_least_loaded_node() {
     let mut nodes = vec![node(1, "a", 2), node(2, "b", 2), node(3, "a", 0), node(4, "b", 1), node(5, "c", 4)];
     let shards = vec![shard(1, &[1, 2]), shard(2, &[2, 1])];
     let gains = |layout: &Layout| {
@@ -80,7 +80,7 @@ fn a_new_replica_comes_to_another_zone_and_to_the_node_with_the_least_load() {
 }
 
 #[test]
-fn the_last_replica_is_never_given_up_and_one_disk_is_told() {
+fn the_last_replica_is_never_removed_and_a_single_copy_is_reported() {
     let one_left = layout(vec![node(1, "", 1), node(2, "", 1)], vec![shard(7, &[1, 2])]);
     let forecast = Forecast::new(&one_left, &[NodeId(2)]).unwrap();
     assert!(forecast.weakened().next().is_some());
@@ -149,7 +149,7 @@ fn a_shard_says_what_it_waits_for() {
 }
 
 #[test]
-fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
+fn a_shard_map_that_predates_the_operation_does_not_supersede_it() {
     let node = NodeId(2);
     let mut seen = layout((1..=2).map(|id| super::tests::node(id, "", 0)).collect(), Vec::new());
     let mut following = ProgressTracker::new(Goal::Drained(node));
@@ -169,7 +169,7 @@ fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
 }
 
 #[test]
-fn a_split_that_gave_way_is_not_reported_as_done() {
+fn an_abandoned_split_is_not_reported_as_done() {
     let mut seen =
         layout(Vec::new(), vec![Shard { arc: Some(0..=99), splits_into: Some(ShardId(8)), ..shard(7, &[1]) }]);
     let mut following = ProgressTracker::new(Goal::Split(ShardId(7), None, Some(0..=99)));
@@ -182,7 +182,7 @@ fn a_split_that_gave_way_is_not_reported_as_done() {
 }
 
 #[test]
-fn a_silent_node_says_for_how_long_and_what_holds_its_repair() {
+fn an_unresponsive_node_shows_its_downtime_and_what_blocks_its_repair() {
     let silent = vec![v1::SilentNode { node: 2, minutes: 12 }];
     let report = v1::Outlook { silent, hold: v1::RepairHold::ManySilent.into(), ..Default::default() };
     let seen = Layout { outlook: Some(super::Outlook::new(&report)), ..layout(vec![node(2, "", 1)], Vec::new()) };
@@ -216,7 +216,7 @@ fn the_plan_names_the_moves_that_wait_for_acceptance() {
 }
 
 #[test]
-fn splits_that_wait_name_the_nodes_that_hold_them_up() {
+fn blocked_splits_name_the_nodes_that_block_them() {
     let nodes = (1..=5).map(|id| node(id, "", 2));
     let shards = (0..2).map(|id| shard(id, &[1, 2, 3, 4]));
     let outlook = Some(super::Outlook { shards_min: 4, ..Default::default() });
@@ -233,7 +233,7 @@ fn splits_that_wait_name_the_nodes_that_hold_them_up() {
 }
 
 #[test]
-fn a_node_whose_shards_are_halved_already_holds_up_no_split() {
+fn a_node_whose_shards_are_already_split_blocks_no_split() {
     let quarter = 1 << 62;
     let arcs = [(1, 0..=quarter - 1), (2, quarter..=2 * quarter - 1), (3, 2 * quarter..=u64::MAX)];
     let shards = arcs.map(|(id, arc)| Shard { arc: Some(arc), ..shard(id, &[id]) });

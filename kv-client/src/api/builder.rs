@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_sent_only_where_it_is_safe_and_shown_nowhere() {
+    fn a_token_is_only_sent_securely_and_never_displayed() {
         let sent =
             |url| Client::builder().url(url).and_then(|builder| Ok((metadata(&builder.settings.dial)?, builder)));
         for url in ["kv://a@b.c:kv_hidden@h:1?tls=x@y", "a%40b.c:kv_hidden@127.0.0.1:1,[::1]:2"] {

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_shard_that_stalls_gets_all_puts_few_of_them_twice_and_soon_after_each_stall() {
+    async fn a_stalling_shard_gets_all_puts_promptly_with_few_duplicates() {
         let began = Instant::now();
         let sent = &Cell::new(0);
         let written = &RefCell::new(Vec::new());
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_batch_gives_up_while_others_are_written() {
+    async fn no_batch_times_out_while_others_are_being_written() {
         let calls = &Cell::new(0_u32);
         let send = |_: Vec<u8>| async move {
             sleep(TIMEOUT / 10).await;
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn puts_that_fail_stay_in_the_list_and_leave_the_gate_open() {
+    async fn failed_puts_stay_in_the_list_and_do_not_block_the_gate() {
         let pacing = Pacing::default();
         let mut puts = vec![1, 2, 3];
         for error in [overloaded(), Error::not_applied(ErrorKind::StaleEpoch, "the shard was split")] {

@@ -446,14 +446,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_shard_is_noted_only_after_all_earlier_ones() {
+    async fn a_shard_is_recorded_as_written_only_after_all_earlier_ones() {
         let (keys, events) = write_with_failure_of(None).await;
         assert_eq!(events, ["shard 2", "shard 3", "shard 1", "note 2", "note 3", "note 4", "shard 4", "note 5"]);
         assert_eq!(keys, Some(40));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_note_passes_a_shard_that_has_failed() {
+    async fn recorded_progress_never_passes_a_failed_shard() {
         let (keys, events) = write_with_failure_of(Some(1)).await;
         assert_eq!(events, ["shard 2", "shard 3"]);
         assert_eq!(keys, None);

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_says_which_revision_is_there() {
+    fn a_conflict_reports_the_current_revision() {
         let absent = Error::from(kv_core::error::Error::conflict(Revision(0)));
         let present = Error::from(kv_core::error::Error::conflict(Revision(7)));
         assert_eq!((absent.kind(), absent.current()), (ErrorKind::Conflict, None));

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_suspend_counts_and_no_renewal_brings_the_lock_back() {
+    async fn a_suspend_counts_against_the_ttl_and_no_renewal_revives_a_lost_lock() {
         let now = Moment::now();
         assert!(claim(Moment { wall: now.wall + 2 * HOUR, ..now }).time_left().is_some_and(|left| left < HOUR));
         let before_the_suspend = Moment { wall: now.wall - HOUR, ..now };
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_token_that_another_has_or_may_get_is_void() {
+    fn a_token_is_invalidated_only_if_another_holder_has_it_or_may_get_it() {
         for (held, shards_revision, is_void) in [
             (Some((7, "me")), 9, false),
             (Some((8, "you")), 9, false),

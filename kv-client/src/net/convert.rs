@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_estimate_counts_keys_that_keep_their_deadlines() {
+    fn the_size_estimate_counts_keys_that_keep_their_ttl() {
         let mutation = v1::Mutation { key_keeping_ttl: vec![b'k'; 4096].into(), ..v1::Mutation::default() };
         let request = v1::TransactRequest { mutations: vec![mutation; 128], ..v1::TransactRequest::default() };
         let bytes = request.encoded_len();

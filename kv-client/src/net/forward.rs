@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_not_there_was_not_asked_and_one_that_moves_is_asked_at_its_new_address() {
+    async fn an_absent_node_is_not_sent_the_call_and_a_moved_node_gets_it_at_its_new_address() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_that_is_dropped_is_closed() {
+    fn dropping_a_stamp_releases_its_sequence_number() {
         let window = ShardSession::default().opened(7, 0);
         let stamps: Vec<_> = (0..4).map(|_| window.take().unwrap()).collect();
         let [first, second, third, fourth] = <[Stamp; 4]>::try_from(stamps).unwrap();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_session_that_expired_is_given_up() {
+    fn only_the_expired_session_is_discarded() {
         let shard = ShardSession::default();
         shard.opened(1, 0);
         shard.expired(1);

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn planned_faults_come_in_order_and_then_no_more() {
+    async fn injected_faults_fire_once_each_in_order() {
         let kv = MemoryKv::new();
         let client = kv.client();
         kv.fail_next(Fault::Refuse(ErrorKind::Overloaded));

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_that_is_not_clear_is_refused() {
+    fn an_ambiguous_time_zone_is_rejected() {
         for zone in ["+1", "+24:00", "+01:60", "+01:", "+01:00:00", " CET", " PM", "Z+01:00", " 09:00", "ü"] {
             assert_eq!(date(&format!("2027-01-31 08:00{zone}")), None, "{zone}");
         }

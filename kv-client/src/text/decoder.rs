@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_have_the_same_bytes_as_single_reads_wherever_the_input_is_cut() {
+    fn chunked_reads_match_bytewise_reads_wherever_the_input_is_split() {
         let text = "\u{feff}a\r\nb\r\r\n\n\rü\u{a0d}🏔\r\n🏔z\r";
         let wide = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
         let broken = b"\xff\xfe\x00\xd8a\0\r\0\n\0\x00\xd8\x00\xd8\r\0b".to_vec();

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_miss_says_why() {
+    fn a_malformed_duration_reports_its_cause() {
         let missed = [
             (" ", "is empty"),
             ("-5s", "negative"),

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ways_to_save_a_text_read_the_same() {
+    fn all_encodings_and_line_endings_decode_the_same() {
         let marked = format!("\u{feff}{CLEAN}");
         for text in [CLEAN, &marked, &marked.replace('\n', "\r\n"), &CLEAN.replace('\n', "\r")] {
             assert_eq!(decode(text.as_bytes()).as_deref(), Ok(CLEAN), "{text:?}");

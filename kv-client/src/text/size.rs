@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_is_no_size_gets_its_cause() {
+    fn an_invalid_size_reports_its_cause() {
         for text in ["", "MiB", "-1", "1.5GiB", "1,000", "1e+08", "5 apples", "5ü"] {
             assert_eq!(size(text), Err(NotSize::Malformed), "{text}");
         }

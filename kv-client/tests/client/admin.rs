@@ -84,7 +84,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() {
 }
 
 #[tokio::test]
-async fn a_removal_without_room_needs_consent_and_then_plans_smaller_shards() {
+async fn a_removal_without_spare_nodes_needs_consent_and_plans_fewer_replicas() {
     let cluster = Cluster::start(3);
     cluster.raise_level();
     let admin = cluster.client().await.admin();
@@ -137,7 +137,7 @@ async fn each_operation_splits_a_shard_once() {
 }
 
 #[tokio::test]
-async fn a_mistake_is_told_with_what_there_is() {
+async fn errors_for_invalid_operations_list_the_valid_choices() {
     let cluster = four_node_cluster();
     let admin = cluster.client().await.admin();
     let one = NodeId(1);
@@ -175,7 +175,7 @@ async fn a_mistake_is_told_with_what_there_is() {
 }
 
 #[tokio::test]
-async fn a_leadership_is_transferred_for_good_where_the_version_allows() {
+async fn a_leadership_transfer_is_permanent_if_the_version_supports_it() {
     let cluster = Cluster::start(3);
     let admin = cluster.client().await.admin();
     let operation = admin.transfer_leadership(ShardId(2), NodeId(3));
@@ -211,7 +211,7 @@ async fn nodes_of_an_older_version_are_named() {
 }
 
 #[tokio::test]
-async fn an_operation_that_can_not_be_taken_yet_is_given_again_while_its_caller_waits() {
+async fn an_operation_that_is_not_accepted_yet_is_retried_while_its_caller_waits() {
     let cluster = four_node_cluster();
     let store = cluster.store.clone();
     let agreeing = refusal(v1::ErrorKind::NoQuorum, "the nodes are agreeing on what they all can do");
@@ -257,7 +257,7 @@ async fn a_wait_ends_when_its_time_is_up_or_another_operation_comes() {
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_takes_no_time_from_the_operation_to_remove_it() {
+async fn a_hanging_node_does_not_delay_its_own_removal() {
     let mut cluster = Cluster::start(3);
     cluster.raise_level();
     // This listener accepts connections but never responds.

@@ -52,7 +52,7 @@ async fn a_refusal_that_names_the_leader_is_followed_and_remembered() {
 }
 
 #[tokio::test]
-async fn a_shard_without_a_leader_is_latency() {
+async fn a_shard_without_a_leader_only_adds_latency() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     for _ in 0..5 {
@@ -92,7 +92,7 @@ async fn a_conflict_that_was_remembered_is_final() {
 }
 
 #[tokio::test]
-async fn an_expired_session_is_replaced_if_nothing_can_have_come_of_the_write() {
+async fn an_expired_session_is_replaced_if_the_write_cannot_have_been_applied() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
@@ -181,7 +181,7 @@ async fn writes_too_short_for_any_answer_open_one_session_together() {
 }
 
 #[tokio::test]
-async fn permanent_refusals_are_returned_at_once() {
+async fn permanent_refusals_are_returned_immediately() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     let invalid = refusal(v1::ErrorKind::Invalid, v1::Outcome::NotApplied);
@@ -195,7 +195,7 @@ async fn permanent_refusals_are_returned_at_once() {
 }
 
 #[tokio::test]
-async fn the_death_of_a_node_is_latency() {
+async fn a_node_failure_only_adds_latency() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
@@ -218,7 +218,7 @@ async fn a_node_that_comes_up_elsewhere_is_found() {
 }
 
 #[tokio::test]
-async fn concurrent_operations_join_into_messages_and_keep_their_places() {
+async fn concurrent_operations_are_batched_and_get_their_own_responses() {
     const WRITES: usize = 3_000;
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
@@ -282,7 +282,7 @@ async fn a_map_that_is_pushed_is_used() {
 }
 
 #[tokio::test]
-async fn an_async_write_can_be_asked_about() {
+async fn the_durability_of_an_async_write_can_be_queried() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     let token = Token { shard: ShardId(2), term: Term(1), index: LogIndex(9) };
@@ -342,7 +342,7 @@ async fn status_finds_a_node_whose_address_became_known_after_the_client_had_con
 }
 
 #[tokio::test]
-async fn addresses_that_lead_nowhere_or_apart_are_told() {
+async fn unreachable_addresses_and_addresses_of_different_clusters_are_reported() {
     let (_kept, unused) = fake::refusing_address();
     let alone = Client::builder().endpoints([&unused]).deadline(Duration::from_millis(200));
     let error = alone.connect().await.unwrap_err();
@@ -399,7 +399,7 @@ async fn an_update_that_conflicts_decides_again_on_the_new_entry() {
 }
 
 #[tokio::test]
-async fn a_client_can_be_there_before_its_cluster() {
+async fn a_client_can_be_created_before_its_cluster_starts() {
     let mut cluster = Cluster::start(1);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

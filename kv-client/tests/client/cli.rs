@@ -94,7 +94,7 @@ fn exit_codes_show_the_result() {
 }
 
 #[test]
-fn a_time_that_was_too_short_is_told_as_such() {
+fn a_timeout_that_was_too_short_is_reported_as_the_cause() {
     let cluster = Cluster::start(1);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
@@ -319,7 +319,7 @@ fn members_are_changed_in_the_words_that_people_type() {
 }
 
 #[test]
-fn every_listing_says_what_the_cluster_lacks() {
+fn every_listing_says_what_the_cluster_is_missing() {
     let says = |cluster: &Cluster, note: &str| {
         for args in [&["status"][..], &["node", "list"], &["shard", "list"]] {
             let output = kv(cluster, args);
@@ -464,7 +464,7 @@ fn a_node_that_its_peers_can_not_reach_is_named_with_address_and_reason() {
 }
 
 #[test]
-fn mistakes_about_members_are_told_with_their_cause() {
+fn invalid_membership_commands_report_their_cause() {
     let cluster = four_node_cluster();
     for (args, cause) in [
         (&["node", "drain", "two"][..], "this is no number; write its number"),

@@ -39,7 +39,7 @@ async fn a_change_ends_although_the_extra_record_lists_endless_retries() {
 }
 
 #[tokio::test]
-async fn a_purge_ends_although_the_head_lists_endless_messages_and_the_next_one_goes_on() {
+async fn a_purge_ends_although_the_head_lists_endless_messages_and_the_next_continues() {
     let (client, topic, head) = start().await;
 
     // The encoded record ends with its offset ranges and its groups, both of which are empty.

@@ -66,7 +66,7 @@ async fn expect_waits(cluster: &Cluster, expected: usize) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn ten_thousand_subscribers_wait_at_once_on_one_connection_and_their_streams_are_freed() {
+async fn ten_thousand_subscribers_share_one_connection_and_their_streams_are_freed() {
     let cluster = Cluster::start(1);
     let room = room(&cluster).await;
     cluster.store.lock().connections.clear();
@@ -82,7 +82,7 @@ async fn ten_thousand_subscribers_wait_at_once_on_one_connection_and_their_strea
 }
 
 #[tokio::test]
-async fn abandoned_waits_delay_nobody_and_a_subscriber_beyond_the_limit_is_told() {
+async fn abandoned_waits_delay_nobody_and_a_subscriber_beyond_the_limit_gets_an_error() {
     let cluster = Cluster::start(1);
     let room = room(&cluster).await;
     cluster.store.lock().outstanding_max = 1;

@@ -79,7 +79,7 @@ async fn the_connection_to_a_node_that_has_left_is_closed() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_silent_does_not_delay_news_of_others() {
+async fn an_unresponsive_node_does_not_delay_map_updates_from_others() {
     let mut cluster = Cluster::start(2);
     // This listener accepts connections but never responds, like a hung machine.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -150,7 +150,7 @@ async fn a_node_of_another_cluster_at_a_members_address_gets_no_admin_operation_
 }
 
 #[tokio::test]
-async fn a_client_opens_new_sessions_when_most_nodes_keep_telling_an_older_map() {
+async fn a_client_opens_new_sessions_when_most_nodes_keep_reporting_an_older_map() {
     let mut cluster = Cluster::start(3);
     let restored = cluster.store.lock().map.clone();
     cluster.join(4);

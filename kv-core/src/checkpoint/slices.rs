@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn two_large_tags_in_one_half_can_be_parted_and_one_cannot() {
+    fn two_large_tags_in_one_half_can_be_split_but_a_single_tag_cannot() {
         assert!(with_tags_at(&[0, u64::MAX / 4]).can_be_split(100));
         assert!(!with_tags_at(&[0, u64::MAX / 4]).can_be_split(101));
         assert!(!with_tags_at(&[u64::MAX, u64::MAX]).can_be_split(100));

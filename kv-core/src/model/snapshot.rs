@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_comes_back_from_its_text_and_other_text_is_refused() {
+    fn an_id_round_trips_through_text_and_invalid_text_is_rejected() {
         let id = SnapshotId { cut: CutName { coordinator: NodeId(3), number: u64::MAX }, number: 7 };
         let text = id.to_string();
         assert_eq!(text.parse(), Ok(id));

@@ -316,7 +316,7 @@ mod tests {
     use crate::model::error::ErrorKind;
 
     #[test]
-    fn keys_and_values_are_checked_where_they_are_made() {
+    fn keys_and_values_are_validated_on_construction() {
         assert_eq!(Key::new("").unwrap_err().kind(), ErrorKind::Invalid);
         assert!(Key::new(vec![0; KEY_BYTES_MAX]).is_ok());
         assert_eq!(Key::new(vec![0; KEY_BYTES_MAX + 1]).unwrap_err().kind(), ErrorKind::Invalid);

@@ -443,7 +443,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn long_values_in_many_shards_come_in_order_and_in_little_memory(
+        fn large_values_from_many_shards_are_merged_in_order_with_bounded_memory(
             sizes in proptest::collection::vec(proptest::sample::select(&[9, 30_000, 300_000, VALUE_BYTES_MAX][..]), 0..150),
             reverse: bool,
             ahead in 0..=PREFETCH_BYTES_MAX,

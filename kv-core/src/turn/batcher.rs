@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn one_block_is_at_the_log_and_the_rest_waits_in_order() {
+    fn one_batch_is_in_flight_and_the_rest_are_queued_in_order() {
         let mut batcher = Batcher::new(BLOCK_BYTES);
         assert_eq!(batcher.push(vec![record(1, 10)]), BatchNumber(1));
         assert_eq!(batcher.push(vec![record(2, 10)]), BatchNumber(1));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_into_a_block_is_the_next_one() {
+    fn records_that_do_not_fit_start_the_next_block() {
         let mut batcher = Batcher::new(BLOCK_BYTES);
         let half = BLOCK_BYTES / 2 - 100;
         let last = batcher.push(vec![record(1, half), record(2, half), record(3, half)]);

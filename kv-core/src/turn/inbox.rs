@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_past_the_bound_or_too_old_are_turned_away() {
+    fn requests_over_the_limit_or_expired_are_rejected() {
         let mut inbox = Inbox::new(LIMITS);
         (0..6).for_each(|at| inbox.push_request(Time(at * 30), NEVER, 1, 'r'));
         assert!(!inbox.has_capacity_for_requests(1));

@@ -76,7 +76,7 @@ mod tests {
     const PEER: NodeId = NodeId(2);
 
     #[test]
-    fn the_trickle_pays_for_a_large_message_before_it_allows_another() {
+    fn minimum_grants_repay_a_large_message_before_allowing_another() {
         let mut space = PeerSpace::default();
         space.record_grant(PEER, Some(0));
         space.take(PEER, 3 * 4_096);

@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_shrink_together_but_for_those_that_were_set() {
+    fn limits_shrink_together_unless_explicitly_set() {
         let usual = Settings::default();
         assert_eq!(usual.clone().shrunk_to(1_000), usual);
         assert_eq!(usual.clone().shrunk_to(usize::MAX), usual);

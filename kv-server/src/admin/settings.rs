@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn each_value_is_read_as_it_is_shown_and_as_people_type_it() {
+    fn values_parse_in_both_displayed_and_commonly_typed_forms() {
         for setting in Setting::ALL.into_iter().filter(|setting| *setting != Setting::LeaderZone) {
             for value in [0, 1, 3, 70_000, 3 << 30, 1 << 60, u64::MAX].map(|value| setting.nearest(value)) {
                 assert_eq!(
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_zone_none_is_refused_with_the_way_to_unset_it_unless_a_zone_has_that_name() {
+    fn leader_zone_none_is_rejected_with_an_unset_hint_unless_that_zone_exists() {
         for (typed, zone) in [("none", "north"), (" None ", "north"), ("none", "")] {
             let error = check_zone(typed, &map_with_zone(zone)).unwrap_err();
             assert!(error.message().contains("`kv config unset leader-zone`"), "{error}");
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_name_or_value_is_refused_with_the_nearest_right_one() {
+    fn an_invalid_name_or_value_is_rejected_with_the_closest_match() {
         for (name, value, advice) in [
             ("replicas", "3", "`replication`"),
             ("move-rate", "1", "`move-bytes-per-second`"),

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_further_member_has_the_next_ports_and_a_part_of_the_memory() {
+    fn an_extra_member_gets_the_next_ports_and_a_share_of_the_memory() {
         let mut host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
         host.client_listen = "0.0.0.0:7101".to_owned();
         host.memory_bytes = Some(3 << 30);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_further_member_treats_the_disk_as_its_host_does() {
+    fn an_extra_member_inherits_the_hosts_disk_settings() {
         let host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
         let host = Config { memory_bytes: Some(2 << 30), ..host };
         let second = |host: Config| extra_member_config(&divide_memory(host, 2).unwrap(), 2).unwrap();

@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_name_that_hides_a_loopback_address_is_a_surprise() {
+    fn only_a_host_name_that_resolves_to_loopback_is_unexpected() {
         let is_unexpected = |address, local: &str| is_unexpected_loopback(address, local.parse().unwrap());
         assert!(is_unexpected("host1:1", "127.0.1.1:1"));
         assert!(is_unexpected("host1.example.com:1", "[::1]:1"));

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_of_a_refusal_says_whether_to_retry_and_a_trailer_when() {
+    fn a_rejection_has_a_retry_code_and_a_pushback_trailer() {
         for error in errors().filter(|error| error.outcome() == Outcome::NotApplied) {
             let status = error_to_status(&error);
             let expected = match error.kind() {

@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_may_lack_syncs_but_must_not_fail() {
+    fn a_parent_may_not_support_fsync_but_other_sync_errors_fail() {
         // EIO, EINVAL and EROFS have the same numbers on every Unix.
         let io_error = 5;
         let invalid = 22;
@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_marked_as_a_copy_is_refused_until_the_right_one_is_put_over_it() {
+    fn a_directory_marked_as_a_copy_is_rejected_until_the_original_replaces_it() {
         let path = tempfile::tempdir().unwrap();
         used(path.path());
         let mut files = RealFiles::at(path.path());
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_and_damage_are_reported_with_advice() {
+    fn a_full_disk_and_corruption_are_reported_with_advice() {
         let full = DiskError::new(DiskErrorKind::Full, "could not write identity");
         let failure = Failure::from(DirectoryError::Disk(full));
         assert_eq!(failure.trouble, Trouble::Disk);

@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_forgets_all_below_its_path_and_nothing_beside_it() {
+    fn removal_clears_tracked_state_under_its_path_but_not_for_siblings() {
         let root = tempfile::tempdir().unwrap();
         let mut files = RealFiles::at(root.path());
         // In bytewise order, two of these siblings sort between `1` and `1/a`.

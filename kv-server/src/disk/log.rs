@@ -183,7 +183,7 @@ mod tests {
     use kv_core::disk::DiskErrorKind;
 
     #[test]
-    fn a_segment_is_made_written_renamed_and_read_back() {
+    fn a_segment_is_created_written_renamed_and_read_back() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let mut log = RealLog::open(&path).unwrap();

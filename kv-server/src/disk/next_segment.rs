@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_it_ends_its_thread() {
+    fn drop_stops_the_preallocation_thread() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("next.new");
         let mut next = NextSegment::new(path.clone());

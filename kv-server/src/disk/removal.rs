@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_file_stays_whole_for_its_reader() {
+    fn a_removed_file_stays_intact_for_its_reader() {
         let (file, watch) = large_file();
         let reader = file.try_clone().unwrap();
 

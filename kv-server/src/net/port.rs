@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_leave_files_to_the_log() {
+    fn port_limits_leave_file_descriptors_for_the_wal() {
         let connections = |files| {
             let capacity = Capacity { clients: CONNECTIONS_MAX, http: http_connections_default(true, 2 << 30), files };
             [Port::Clients, Port::Peers, Port::Http].map(|port| port.limits(capacity).connections_max)

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stops_sends_callers_elsewhere_instead_of_making_them_wait() {
+    fn a_stopping_node_returns_a_shutdown_error_instead_of_overloaded() {
         let inbox = Inbox::default();
         assert_eq!(inbox.overloaded().kind(), ErrorKind::Overloaded);
         inbox.transfer_leadership();

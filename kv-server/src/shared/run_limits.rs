@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_line_of_this_format_is_read() {
+    fn only_a_complete_line_in_the_current_format_is_parsed() {
         let headroom = SavedHeadroom { wants_compaction_headroom: false, has_had_headroom: true, lent_bytes: 4_096 };
         let limits = RunLimits { budget_bytes: 128 << 20, headroom };
         let line = "1 134217728 0 1 4096\n";

@@ -231,7 +231,7 @@ mod tests {
     use kv_core::disk::SegmentNumber;
 
     #[test]
-    fn a_full_disk_and_damage_are_always_reported_with_advice() {
+    fn a_full_disk_and_corruption_are_always_reported_with_advice() {
         let full = || DiskError::new(DiskErrorKind::Full, "could not write log/3");
         let ways: [Failure; 3] =
             [full().into(), LogError::Disk(full()).into(), OpenLogError::Log(LogError::Disk(full())).into()];
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shutdown_may_become_a_kill_and_a_kill_stays() {
+    fn a_shutdown_can_escalate_to_a_kill_and_a_kill_is_final() {
         let stop = StopSignal::default();
         stop.request(Ending::Shutdown);
         assert!(!stop.is_abrupt());

@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     #[should_panic(expected = "never held; the last poll gave 41")]
-    async fn a_wait_in_vain_shows_the_last_poll() {
+    async fn a_timeout_reports_the_last_poll_result() {
         until(async || Err::<(), _>(41)).await;
     }
 }

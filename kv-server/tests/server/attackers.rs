@@ -53,7 +53,7 @@ async fn open_idle_connections(address: SocketAddr, count: usize) -> Vec<TcpStre
 }
 
 #[tokio::test]
-async fn idle_connections_make_room_for_clients_that_call() {
+async fn idle_connections_are_evicted_for_active_clients() {
     let cluster = cluster().await;
     let address = cluster.addresses(1).unwrap().client;
     let early = cluster.client().await.unwrap();
@@ -69,7 +69,7 @@ async fn idle_connections_make_room_for_clients_that_call() {
 }
 
 #[tokio::test]
-async fn nobody_keeps_the_http_port() {
+async fn idle_connections_cannot_block_the_http_port() {
     let cluster = cluster().await;
     let _silent = open_idle_connections(cluster.addresses(1).unwrap().http.unwrap(), HTTP_CONNECTIONS_MAX + 20).await;
     assert!(get_page(&cluster, "/health").await.contains("alive"));

@@ -22,7 +22,7 @@ async fn unary(cluster: &TestCluster, node: u64) -> KvClient<Channel> {
 }
 
 #[tokio::test]
-async fn a_stream_answers_every_operation_and_requires_a_greeting() {
+async fn a_stream_answers_every_operation_and_requires_a_handshake() {
     // Stay at the first feature level. At higher levels, requests are routed by key alone and never fail with a stale
     // epoch.
     let first_level = |config: &mut kv_server::Config| config.settings.level = kv_core::level::Level::FIRST;
@@ -143,7 +143,7 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_panic_in_a_turn_stops_the_node_with_a_message_and_the_cluster_goes_on() {
+async fn a_panic_in_a_turn_stops_the_node_with_a_message_and_the_cluster_keeps_serving() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
@@ -189,7 +189,7 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_whose_log_is_silent_hands_its_leaderships_over() {
+async fn a_node_with_an_unresponsive_wal_transfers_its_leaderships() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;

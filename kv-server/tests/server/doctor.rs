@@ -90,7 +90,7 @@ async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
+async fn two_zones_a_slow_disk_a_stalled_one_and_a_corrupt_replica_are_found() {
     let cluster = start_cluster(3, 1, |config| config.zone = format!("z{}", config.node.0 % 2)).await;
     let client = cluster.client().await.unwrap();
     let after_a_write = async |id, words| {
@@ -191,7 +191,7 @@ async fn free_space_temporarily(cluster: &TestCluster, client: &Client) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_without_room_for_a_merge_is_a_warning_until_it_has_had_that_room_and_then_keeps_it() {
+async fn missing_compaction_headroom_is_a_warning_until_the_node_can_reserve_it() {
     let (cluster, client) = node_without_compaction_headroom(false).await;
     wait_for_finding(&client, "merge-room", "node 1").await;
     client.put("small", "value").await.unwrap();
@@ -202,7 +202,7 @@ async fn a_node_without_room_for_a_merge_is_a_warning_until_it_has_had_that_room
 }
 
 #[tokio::test]
-async fn a_node_with_a_chosen_reserve_keeps_no_room_for_a_merge_and_is_a_warning() {
+async fn a_node_with_an_explicit_reserve_keeps_no_compaction_headroom_and_is_a_warning() {
     let (cluster, client) = node_without_compaction_headroom(true).await;
     wait_for_finding(&client, "merge-room", "node 1").await;
 

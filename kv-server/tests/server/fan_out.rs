@@ -56,7 +56,7 @@ async fn put(channel: &Channel, value: &Bytes) -> Code {
 }
 
 #[tokio::test]
-async fn long_values_of_several_times_the_memory_all_arrive_at_any_node() {
+async fn large_values_of_several_times_the_memory_all_arrive_at_any_node() {
     let cluster = start_cluster(3, 1, |config| config.unread_bytes_max = 8 * MIB).await;
     let client = cluster.client().await.unwrap();
     client.put("k", vec![7; MIB]).await.unwrap();
@@ -71,7 +71,7 @@ async fn long_values_of_several_times_the_memory_all_arrive_at_any_node() {
 }
 
 #[tokio::test]
-async fn long_puts_beyond_the_memory_are_refused_one_by_one() {
+async fn large_puts_beyond_the_memory_are_refused_individually() {
     let cluster = start_cluster(1, 1, |config| config.unread_bytes_max = 8 * MIB).await;
     let channel = channel(&cluster, 1).await;
     let value = Bytes::from(vec![7; MIB]);
@@ -127,7 +127,7 @@ async fn streaming_calls_leave_streams_to_single_calls() {
 }
 
 #[tokio::test]
-async fn subscribers_that_replay_a_topic_at_once_share_the_memory() {
+async fn subscribers_that_replay_a_topic_concurrently_share_the_memory() {
     let cluster = start_cluster(1, 1, |config| config.unread_bytes_max = 8 * MIB).await;
     let topic = cluster.client().await.unwrap().topic("t");
     until(async || topic.create(TopicOptions::default()).await).await;

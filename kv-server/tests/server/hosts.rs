@@ -53,7 +53,7 @@ async fn until_filled(client: &Client, host: NodeId, members: usize) -> Layout {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
+async fn a_node_becomes_a_host_loses_a_member_and_is_removed_entirely() {
     let (mut cluster, client, config) = cluster().await;
     let admin = client.admin();
     let host = Host::start(config.clone(), 3).unwrap();

@@ -366,7 +366,7 @@ async fn no_write_is_acknowledged_until_the_repair_succeeds() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_that_lacks_files_leaves_the_writes_to_others_and_must_not_stop() {
+async fn a_node_with_missing_files_leaves_the_writes_to_others_and_must_not_stop() {
     let cluster = start_cluster(3, 3, |_| {}).await;
     let client = cluster.client().await.unwrap();
     let segment = cluster.data(2).join(FIRST_SEGMENT);

@@ -139,7 +139,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_returns() {
+async fn an_unresponsive_older_node_may_be_left_out_and_must_upgrade_when_it_returns() {
     let mut cluster = cluster(3, |config| {
         if config.node == NodeId(3) {
             config.settings.level = Level::FIRST;
@@ -224,7 +224,7 @@ async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_person_moves_replicas_through_any_node() {
+async fn an_operator_moves_replicas_through_any_node() {
     let mut cluster = cluster(3, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
@@ -323,7 +323,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_wiped_node_hears_what_to_do_and_does_not_come_back_as_another() {
+async fn a_wiped_node_reports_what_to_do_and_does_not_rejoin_under_another_id() {
     let mut cluster = cluster(3, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;

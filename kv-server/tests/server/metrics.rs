@@ -73,7 +73,7 @@ async fn each_request_counts_once_whichever_node_is_asked() {
 /// takes longer than a lease, so the timings in which a lease could be held too long are left to `sim --leases`.
 #[tokio::test]
 #[ignore = "slow"]
-async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
+async fn leases_serve_reads_before_and_after_leaders_are_partitioned() {
     let with_leases = |config: &mut Config| {
         config.settings.read_lease = true;
         // A leadership transfer interrupted by a partition would leave its shard without leases until the next

@@ -118,7 +118,7 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
 }
 
 #[tokio::test]
-async fn a_damaged_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() {
+async fn a_corrupt_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() {
     let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let value = random_value("key", 20_000);
     cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
@@ -170,7 +170,7 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
 }
 
 #[tokio::test]
-async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
+async fn a_client_keeps_working_after_a_recovery_undoes_a_split() {
     let mut cluster = start_cluster(1, 1, |_| {}).await;
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
     let keys: Vec<_> = (0..20).map(|number| format!("key-{number}")).collect();
@@ -196,7 +196,7 @@ async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer_counts() {
+async fn a_node_whose_wal_was_rolled_back_stops_permanently_and_no_longer_counts() {
     // Only a leader that received the lost acknowledgements can detect the rollback, so prevent elections during the
     // test.
     let mut cluster = start_cluster(3, 3, |config| config.settings.election_ticks = 60).await;
@@ -234,7 +234,7 @@ async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn nodes_without_their_logs_go_on_from_checkpoints_on_request() {
+async fn nodes_without_their_wal_recover_from_checkpoints_on_request() {
     let mut cluster = start_cluster(3, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let value = random_value("key", 20_000);
     cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
@@ -265,7 +265,7 @@ async fn nodes_without_their_logs_go_on_from_checkpoints_on_request() {
 }
 
 #[tokio::test]
-async fn revisions_rise_over_recoveries_that_follow_each_other_at_once() {
+async fn revisions_rise_across_back_to_back_recoveries() {
     let mut cluster = start_cluster(1, 1, |_| {}).await;
     let left = cluster.data(1);
     let put_back = set_aside(&mut cluster, left.clone()).await;

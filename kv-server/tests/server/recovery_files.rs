@@ -66,7 +66,7 @@ fn is_set_aside(data: &Path, content: &[u8]) -> bool {
 }
 
 #[tokio::test]
-async fn a_missing_delta_is_named_and_the_later_one_outlasts_the_next_start() {
+async fn a_missing_delta_is_reported_and_the_later_one_survives_a_restart() {
     let (mut cluster, [first, missing, later]) = node_with_chain().await;
     let data = cluster.data(1);
     let contents = [&first, &later].map(|file| fs::read(file).unwrap());
@@ -93,7 +93,7 @@ async fn a_missing_delta_is_named_and_the_later_one_outlasts_the_next_start() {
 }
 
 #[tokio::test]
-async fn each_kind_of_damage_is_named_with_a_log_and_without() {
+async fn each_kind_of_corruption_is_reported_with_and_without_a_wal() {
     let (mut cluster, [first, middle, newest]) = node_with_chain().await;
     let data = cluster.data(1);
     let are_named = |parts: &[&str]| {

@@ -202,7 +202,7 @@ async fn every_service_of_the_client_port_accepts_gzip() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
+async fn a_map_watch_sends_the_current_map_and_then_its_changes() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let mut watch = admin(&cluster, 1)
         .await

@@ -37,7 +37,7 @@ async fn slow_node_finding(admin: &Admin) -> String {
 }
 
 #[tokio::test]
-async fn a_node_with_a_slow_disk_is_reported_and_leads_nothing_until_verdicts_are_switched_off() {
+async fn a_node_with_a_slow_disk_is_reported_and_leads_nothing_until_detection_is_off() {
     let starting = start_cluster(3, 3, |config| {
         config.settings.hand_over_ticks = 10;
         config.settings.hand_over_pause_ticks = 10;

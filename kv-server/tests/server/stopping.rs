@@ -101,7 +101,7 @@ async fn a_rolling_restart_causes_no_errors() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
+async fn all_nodes_stop_together_without_an_election_and_lose_nothing() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     let before = elections(&cluster).await;

@@ -44,7 +44,7 @@ async fn channel(cluster: &TestCluster) -> Channel {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
+async fn an_unread_stream_is_closed_and_others_continue() {
     let (cluster, client) = cluster().await;
     let channel = channel(&cluster).await;
     let topology =
@@ -89,7 +89,7 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
 }
 
 #[tokio::test]
-async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on() {
+async fn a_connection_with_unread_responses_is_aborted_and_others_continue() {
     let (cluster, client) = cluster().await;
     let channel = channel(&cluster).await;
     let path = PathAndQuery::from_static("/kv.v1.Kv/Transact");

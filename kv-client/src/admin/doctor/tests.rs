@@ -117,18 +117,18 @@ fn nodes_that_are_slow_for_different_reasons_share_one_finding() {
 }
 
 #[test]
-fn a_node_that_is_distant_on_purpose_is_no_finding() {
+fn an_intentionally_distant_node_is_not_reported() {
     let distant = v1::Vitals { slow_reason: SlowReason::Delay.into(), is_distant: true, ..Default::default() };
     assert_eq!(finding_with_id("slow-node", [distant, Default::default(), Default::default()], false), None);
 }
 
 #[test]
-fn no_node_is_slow_unless_it_says_so() {
+fn no_node_is_slow_unless_it_reports_it() {
     assert_eq!(slow_node([SlowReason::Unspecified; 3]), None);
 }
 
 #[test]
-fn a_busy_node_with_gathered_leaders_is_advised_to_spread_them() {
+fn a_busy_node_with_concentrated_leaders_is_advised_to_spread_them() {
     let finding = leader_busy([0.2, 0.93, 0.2], true).unwrap();
     assert_eq!(finding.severity, Severity::Warning);
     assert!(finding.what.contains("node 2 used 93 % of a core"), "{finding:?}");
@@ -144,7 +144,7 @@ fn a_busy_node_that_leads_no_keys_is_not_named_as_a_busy_leader() {
 }
 
 #[test]
-fn gathered_leaders_are_no_finding_while_their_node_has_spare_cpu() {
+fn concentrated_leaders_are_not_reported_while_their_node_has_spare_cpu() {
     assert_eq!(leader_busy([0.2, 0.79, 0.2], true), None);
 }
 
@@ -196,7 +196,7 @@ fn indexes_above_70_percent_of_their_limit_are_named_with_the_fullest() {
 }
 
 #[test]
-fn a_node_that_tells_no_limit_of_its_indexes_is_not_named() {
+fn a_node_that_reports_no_index_memory_limit_is_not_named() {
     assert_eq!(index_memory([0, 0, 1], 0), None);
 }
 

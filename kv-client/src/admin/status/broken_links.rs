@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_refusals_of_a_join_are_no_broken_link() {
+    fn initial_rejections_during_a_join_are_not_a_broken_link() {
         let mut map = ShardMap::default();
         map.members.standings.insert(NodeId(2), Standing::Filling);
         let answer = |unreached| {

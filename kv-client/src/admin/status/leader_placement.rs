@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_level_the_leaders_are_placed_once_the_planner_says_so() {
+    fn at_the_required_level_leaders_are_placed_once_the_planner_reports_it() {
         for (is_reordering, expected) in [(None, true), (Some(true), true), (Some(false), false)] {
             let outlook = is_reordering.map(|is_reordering| v1::Outlook { is_reordering, ..Default::default() });
             let first = v1::StatusResponse { outlook, ..status() };

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn updates_at_once_all_count() {
+    async fn concurrent_updates_are_all_applied() {
         let client = MemoryKv::new().client();
         let one_more = |old: Option<&Entry>| (number(old) + 1).to_string();
         let updates = (0..50).map(|_| client.update("counter", one_more).into_future());
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_conflict_starts_another_round_and_the_deadline_ends_them() {
+    async fn only_conflicts_are_retried_and_only_until_the_deadline() {
         let kv = MemoryKv::new();
         let client = kv.client();
         let mut asked = 0;

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_below_a_mount_point_without_its_disk_is_found() {
+    fn a_path_under_an_unmounted_mount_point_is_detected() {
         let wanted = b"# /dev/old /absent/old ext4\nUUID=1 / ext4 defaults\n/dev/sdb\t/absent/my\\040disk/ ext4 nofail\nswap none swap\n";
         let unmounted = |path: &str, mounted: &[u8]| unmounted_above(Path::new(path), wanted, mounted);
 

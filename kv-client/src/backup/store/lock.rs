@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_term_ends_before_its_marker_is_stale_and_the_work_goes_on_in_a_new_one() {
+    async fn a_term_expires_before_its_marker_is_stale_and_work_continues_in_a_new_term() {
         assert!(work_with_writes_of(5, false).await.unwrap());
         assert!(!work_with_writes_of(100, true).await.unwrap());
         assert!(work_with_writes_of(70, false).await.unwrap_err().to_string().contains("too slow"));

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_date_pushes_no_backup_out_and_does_not_stay_for_good() {
+    fn a_wrongly_dated_backup_displaces_no_other_and_is_eventually_pruned() {
         let left = |days: &[u64]| {
             left_of(days.iter().map(|day| (day - 1) * 24), Retention { daily: 3, ..Retention::default() })
         };

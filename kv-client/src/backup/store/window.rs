@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_age_needs_a_unit_and_yields_to_an_id() {
+    fn an_age_needs_a_unit_and_an_id_takes_precedence() {
         assert!(matches!("5m".parse(), Ok(WindowEnd::Time(_))));
         assert!(matches!("999999w".parse(), Ok(WindowEnd::Time(span)) if *span.start() == UNIX_EPOCH));
         assert!(matches!("100d".parse(), Ok(WindowEnd::Backup(At::Id(_)))));

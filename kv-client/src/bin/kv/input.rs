@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_the_value_to_the_byte() {
+    fn a_file_is_read_verbatim_as_the_value() {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         std::fs::write(&path, b"\xff\n\0").unwrap();
         assert_eq!(value(None, Some(&path)).unwrap(), b"\xff\n\0");

@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_running_transfer_prolongs_an_attempt_and_never_beyond_the_deadline() {
+    fn only_an_active_transfer_extends_an_attempt_and_never_beyond_the_deadline() {
         let now = Instant::now();
         let at = |ms| now + Duration::from_millis(ms);
         let timeout = ResponseTimeout::new(now, at(1_000), true).extend_during_transfers(at(5_000));

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn operations_that_are_held_for_an_answer_leave_together_when_it_comes() {
+    async fn held_operations_are_sent_together_when_a_response_arrives() {
         let (shared, mut outgoing) = open_stream().await;
         let (mut callers, first) = fill_pipeline(&shared, &mut outgoing).await;
         assert_eq!(first.len(), callers.len(), "nothing was outstanding: nothing waited");
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_repeated_answer_completes_no_later_caller() {
+    async fn a_duplicate_response_completes_no_later_caller() {
         let (shared, mut outgoing) = open_stream().await;
         let mut first = ask(&shared, 1);
         let answer = v1::Result { id: ops(outgoing.next().await)[0].id, result: None, denied: false };
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn held_operations_leave_after_a_short_time_without_an_answer() {
+    async fn held_operations_are_sent_after_a_short_time_without_a_response() {
         let (shared, mut outgoing) = open_stream().await;
         let _asked = fill_pipeline(&shared, &mut outgoing).await;
         for shard in 2..5 {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_urgent_operation_takes_held_ones_along() {
+    async fn an_urgent_operation_flushes_held_operations() {
         let (shared, mut outgoing) = open_stream().await;
         let _asked = fill_pipeline(&shared, &mut outgoing).await;
         let _held = ask(&shared, 13);

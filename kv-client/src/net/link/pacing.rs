@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_held_for_a_bounded_time_from_when_there_was_one() {
+    fn a_message_is_held_for_a_bounded_time_after_it_is_ready() {
         let began = Instant::now();
         let mut pacing = Pacing::new(RuntimeFlavor::CurrentThread);
         pacing.sent(false);

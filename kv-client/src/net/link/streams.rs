@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_is_told_once_and_only_if_no_stream_bridges_it() {
+    fn a_gap_is_reported_once_and_only_if_no_stream_bridges_it() {
         let streams = Streams::default();
         let [first, second, third, fourth] = [1, 2, 3, 4].map(StreamOrdinal);
         assert!(!streams.opened(first));

@@ -80,7 +80,7 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     #[test]
-    fn a_node_is_asked_where_it_answered_and_else_where_it_says() {
+    fn the_working_address_is_preferred_over_the_advertised_one() {
         let mut addresses = NodeAddresses::default();
         assert_eq!(addresses.choose(NODE, ""), None);
         assert_eq!(addresses.choose(NODE, "inner:1").as_deref(), Some("inner:1"));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_fails_is_looked_for_at_its_other_address() {
+    fn a_failed_node_is_retried_at_its_other_address() {
         let mut addresses = NodeAddresses::default();
         addresses.record_success(NODE, "old:1");
         assert!(addresses.record_failure(NODE, "old:1"));

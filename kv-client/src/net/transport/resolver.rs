@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lookup_outlives_its_caller_and_its_answer_serves_while_the_next_is_late() {
+    async fn a_lookup_outlives_its_caller_and_its_result_is_used_during_a_slow_refresh() {
         let (resolver, answers) = resolver();
         for _ in 0..3 {
             assert_eq!(resolver.addresses("a", REFRESH_TIMEOUT).now_or_never(), None);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_are_bounded() {
+    fn the_cache_size_is_bounded() {
         let (resolver, _) = resolver();
         (0..2 * NAMES_MAX).for_each(|number| drop(resolver.cache_entry(&number.to_string())));
         assert_eq!(resolver.names.lock().unwrap().len(), NAMES_MAX);

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_miss_gets_its_cause() {
+    fn a_malformed_statement_reports_its_cause() {
         for (line, cause) in [
             ("putt k v", "`putt` is not a statement"),
             ("set k v", "write put"),

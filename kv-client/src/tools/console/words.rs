@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_miss_gets_its_cause() {
+    fn a_malformed_word_reports_its_cause() {
         for (line, cause) in [
             ("\"a", "not closed"),
             ("'a", "not closed"),

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn few_keys_stay_few() {
+    fn zipf_ranks_stay_in_range_for_tiny_key_counts() {
         for count in [1, 2, 3] {
             let zipf = Zipf::new(count, 0.5);
             assert!((0..=100).all(|step| zipf.rank(f64::from(step) / 100.0) < count), "{count}");
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn new_keys_are_new() {
+    fn the_new_distribution_gives_each_put_an_unused_key() {
         let chooser = Chooser::new(&keys(1, Choice::New));
         let mut random = fastrand::Rng::with_seed(1);
         assert_eq!(chooser.choose(&mut random, false), 0);

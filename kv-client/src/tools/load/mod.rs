@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_count_is_kept_and_the_same_seed_asks_the_same() {
+    async fn the_count_is_honoured_and_the_same_seed_gives_the_same_operations() {
         let run = async || {
             let kv = Kv::from(MemoryKv::new().client());
             let mut load = Load::start(vec![kv.clone(), kv], plan()).unwrap();

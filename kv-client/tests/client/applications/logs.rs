@@ -17,7 +17,7 @@ fn assert_no_secrets(handle: &dyn Debug) {
 }
 
 #[tokio::test]
-async fn a_client_shows_neither_its_token_nor_the_calls_under_way() {
+async fn client_debug_output_shows_neither_its_token_nor_calls_in_flight() {
     let cluster = Cluster::start(1);
     let builder = builder_with_long_deadline(&cluster.url()).token("kv_hidden");
     assert_no_secrets(&builder);

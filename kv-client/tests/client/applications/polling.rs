@@ -47,7 +47,7 @@ async fn an_unpolled_write_ends_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn the_unpolled_first_call_of_a_lazy_client_goes_on() {
+async fn the_unpolled_first_call_of_a_lazy_client_keeps_running() {
     let cluster = Cluster::start(1);
     let client = builder_with_long_deadline(&cluster.url()).connect_lazy().unwrap();
     let _parked = park(client.put("a", "v"));

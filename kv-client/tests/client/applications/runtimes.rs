@@ -18,7 +18,7 @@ fn runtime() -> Runtime {
 }
 
 #[test]
-fn all_parts_of_a_client_go_on_in_the_next_runtime() {
+fn all_parts_of_a_client_keep_working_in_the_next_runtime() {
     let cluster = runtime().block_on(TestCluster::start_with(1, None, |config| config.shards = 1)).unwrap();
     let client = builder_with_long_deadline(&cluster.url()).near_cache("cached", 1 << 20).connect_lazy().unwrap();
     for round in 1..=3 {

@@ -62,7 +62,7 @@ async fn the_upload_of_a_dead_writer_is_collected_after_its_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_commit_at_any_step_of_a_collector_wins_whole_or_not_at_all() {
+async fn a_late_commit_at_any_step_of_a_collector_is_atomic() {
     let mut commits = Vec::new();
     for steps in 0..STEPS {
         let (kv, bucket) = start();

@@ -119,7 +119,7 @@ async fn a_writer_that_was_paused_during_a_collection_commits_all_or_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_commit_at_any_step_of_a_collector_wins_whole_or_not_at_all() {
+async fn a_late_commit_at_any_step_of_a_collector_is_atomic() {
     for is_deep in [false, true] {
         let mut commits = Vec::new();
         for steps in 0..STEPS {

@@ -130,7 +130,7 @@ async fn a_silent_source_keeps_its_lease_until_the_put_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_has_the_grace_time_and_then_an_error() {
+async fn a_reader_works_during_the_grace_period_and_then_fails() {
     let (kv, bucket) = start();
     let old = content(1, 20 * PIECE_BYTES);
     bucket.put("x", old.clone()).await.unwrap();
@@ -165,7 +165,7 @@ async fn later_writers_collect_a_bounded_share() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_stored_format_stays_and_damage_is_an_error() {
+async fn the_stored_format_is_stable_and_corruption_is_an_error() {
     let (kv, bucket) = start();
     let client = kv.client();
     let piece = "blobs/b/c/000000000000000000000000000000ab/0";

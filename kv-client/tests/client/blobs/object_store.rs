@@ -36,7 +36,7 @@ async fn get_nonexistent_object() {
 }
 
 #[tokio::test]
-async fn an_upload_that_lacks_a_part_does_not_complete() {
+async fn an_upload_with_a_missing_part_does_not_complete() {
     let (kv, bucket) = start();
     let mut upload = bucket.put_multipart(&Path::from("x")).await.unwrap();
     drop(upload.put_part(content(1, PIECE_BYTES).into()));
@@ -46,7 +46,7 @@ async fn an_upload_that_lacks_a_part_does_not_complete() {
 }
 
 #[tokio::test]
-async fn a_listing_leaps_over_a_large_directory_and_no_further() {
+async fn a_listing_skips_a_large_directory_and_nothing_else() {
     let (_, bucket) = start();
     for name in (0..1_010).map(|number| format!("d/{number}")).chain(["d0".to_owned(), "e/1".to_owned()]) {
         bucket.put(name, "").await.unwrap();

@@ -98,7 +98,7 @@ fn a_dump_that_has_lost_its_fields_gets_a_warning() {
 }
 
 #[test]
-fn a_dump_that_is_not_whole_is_no_success() {
+fn an_incomplete_dump_fails() {
     let cluster = Cluster::start();
     let (cut, _) = DUMP.split_once(']').unwrap();
     from_file(&cluster, cut, "").fails(2, "cut short");

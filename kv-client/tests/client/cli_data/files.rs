@@ -68,7 +68,7 @@ fn the_last_line_of_a_key_wins() {
 }
 
 #[test]
-fn a_file_with_a_mistake_writes_nothing_and_a_pipe_says_where_to_go_on() {
+fn an_invalid_file_writes_nothing_and_a_pipe_reports_where_to_resume() {
     let cluster = Cluster::start();
     let text = format!("{}\n{{\"key\":\"b\"}}\n{}", line("a", 1), line("c", 3));
     let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();

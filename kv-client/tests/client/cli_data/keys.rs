@@ -107,7 +107,7 @@ fn keys_expire_and_counters_count() {
 }
 
 #[test]
-fn a_transaction_happens_whole_or_not_at_all() {
+fn a_transaction_is_atomic() {
     let cluster = Cluster::start();
     let txn = |input: &str| cluster.run(&words("txn"), input.as_bytes());
     let first: u64 = cluster.ok("put {u}a old").trim().parse().unwrap();

@@ -24,7 +24,7 @@ fn a_setting_is_set_listed_and_unset_and_a_mistake_changes_nothing() {
 }
 
 #[test]
-fn the_doctor_ends_by_its_worst_finding() {
+fn the_doctors_exit_code_reflects_its_worst_finding() {
     let cluster = Cluster::start();
     let store = tempfile::tempdir().unwrap();
     let doctor = || cluster.kv("doctor --ignore no-failure-tolerated,file-limit,slow-syncs -o json");

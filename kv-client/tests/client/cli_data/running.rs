@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use crate::cli_data::{Cluster, json};
 
 #[test]
-fn a_watch_goes_on_after_its_token() {
+fn a_watch_resumes_after_its_token() {
     let cluster = Cluster::start();
     cluster.ok("put w/a 1");
     let watch = cluster.spawn("watch w/ --initial", None);

@@ -96,7 +96,7 @@ fn a_mistake_gets_its_cause_and_stores_nothing() {
 
 #[test]
 #[ignore = "slow"]
-fn lines_keep_their_order_and_go_on_where_a_failure_says() {
+fn lines_keep_their_order_and_a_failure_reports_where_to_resume() {
     let cluster = with_topic("--partitions 3 --max-messages 201");
     let lines = numbers(1..=300);
     cluster.run(&words("publish t --key k"), lines.as_bytes()).fails(5, "--from-line 202 ");
@@ -112,7 +112,7 @@ fn lines_keep_their_order_and_go_on_where_a_failure_says() {
 }
 
 #[test]
-fn a_subscriber_goes_on_from_its_position_and_hears_of_gaps() {
+fn a_subscriber_resumes_from_its_position_and_reports_gaps() {
     let cluster = with_topic("--max-messages 2 --when-full drop-oldest");
     cluster.ok("publish t before");
     let subscriber = cluster.spawn("subscribe t -o json", None);
@@ -290,7 +290,7 @@ fn an_operator_skips_a_backlog_and_lists_the_delayed_messages() {
 }
 
 #[test]
-fn single_dead_messages_are_tended_and_show_their_reasons() {
+fn dead_messages_are_managed_individually_and_show_their_reasons() {
     let cluster = with_topic("--queue --max-attempts 1");
     cluster.run(&words("publish t"), b"a\nb\n").ok();
     cluster.kv("consume t --group g --wait 0 -- false").fails(1, "2 attempts failed");

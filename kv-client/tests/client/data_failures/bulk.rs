@@ -15,7 +15,7 @@ async fn filled() -> (MemoryKv, Client) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn map_reduce_goes_on_behind_its_last_key_until_the_third_failure_in_a_row() {
+async fn map_reduce_resumes_after_its_last_key_until_the_third_consecutive_failure() {
     use ErrorKind::{Denied, Unavailable};
     for (kind, times, expected) in
         [(Unavailable, 2, Ok(Some(1_500))), (Unavailable, 3, Err(Unavailable)), (Denied, 1, Err(Denied))]
@@ -45,7 +45,7 @@ async fn a_count_fails_with_any_of_its_pages() {
 }
 
 #[tokio::test]
-async fn the_deletion_of_a_prefix_tells_how_far_it_came() {
+async fn a_failed_prefix_deletion_reports_its_progress() {
     let (kv, client) = filled().await;
     assert_eq!(client.delete_prefix("").await.unwrap_err().kind(), ErrorKind::Invalid);
     kv.fail(Failure::new(ErrorKind::Unavailable).deletes().always());

@@ -52,7 +52,7 @@ async fn nodes_of_the_first_release_are_unsupported() {
 }
 
 #[tokio::test]
-async fn a_watch_resumes_behind_its_last_response_until_it_is_denied() {
+async fn a_watch_resumes_after_its_last_response_until_it_is_denied() {
     let cluster = Cluster::start(2);
     let mut unreadable = puts(5, 6);
     unreadable.events[1].kind = 77;

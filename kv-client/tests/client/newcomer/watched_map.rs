@@ -52,7 +52,7 @@ async fn it_stops_at_its_limit() -> kv_client::Result<()> {
 }
 
 #[tokio::test]
-async fn it_outlasts_an_outage() -> kv_client::Result<()> {
+async fn it_survives_an_outage() -> kv_client::Result<()> {
     let mut cluster = TestCluster::start_with(1, None, |config| config.shards = 3).await.unwrap();
     let client = kv_client::Client::builder().url(&cluster.url())?.deadline(MINUTE).connect().await?;
     client.put("a", "1").await?;

@@ -97,7 +97,7 @@ async fn an_opening_that_is_cancelled_closes_its_snapshot() {
 }
 
 #[tokio::test]
-async fn a_tag_with_locked_keys_goes_on_to_the_meta_shard() {
+async fn a_tag_with_locked_keys_falls_back_to_the_meta_shard() {
     let cluster =
         answering(
             |shard, action| {
@@ -109,7 +109,7 @@ async fn a_tag_with_locked_keys_goes_on_to_the_meta_shard() {
 }
 
 #[tokio::test]
-async fn an_opening_that_runs_out_of_time_tells_why_the_cut_failed() {
+async fn an_open_that_times_out_reports_why_the_cut_failed() {
     let mut refusals = [(v1::ErrorKind::NoQuorum, "shard 3 is handing over")].into_iter();
     let cluster = answering(move |_, _| {
         let (kind, message) = refusals.next().unwrap_or((v1::ErrorKind::DiskFull, "later"));
@@ -125,7 +125,7 @@ async fn an_opening_that_runs_out_of_time_tells_why_the_cut_failed() {
 }
 
 #[tokio::test]
-async fn the_coordinator_tells_why_a_pin_is_gone() {
+async fn the_coordinator_reports_why_a_pin_is_gone() {
     let cluster = losing(Loss::Memory);
     let snapshot = cluster.client().await.snapshot(..).await.unwrap();
     assert_fails(snapshot.scan(..).await, ErrorKind::HistoryLost, "memory");

@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn few_puts_never_rewrite_a_large_base_but_deletes_do() {
+    fn deletes_trigger_a_rewrite_of_a_large_base_but_a_few_puts_do_not() {
         let mut model = Model::of(424 * MIB);
         (0..500).for_each(|_| model.checkpoint(700));
         assert!(model.written < 5 * MIB, "{}", model.written);
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_half_is_compacted_immediately_but_not_urgently_or_against_a_pin() {
+    fn a_dropped_half_is_compacted_immediately_without_urgency_unless_pinned() {
         let mut model = Model::of(1_000 * MIB);
         model.live_bytes = 490 * MIB;
         model.known.confirmed = LogIndex(2);
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn pinned_files_stay_until_the_disk_has_three_times_the_state() {
+    fn pinned_files_are_kept_until_disk_usage_is_three_times_the_state_size() {
         let mut model = Model::of(400 * MIB);
         (0..5).for_each(|_| model.checkpoint(MIB));
         let pinned = model.known.files.clone();

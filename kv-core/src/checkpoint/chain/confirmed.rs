@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_one_form() {
+    fn only_canonical_marker_names_are_parsed() {
         let name = confirmed_name(LogIndex(7), Digest(0xab));
         assert_eq!(parse(&name), Some((LogIndex(7), Digest(0xab))));
         for name in ["confirmed-7-ab", "confirmed-07-000000000000000000000000000000ab", "confirmed-7", "base-7"] {

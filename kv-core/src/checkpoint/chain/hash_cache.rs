@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn short_values_take_no_memory_and_deleted_keys_outgrow_their_state() {
+    fn small_values_are_not_cached_and_deleted_keys_make_the_cache_too_large() {
         let mut cache = HashCache::new(1, LARGE_VALUE_FACTOR);
         cache.replace(b"short", Some(HashedRecord { value_bytes: 128, ..LARGE }));
         assert!(cache.fits(0));

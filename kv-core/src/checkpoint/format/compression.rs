@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn short_records_between_long_ones_cause_no_skips() {
+    fn small_records_between_large_ones_cause_no_skips() {
         let mut compression = Compression::new(COMPRESSED_BLOCK_BYTES);
         for _ in 0..3 {
             assert_eq!(compression.attempt(b"short"), None);

@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_one_form() {
+    fn only_canonical_file_names_are_parsed() {
         assert_eq!(parse_file_name("base-7"), Some((FileKind::Base, LogIndex(7))));
         assert_eq!(parse_file_name("delta-120"), Some((FileKind::Delta, LogIndex(120))));
         for name in ["base-07", "base-", "base", "delta-7.new", "gamma-7", "base-+7", "base-99999999999999999999"] {

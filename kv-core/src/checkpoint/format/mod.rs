@@ -198,7 +198,7 @@ mod tests {
     use crate::{state::record::StateHeader, storage::file_tree::block::BlockHead};
 
     #[test]
-    fn the_bytes_of_each_part() {
+    fn file_parts_match_golden_bytes() {
         assert_eq!(&encode_head(FileKind::Base, Level::THIRD), b"kvckpt\x01b");
         assert_eq!(&encode_head(FileKind::Delta, Level::COMPRESSION), b"kvckpt\x02d");
         let mut block = Vec::new();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_found_and_read_again() {
+    fn the_footer_and_tail_round_trip() {
         let header = StateHeader { index: LogIndex(5), ..StateHeader::default() };
         let footer = FileFooter {
             footer: Footer { header, digest: Digest(7) },

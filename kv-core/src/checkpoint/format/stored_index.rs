@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_that_is_altered_cut_or_of_another_file_is_refused() {
+    fn a_corrupt_truncated_or_mismatched_index_is_rejected() {
         assert!(StoredIndex::decode(sample().into(), 78).is_err());
         for bit in 0..sample().len() * 8 {
             let mut bytes = sample();

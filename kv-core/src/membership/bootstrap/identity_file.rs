@@ -256,7 +256,7 @@ mod tests {
     use crate::membership::bootstrap::record::tests::record;
 
     #[test]
-    fn it_is_read_back_and_damage_is_refused() {
+    fn the_file_round_trips_and_corruption_is_rejected() {
         let record = record(3, 12, 3);
         let incarnation = record.members[1].incarnation;
         let fresh = IdentityFile { node: NodeId(2), incarnation, lowest: None, record: None };

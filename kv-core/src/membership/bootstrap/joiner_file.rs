@@ -163,7 +163,7 @@ mod tests {
     use crate::membership::bootstrap::record::tests::record;
 
     #[test]
-    fn it_is_read_back_and_damage_is_refused() {
+    fn the_file_round_trips_and_corruption_is_rejected() {
         let record = record(3, 12, 3);
         let mut map = record.layout();
         let asking = JoinerFile::first(7);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_stays() {
+    fn the_format_is_stable() {
         let file = JoinerFile { incarnation: Incarnation(0x0102), admittance: None };
         let bytes = file.encode();
         assert_eq!(bytes[..18], [&[1, 2, 1][..], &[0; 15]].concat());

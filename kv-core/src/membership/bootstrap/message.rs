@@ -162,7 +162,7 @@ mod tests {
     use crate::membership::bootstrap::record::tests::record;
 
     #[test]
-    fn messages_are_read_back_and_cut_ones_refused() {
+    fn messages_round_trip_and_truncated_ones_are_rejected() {
         let announcement = Announcement {
             incarnation: Incarnation(1),
             digest: ConfigurationDigest(2),

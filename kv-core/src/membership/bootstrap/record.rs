@@ -450,7 +450,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn damaged_records_are_refused() {
+    fn corrupt_records_are_rejected() {
         let bytes = record(3, 12, 3).encode();
         for index in 0..bytes.len() {
             let mut corrupted = bytes.to_vec();

@@ -83,7 +83,7 @@ mod tests {
     use crate::{membership::bootstrap::tests::record, model::types::MapVersion};
 
     #[test]
-    fn it_is_read_back_and_damage_or_another_cluster_count_as_none() {
+    fn the_map_round_trips_and_a_corrupt_or_foreign_file_is_ignored() {
         let record = record(3, 12, 3);
         let cluster = record.cluster_id();
         let map = ShardMap { version: MapVersion(300), ..record.layout() };
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_stays() {
+    fn the_format_is_stable() {
         let record = record(1, 1, 1);
         let map = record.layout();
         let bytes = encode(ClusterId(0x0102), &map);

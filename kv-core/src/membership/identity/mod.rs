@@ -243,7 +243,7 @@ mod tests {
     };
 
     #[test]
-    fn each_reason_not_to_talk() {
+    fn each_handshake_rejection_reason() {
         let record = record(3, 12, 3);
         let cluster = record.cluster_id();
         let incarnation = record.members[0].incarnation;
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_of_one_life_talk() {
+    fn only_nodes_of_the_same_cluster_incarnation_connect() {
         let record = record(3, 12, 3);
         let cluster = record.cluster_id();
         let incarnation = record.members[0].incarnation;
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_obeys_only_nodes_that_can_know_it() {
+    fn a_joined_node_ignores_bans_from_nodes_with_an_older_map() {
         let result_for = |kind: RefusalKind, theirs| kind.of_a_newcomer(MapVersion(7), MapVersion(theirs));
         assert_eq!(
             [0, 6, 7, 8].map(|theirs| result_for(RefusalKind::Banned, theirs) == RefusalKind::Banned),
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_ends_when_the_first_has_answered_for_long() {
+    fn a_second_process_exits_if_the_first_keeps_responding() {
         let mut refusals = RefusalTracker::default();
         let mut refused = |seconds: u64, by| {
             refusals.record_refusal(Time(seconds * 1_000_000), NodeId(by), RefusalKind::StillRuns, "words", 3)

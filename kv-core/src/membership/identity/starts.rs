@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_met_and_an_older_copy_is_refused_however_often_it_starts() {
+    fn a_restart_is_accepted_and_an_older_copy_is_always_rejected() {
         let mut receiver = started(1);
         let mut node = started(4);
         let mut copy = node.clone();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_a_running_node_is_refused_while_that_answers_and_behind_after_two_counts() {
+    fn a_copy_of_a_running_node_is_rejected_and_is_outdated_after_two_increments() {
         let mut receiver = started(1);
         let mut node = started(4);
         assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn one_run_may_be_overtaken_by_its_own_count_and_not_fall_back() {
+    fn a_run_may_lag_its_own_start_number_by_only_one_increment() {
         let mut receiver = started(1);
         let mut node = started(4);
         let before = node.clone();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_too_many_starts_to_list_is_judged_by_its_number() {
+    fn a_node_with_too_many_starts_to_list_is_checked_by_its_number() {
         let mut receiver = started(1);
         let mut node = started(2);
         assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_come_and_go_are_forgotten() {
+    fn the_starts_of_former_peers_are_evicted() {
         let mut receiver = started(1);
         let node = started(1);
         let last = NodeId(3 * PEERS_MAX as u64);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_build_that_does_not_count_is_taken_as_it_is_and_forgets_nothing() {
+    fn a_build_without_start_counts_is_accepted_and_clears_no_known_start() {
         let mut receiver = started(1);
         let node = started(4);
         assert_eq!(receiver.meet(PEER, node.own(), false), Ok(true));

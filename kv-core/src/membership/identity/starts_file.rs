@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_back_and_damage_is_refused() {
+    fn the_file_round_trips_and_corruption_is_rejected() {
         for starts in [starts(0, 0), starts(3, 2), starts(1_000, RELEASED_PEERS_MAX as u64)] {
             let half = Bytes::from(starts.encode(HALF_BYTES));
             assert_eq!(half.len(), HALF_BYTES);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_stays() {
+    fn the_format_is_stable() {
         let mut starts = starts(0, 0);
         starts.begin(0x0102_0304_0506_0708);
         starts.begin(9);

@@ -222,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn equal_zones_share_hardly_a_shard(zones in 3_u64..6, each in 1_u64..6, count in 1_u32..60) {
+    fn equal_zones_rarely_get_two_replicas_of_a_shard(zones in 3_u64..6, each in 1_u64..6, count in 1_u32..60) {
         let nodes: Vec<_> = (1..=zones * each).map(|id| node(id, &format!("zone-{}", id % zones), 1)).collect();
         let placed = place(&nodes, &shards(count), 3);
         let zones_of = |chosen: &Vec<NodeId>| chosen.iter().map(|node| node.0 % zones).collect::<BTreeSet<_>>().len();
@@ -233,7 +233,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_in_which_nodes_are_given_means_nothing(nodes in some_nodes(12), turn in 0_usize..12) {
+    fn placement_is_independent_of_node_order(nodes in some_nodes(12), turn in 0_usize..12) {
         let mut turned = nodes.clone();
         turned.rotate_left(turn % nodes.len());
         prop_assert_eq!(whole(&nodes, 12, 3), whole(&turned, 12, 3));
@@ -241,7 +241,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn steps_end_at_the_target_and_never_lessen_the_replicas_below_it(
+    fn steps_reach_the_target_and_never_reduce_replicas_below_it(
         before in some_nodes(10), after in some_nodes(10), count in 1_u32..13,
         old_replication in 1_u32..6, replication in 1_u32..6,
     ) {
@@ -271,7 +271,7 @@ proptest! {
 }
 
 #[test]
-fn the_meta_shard_stands_on_the_lowest_ids_of_distinct_zones() {
+fn the_meta_shard_is_placed_on_the_lowest_ids_of_distinct_zones() {
     let ids = |nodes: &[NodeDescription]| place_meta(nodes).into_iter().map(|node| node.0).collect::<Vec<_>>();
     assert_eq!(ids(&nodes([4])), [4]);
     assert_eq!(ids(&nodes([9, 2, 5])), [2, 5, 9]);

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_from_a_refusal_is_no_part_of_the_map_that_changes() {
+    fn a_diff_ignores_rows_taken_from_errors() {
         let maps = maps();
         let mut receiver = seen(&[&maps[0]]);
         let mut halved = maps[5].shards[6].clone();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changes_lead_over_a_recovery_with_a_small_bump() {
+    fn no_diff_spans_a_recovery_with_a_small_bump() {
         let mut maps = maps();
         maps[1].version.0 += 1_000;
         maps[1].shards.iter_mut().for_each(|row| row.epoch.0 += crate::model::types::RECOVERY_BUMP);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changes_lead_over_a_recovery() {
+    fn no_diff_spans_a_recovery() {
         let mut maps = maps();
         maps[1].version.0 += LEAP_MIN;
         assert_eq!(seen(&[&maps[0], &maps[1]]).changes_since(maps[3].version), None);

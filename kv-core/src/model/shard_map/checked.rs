@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_that_cannot_be_right_are_refused() {
+    fn invalid_maps_are_rejected() {
         let mut cases: Vec<(&str, ShardMap)> = Vec::new();
         let mut case = |what, change: &dyn Fn(&mut ShardMap)| {
             let mut map = map();

@@ -142,7 +142,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_map_is_read_back_and_cut_bytes_are_refused() {
+    fn a_map_round_trips_and_truncated_bytes_are_rejected() {
         let member = |id: u64| Member {
             node: NodeId(id),
             incarnation: Incarnation(7),

@@ -40,7 +40,7 @@ fn known(user_store: &UserStore, seconds: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_right_ends_at_its_prefix() {
+fn a_permission_covers_only_its_prefix() {
     let permissions = Rights { read: vec!["r/".into()], admin: true, ..writes("w/") };
     for (key, expected) in [("w/", [true; 2]), ("r/1", [true, false]), ("w", [false; 2]), ("{w/}", [false; 2])] {
         assert_eq!(
@@ -57,7 +57,7 @@ fn a_right_ends_at_its_prefix() {
 }
 
 #[test]
-fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_them() {
+fn enabling_auth_keeps_only_listed_users_and_only_an_admin_changes_them() {
     let mut user_store = user_store();
     assert_eq!(known(&user_store, 0), [1, 2]);
 
@@ -85,7 +85,7 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
 }
 
 #[test]
-fn an_old_token_holds_until_the_overlap_ends() {
+fn an_old_token_is_valid_until_the_overlap_ends() {
     let mut user_store = user_store();
     change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([7; 32]), 50)).unwrap();
     assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 7], vec![1, 7]]);
@@ -97,7 +97,7 @@ fn an_old_token_holds_until_the_overlap_ends() {
 }
 
 #[test]
-fn the_table_and_the_acts_stay_within_their_bounds() {
+fn the_table_and_the_audit_log_stay_within_their_limits() {
     let mut user_store = user_store();
     let long = Rights { read: vec![vec![0; 4_096].into(); PREFIXES_MAX], ..Rights::default() };
     change(&mut user_store, 1, UserChange::Add(user(5, "one", long.clone()))).unwrap();
@@ -110,7 +110,7 @@ fn the_table_and_the_acts_stay_within_their_bounds() {
 }
 
 #[test]
-fn the_format_stays() {
+fn the_format_is_stable() {
     let users = Users::default().after(&UserChange::NewAdministrator(user(9, "a", Rights::all())), 0).unwrap();
     let expected = [&[1, 1, 1, 1, 9, 0, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 1, 0, 0, 1][..], &[0; 12], &[9; 32], &[0]];
     assert_eq!(users.encode(), expected.concat());

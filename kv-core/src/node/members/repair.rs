@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn many_silent_nodes_are_a_matter_of_the_network() {
+    fn repairs_are_held_while_many_nodes_are_unreachable() {
         let mut map = record(10, 30, 3).layout();
         assert_eq!(repair_hold_reason(&map, &node_set(&[1]), None), None);
         assert_eq!(repair_hold_reason(&map, &node_set(&[1, 2]), None), None);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_zone_is_a_matter_of_the_network() {
+    fn repairs_are_held_while_a_whole_zone_is_unreachable() {
         let mut map = record(10, 30, 3).layout();
         for (position, node) in map.nodes.iter_mut().enumerate() {
             node.zone = format!("z{}", position / 2);

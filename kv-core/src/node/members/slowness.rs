@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_more_than_half_of_the_partners() {
+    fn a_node_is_slow_only_if_most_partners_report_it() {
         for (partners, disk, delay, expected) in [
             (2, 1, 0, None),
             (2, 1, 1, Some(SlowReason::Disk)),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn overload_begins_no_slowness_and_ends_none() {
+    fn overload_neither_starts_nor_ends_a_slow_period() {
         let mut slowness = SlowNodeState::default();
         assert_eq!(reason_after_update(&mut slowness, SlowVotes { has_ineligible_partner: true, ..DELAY }, 1), None);
         slowness.record_cpu_usage(400);

@@ -49,7 +49,7 @@ fn kept(recovery: &Recovery) -> &ShardRecovery {
 }
 
 #[test]
-fn the_newest_log_goes_on_and_not_the_longest() {
+fn the_most_up_to_date_log_is_kept_instead_of_the_longest() {
     let record = record(3, 1, 3);
     let recovery = Recovery::plan(&record, None, &[surviving_node(&record, 1, 2, 9), surviving_node(&record, 3, 3, 4)])
         .at(NO_CLOCK);

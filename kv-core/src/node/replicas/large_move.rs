@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_keeps_the_rate_until_it_is_done_or_idle_or_endless() {
+    fn a_move_keeps_the_slot_until_it_is_done_idle_or_at_the_stream_limit() {
         let first = ShardId(1);
         let second = ShardId(2);
         let to = NodeId(4);

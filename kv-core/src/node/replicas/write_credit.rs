@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_writes_during_the_stream_earn_credit_and_it_soon_lapses() {
+    fn only_writes_during_the_stream_earn_credit_and_it_soon_expires() {
         let mut credit = WriteCredit::new(5_000);
         assert_eq!(credit.tick(5_000), 0);
         assert_eq!((0..60).map(|_| credit.tick(6_000)).sum::<u64>(), 2_000);

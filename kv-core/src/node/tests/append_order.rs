@@ -60,7 +60,7 @@ fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
 }
 
 #[test]
-fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_long_append() {
+fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_large_append() {
     let mut cluster = Cluster::start(3, 6, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let is_neighbour = |(other, node)| other != shard && node == leader;
@@ -79,7 +79,7 @@ fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_long_append() {
 }
 
 #[test]
-fn appends_return_to_the_main_connection_after_a_run_of_short_ones() {
+fn appends_return_to_the_main_connection_after_a_run_of_small_ones() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     start_put(&mut cluster, "a", LARGE);
 
@@ -106,7 +106,7 @@ fn appends_return_to_the_main_connection_after_a_quiet_second() {
 }
 
 #[test]
-fn a_long_append_that_is_lost_in_silence_is_sent_again() {
+fn a_silently_lost_large_append_is_resent() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     block_bulk_lane(&mut cluster);
     let long = start_put(&mut cluster, "a", LARGE);

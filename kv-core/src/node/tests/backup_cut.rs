@@ -106,7 +106,7 @@ fn a_cut_waits_for_checkpoints_that_take_minutes_together() {
 }
 
 #[test]
-fn a_cut_fails_when_no_checkpoint_ends_and_the_next_one_waits_for_those_that_it_has_begun() {
+fn a_cut_fails_if_no_checkpoint_finishes_and_the_next_waits_for_started_ones() {
     let mut operator = Operator::with_slow_disk(u64::MAX);
     let mut cut = operator.begin();
     let error = operator.run(&mut cut, 1).unwrap_err();

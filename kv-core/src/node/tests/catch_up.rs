@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_committed_without_it() {
+fn a_rejoining_node_is_caught_up_once_it_applies_the_entries_it_missed() {
     // Apply only one entry per turn, so that there is a period in which the node is serving but still lagging.
     let settings = Settings { apply_bytes_max: 1, ..Settings::default() };
     let away = NodeId(3);
@@ -33,7 +33,7 @@ fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_committed_wit
 }
 
 #[test]
-fn a_node_that_was_cut_off_for_a_while_lags_until_it_has_applied_what_it_missed() {
+fn a_partitioned_node_lags_until_it_applies_the_entries_it_missed() {
     let settings = Settings { apply_bytes_max: 1, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
     cluster.hooks.waits_for_inputs = true;

@@ -5,7 +5,7 @@ use super::*;
 use crate::points::{self, Point};
 
 #[test]
-fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
+fn a_backward_clock_jump_neither_hides_staleness_nor_extends_deadlines() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap();
@@ -29,7 +29,7 @@ fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
 }
 
 #[test]
-fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
+fn a_clock_reset_to_zero_does_not_hide_the_age_of_uncommitted_writes() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     // Isolate the leader, so that nothing can commit.
@@ -45,7 +45,7 @@ fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
 }
 
 #[test]
-fn a_request_whose_deadline_has_passed_is_not_looked_at() {
+fn a_request_past_its_deadline_is_not_processed() {
     let mut cluster = Cluster::start(1, 1, &Settings::default());
     let (shard, node) = cluster.shard_and_leader(&key("a"));
     let _before = points::take();

@@ -14,7 +14,7 @@ fn conflict_details(answer: &Result<Answer, Error>) -> (Option<Revision>, Option
 }
 
 #[test]
-fn a_conflict_brings_the_entry_to_who_asked_for_the_previous_one() {
+fn a_conflict_includes_the_entry_if_the_previous_one_was_requested() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, put(write("a", "theirs"), Durability::Sync)).unwrap();
@@ -30,7 +30,7 @@ fn a_conflict_brings_the_entry_to_who_asked_for_the_previous_one() {
 }
 
 #[test]
-fn what_a_conflict_met_is_told_as_long_as_it_is_there_and_nothing_else_in_its_place() {
+fn a_conflict_includes_the_conflicting_entry_only_until_it_is_overwritten() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None)).unwrap();

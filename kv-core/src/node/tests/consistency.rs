@@ -52,7 +52,7 @@ fn outcome(cluster: &Cluster, id: RequestId) -> (ErrorKind, Outcome) {
 }
 
 #[test]
-fn whoever_waits_is_answered_when_the_state_goes() {
+fn pending_requests_are_answered_when_the_state_is_lost() {
     let (mut cluster, shard, leader) = cluster_with_checkpoint();
     // Advance the state past the newest checkpoint mark.
     cluster.ask(leader, shard, put(write("a", "1b"), Durability::Sync));
@@ -113,7 +113,7 @@ fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> 
 }
 
 #[test]
-fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees() {
+fn a_dispute_between_two_replicas_stops_the_third_until_a_quorum_agrees() {
     let (mut cluster, shard, leader) = cluster_with_checkpoint();
     let [one, two] = others(leader);
     let applied = cluster.nodes[&leader].shard_status(shard).unwrap().applied;
@@ -149,7 +149,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
 }
 
 #[test]
-fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
+fn invalid_digest_reports_are_rejected_and_change_nothing() {
     let (mut cluster, shard, leader) = cluster_with_checkpoint();
     let [one, _] = others(leader);
     let mark = |index: u64| MarkDigest { index: LogIndex(index), digest: OTHER };
@@ -164,7 +164,7 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn however_often_marks_are_asked_for_they_come_no_more_often() {
+fn mark_requests_are_rate_limited() {
     let (mut cluster, shard, leader) = cluster_with_checkpoint();
     let [one, _] = others(leader);
     let before = cluster.hooks.checkpoints;

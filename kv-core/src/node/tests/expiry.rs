@@ -12,7 +12,7 @@ use crate::{
 const SHARD: ShardId = ShardId(1);
 
 #[test]
-fn keys_for_four_expiries_go_within_one_tick() {
+fn four_batches_of_keys_expire_within_one_tick() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     cluster.raise_level();
     cluster.run_ticks(20);

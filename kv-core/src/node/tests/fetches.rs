@@ -36,7 +36,7 @@ fn end_fetches(cluster: &mut Cluster, node: NodeId, are_lost: bool) {
 }
 
 #[test]
-fn a_cold_get_holds_up_nothing_and_reads_the_state_after_its_fetch() {
+fn a_cold_get_blocks_nothing_and_reads_the_state_after_its_fetch() {
     let (mut cluster, shard, node) = cold(Settings::default());
     let asked = cluster.ask(node, shard, get("0", Consistency::Linearizable));
     cluster.settle();
@@ -79,7 +79,7 @@ fn entries_wait_for_their_fetches_together() {
 }
 
 #[test]
-fn all_ends_with_few_waits_in_a_turn_if_fetched_bytes_are_always_lost() {
+fn requests_finish_with_few_blocking_reads_per_turn_if_fetches_are_never_cached() {
     let (mut cluster, shard, node) = cold(Settings::default());
     for number in 0..300 {
         cluster.ask(node, shard, get("filler", Consistency::Stale));

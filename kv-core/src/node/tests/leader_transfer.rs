@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_preferred_leader_that_does_not_take_the_leadership_is_left_alone_for_a_while() {
+fn transfers_back_off_if_the_preferred_leader_does_not_take_over() {
     let settings = Settings { hand_over_ticks: 20, hand_over_pause_ticks: 100, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
     let shard = ShardId(1);

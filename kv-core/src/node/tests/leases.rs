@@ -118,7 +118,7 @@ fn an_aborted_leader_transfer_leaves_the_term_without_leases() {
 }
 
 #[test]
-fn followers_that_hear_no_heartbeat_elect_nobody_until_their_promises_end() {
+fn followers_without_heartbeats_elect_nobody_until_their_promises_expire() {
     let mut leased = LeaseFixture::start();
     let shard = leased.shard;
     let leader = leased.leader;

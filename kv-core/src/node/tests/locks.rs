@@ -176,7 +176,7 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
 }
 
 #[test]
-fn a_locked_key_that_is_due_holds_up_no_other_and_costs_no_entries() {
+fn a_locked_due_key_delays_no_other_expiry_and_causes_no_log_entries() {
     let mut fixture = Fixture::new(&Settings::default());
     fixture.write(put_with_ttl(&fixture.locked, 100));
     fixture.write(put_with_ttl(&fixture.free, 300));
@@ -206,7 +206,7 @@ fn a_key_that_fell_due_under_a_lock_expires_before_the_next_transaction_gets_it(
 }
 
 #[test]
-fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
+fn at_most_half_of_a_shards_requests_wait_for_locks_and_more_are_rejected() {
     let mut fixture = Fixture::new(&Settings { waiting_requests_max: 16, ..Settings::default() });
     let leader = fixture.leader;
     let name = fixture.locked.clone();

@@ -45,7 +45,7 @@ fn only_memtables_above_their_share_are_written() {
 }
 
 #[test]
-fn log_behind_a_checkpoint_is_given_up_without_a_further_checkpoint() {
+fn the_log_is_truncated_to_a_checkpoint_without_taking_another_one() {
     let settings = Settings { kept_bytes_max: 200 * KIB, kept_node_bytes_max: 200 * KIB, ..Settings::default() };
     let mut cluster = Cluster::start(1, 2, &settings);
     fill(&mut cluster, ShardId(1), 150 * KIB);

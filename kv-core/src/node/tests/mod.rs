@@ -185,7 +185,7 @@ fn a_write_sent_twice_in_a_session_runs_once() {
 }
 
 #[test]
-fn what_a_node_queues_for_itself_answers_nobody_when_the_leadership_goes() {
+fn internal_commands_get_no_reply_when_leadership_is_lost() {
     let mut cluster = Cluster::start(3, 2, &Settings::default());
     let leader = cluster.leader(META_SHARD);
     let other = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
@@ -239,7 +239,7 @@ fn checkpoints_free_the_log_and_the_tables() {
 }
 
 #[test]
-fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
+fn a_leader_reports_unresponsive_followers_and_snapshot_receivers() {
     let settings = Settings { active_bytes_max: 4_000, kept_bytes_max: 2_000, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
@@ -284,7 +284,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
 }
 
 #[test]
-fn what_can_not_be_served_is_refused_with_the_reason() {
+fn unservable_requests_are_rejected_with_a_reason() {
     let mut cluster = Cluster::start(3, 2, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));
     let other = if shard == ShardId(1) { ShardId(2) } else { ShardId(1) };

@@ -94,7 +94,7 @@ fn quarantined(outputs: &[Output]) -> Option<&str> {
 }
 
 #[test]
-fn a_snapshot_of_what_is_here_is_answered_without_its_files() {
+fn a_snapshot_that_the_log_covers_is_answered_without_fetching_files() {
     let (mut cluster, leader, follower) = cluster();
     let here = status(&cluster, follower);
     let offer = offer(&cluster, leader, follower, here.commit, here.last_term, here.term);
@@ -105,7 +105,7 @@ fn a_snapshot_of_what_is_here_is_answered_without_its_files() {
 }
 
 #[test]
-fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_service() {
+fn a_snapshot_that_contradicts_committed_entries_quarantines_the_replica() {
     for below in 0..2 {
         let (mut cluster, leader, follower) = cluster();
         let here = status(&cluster, follower);
@@ -121,7 +121,7 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
 }
 
 #[test]
-fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too() {
+fn a_snapshot_contradicted_during_its_transfer_quarantines_the_replica() {
     let (mut cluster, leader, follower) = cluster();
     let here = status(&cluster, follower);
     // The snapshot is just past the end of the follower's log, so nothing contradicts it yet.

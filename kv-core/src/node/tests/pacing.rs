@@ -112,7 +112,7 @@ fn node_full_of_large_values() -> Cluster {
 }
 
 #[test]
-fn a_short_write_overtakes_long_ones_of_which_the_newest_are_refused() {
+fn a_small_write_overtakes_large_ones_and_the_newest_large_ones_are_rejected() {
     let mut cluster = node_full_of_large_values();
     cluster.nodes.get_mut(&NODE).unwrap().environment.settings.uncommitted_bytes_max = 200 * KIB;
     let long: Vec<_> = (0..5).map(|_| put_a_large_value(&mut cluster)).collect();
@@ -145,7 +145,7 @@ fn large_writes_get_as_much_of_the_remaining_budget_as_small_ones() {
 }
 
 #[test]
-fn beside_long_writes_short_ones_pass_the_bound_of_the_logs_by_an_eighth_and_no_more() {
+fn during_large_writes_small_ones_exceed_the_log_limit_by_at_most_an_eighth() {
     let mut cluster = with_a_slow_disk(1, &Settings { kept_node_bytes_max: 128 * KIB, ..Settings::default() });
     put_a_large_value(&mut cluster);
     for _ in 0..60 {

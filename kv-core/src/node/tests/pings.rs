@@ -65,7 +65,7 @@ fn extreme_times_and_slow_votes_of_one_partner_make_no_other_node_slow() {
 }
 
 #[test]
-fn a_partner_that_tells_of_a_hung_disk_is_no_spare() {
+fn a_partner_that_reports_a_hung_disk_adds_no_fault_tolerance() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     cluster.raise_level();
     cluster.delay(|_, message| matches!(message, PeerMessage::Pong(_)));

@@ -72,7 +72,7 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
 }
 
 #[test]
-fn only_the_leader_that_was_asked_confirms_how_new_a_state_is() {
+fn only_the_probed_leader_can_confirm_freshness() {
     let mut place = start_cluster(&Settings::default());
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
@@ -94,7 +94,7 @@ fn only_the_leader_that_was_asked_confirms_how_new_a_state_is() {
 }
 
 #[test]
-fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
+fn a_rejected_probe_is_resent_at_the_next_tick_and_not_before() {
     let mut place = start_cluster(&Settings::default());
     let [follower, _] = place.followers;
     let (read, probe) = place.ask(follower);
@@ -164,7 +164,7 @@ fn a_leader_answers_bounded_reads_locally_until_its_confirmation_is_too_old() {
 }
 
 #[test]
-fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
+fn a_read_does_not_wait_for_an_index_that_only_an_earlier_leader_knew() {
     let mut place = start_cluster(&Settings::default());
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
@@ -179,7 +179,7 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
 }
 
 #[test]
-fn who_does_not_hold_the_shard_is_told_no_index() {
+fn a_node_without_a_replica_gets_no_read_index() {
     let mut place = start_cluster(&Settings::default());
     let leader = place.leader;
     let shard = place.shard;
@@ -189,7 +189,7 @@ fn who_does_not_hold_the_shard_is_told_no_index() {
 }
 
 #[test]
-fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
+fn a_flood_of_probes_displaces_no_client_and_gets_one_response() {
     let mut place = start_cluster(&Settings { waiting_requests_max: 4, ..Settings::default() });
     let leader = place.leader;
     let shard = place.shard;
@@ -261,7 +261,7 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
 }
 
 #[test]
-fn marks_come_under_load() {
+fn marks_are_proposed_under_load() {
     for writes in [1, 40] {
         let settings = Settings { checkpoint_ticks: 20, ..Settings::default() };
         let mut cluster = Cluster::start(3, 1, &settings);

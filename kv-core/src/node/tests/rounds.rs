@@ -117,7 +117,7 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
 }
 
 #[test]
-fn what_confirms_nothing_is_ignored_or_refused() {
+fn responses_that_confirm_nothing_are_ignored_or_rejected() {
     let (mut cluster, shard, leader, read, asked) = begin();
     let (peer, round, _) = asked[0].clone();
     let members: Vec<NodeId> = asked.iter().map(|(to, ..)| *to).chain([leader]).collect();
@@ -191,7 +191,7 @@ fn a_replica_recognises_the_leader_of_its_own_term_only() {
 }
 
 #[test]
-fn a_round_whose_messages_are_lost_is_asked_again() {
+fn a_round_whose_messages_are_lost_is_resent() {
     let (mut cluster, _, leader, read, asked) = begin();
     let settings = Settings::default();
     let mut again = Vec::new();
@@ -218,7 +218,7 @@ fn a_round_whose_messages_are_lost_is_asked_again() {
 }
 
 #[test]
-fn a_shard_is_named_once_however_often_it_asks_in_a_turn() {
+fn a_round_lists_each_shard_only_once() {
     let (mut cluster, shard, leader, _, asked_before) = begin();
     for _ in 0..Settings::default().heartbeat_ticks {
         cluster.push_input(leader, Input::Tick);

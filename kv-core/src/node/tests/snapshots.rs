@@ -157,7 +157,7 @@ fn a_snapshot_keeps_its_values_until_its_own_user_closes_it() {
 }
 
 #[test]
-fn a_hold_lapses_and_the_node_then_rests_nineteen_times_as_long() {
+fn a_hold_expires_and_is_followed_by_a_cooldown_nineteen_times_as_long() {
     let mut fixture = Fixture::new();
     fixture.hold();
     let write = fixture.put("new");
@@ -220,7 +220,7 @@ fn only_a_node_with_a_part_of_a_snapshot_can_lose_it() {
 }
 
 #[test]
-fn pins_give_way_for_memory_files_and_disk_space() {
+fn pins_are_evicted_for_memory_files_and_disk_space() {
     let reserve_bytes = Settings::default().disk_reserve_bytes;
     let cases = [
         (Replaced { memory_bytes: 1 << 30, ..Replaced::default() }, 2 * reserve_bytes, Loss::Memory),
@@ -243,7 +243,7 @@ fn pins_give_way_for_memory_files_and_disk_space() {
 }
 
 #[test]
-fn a_cut_gets_past_a_broken_link_and_its_snapshot_ends_with_a_silent_node() {
+fn a_cut_survives_a_broken_link_and_its_snapshot_is_lost_with_an_isolated_node() {
     let mut fixture = Fixture::new();
     fixture.cluster.hooks.broken_link = Some([fixture.coordinator, fixture.leader]);
     fixture.cluster.push_input(fixture.coordinator, Input::Contact { peer: fixture.leader, level: None });
@@ -283,7 +283,7 @@ fn a_pin_keeps_only_its_range_of_a_replaced_memtable() {
 }
 
 #[test]
-fn many_pins_of_one_range_go_on_sharing_their_memtable() {
+fn many_pins_of_one_range_keep_sharing_their_memtable() {
     let mut fixture = Fixture::with_small_budget();
     fixture.fill("k/", 15);
     fixture.fill("bulk/", 15);
@@ -323,7 +323,7 @@ fn writes_that_outrun_the_disk_leave_pins_their_share_and_keep_to_the_budget() {
 }
 
 #[test]
-fn a_small_range_opens_at_once_and_a_large_one_after_the_checkpoint_that_its_refusal_starts() {
+fn a_small_range_opens_immediately_and_a_large_one_after_a_triggered_checkpoint() {
     let mut fixture = Fixture::with_small_budget();
     fixture.fill("report/", 40);
     let export = fixture.open(ADA).unwrap();

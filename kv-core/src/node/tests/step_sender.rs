@@ -45,7 +45,7 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
 }
 
 #[test]
-fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_node() {
+fn steps_are_relayed_to_a_leader_that_is_partitioned_from_the_coordinator() {
     let mut cluster = Cluster::start(3, 12, &Settings::default());
     cluster.raise_level();
     let led_by =

@@ -14,7 +14,7 @@ fn terms(cluster: &Cluster, shard: ShardId) -> Vec<Term> {
 }
 
 #[test]
-fn where_all_stop_nobody_campaigns_and_each_gives_up_once_it_has_asked_all_others() {
+fn if_all_nodes_stop_none_campaigns_and_each_gives_up_after_trying_all_others() {
     let settings = Settings::default();
     let mut cluster = Cluster::start(3, 4, &settings);
     let before: Vec<_> = (0..=4).map(|shard| terms(&cluster, ShardId(shard))).collect();
@@ -31,7 +31,7 @@ fn where_all_stop_nobody_campaigns_and_each_gives_up_once_it_has_asked_all_other
 }
 
 #[test]
-fn a_leader_that_stops_finds_the_one_that_stays() {
+fn a_stopping_leader_transfers_to_the_node_that_keeps_running() {
     for stays in 0..2 {
         let settings = Settings::default();
         let mut cluster = Cluster::start(3, 1, &settings);
@@ -75,7 +75,7 @@ fn decline_leadership(cluster: &mut Cluster, nodes: &[NodeId], declines: bool) {
 }
 
 #[test]
-fn a_node_that_stands_aside_gives_its_shards_away_and_takes_them_back_afterwards() {
+fn a_node_that_declines_leadership_transfers_it_and_later_regains_it() {
     let settings = Settings { hand_over_ticks: 20, hand_over_pause_ticks: 40, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
     let shard = ShardId(1);
@@ -92,7 +92,7 @@ fn a_node_that_stands_aside_gives_its_shards_away_and_takes_them_back_afterwards
 }
 
 #[test]
-fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back() {
+fn if_all_decline_leadership_shards_keep_serving_and_move_to_the_first_to_accept() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let shard = ShardId(1);
     let leader = cluster.leader(shard);
@@ -115,7 +115,7 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
 }
 
 #[test]
-fn an_only_voter_notes_the_shards_time_before_it_stops() {
+fn a_sole_voter_records_the_shard_time_before_it_stops() {
     let mut cluster = Cluster::start(1, 1, &Settings::default());
     cluster.raise_level();
     let (shard, node) = cluster.shard_and_leader(&key("a"));

@@ -119,7 +119,7 @@ fn a_message_wakes_all_subscribers_and_one_consumer_and_the_next_when_it_is_due_
 }
 
 #[test]
-fn a_wait_ends_with_its_time_with_the_leadership_and_with_the_topic() {
+fn a_wait_ends_on_timeout_leadership_loss_and_topic_deletion() {
     let mut fixture = Fixture::new(3, Limits::default(), Settings::default());
     let wait = fixture.wait(Awaited::Claimable(group()));
     fixture.cluster.run_ticks(41);
@@ -225,7 +225,7 @@ fn commands_on_a_huge_head_are_all_answered() {
 }
 
 #[test]
-fn a_wait_brings_no_messages_across_a_gap_or_of_another_topic() {
+fn a_wait_returns_no_messages_across_a_gap_or_from_another_topic() {
     let limits = Limits { messages_max: 2, drops_oldest: true, ..Limits::default() };
     let mut fixture = Fixture::new(1, limits, Settings::default());
     fixture.run(append(2));

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn draws_lie_in_their_ranges_and_depend_on_the_seed() {
+    fn timeouts_are_in_range_and_depend_on_the_seed() {
         let mut clock = ElectionClock::new(7, 10);
         let mut other = ElectionClock::new(8, 10);
         let mut differ = false;

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_removes_all_at_or_above_its_index() {
+    fn append_replaces_entries_at_or_above_its_index() {
         let mut store = store(6);
         store.append(vec![entry(4, 2)]);
         assert_eq!(store.last(), LogIndex(4));
@@ -350,14 +350,14 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_cut_by_size_but_never_to_none() {
+    fn the_size_limit_always_allows_at_least_one_entry() {
         let store = store(6);
         assert_eq!(store.entries(2, 7, 1, GetEntriesContext::empty(false)).unwrap().len(), 1);
         assert_eq!(store.entries(2, 7, 250, GetEntriesContext::empty(false)).unwrap().len(), 2);
     }
 
     #[test]
-    fn without_a_checkpoint_new_enough_a_snapshot_has_to_wait() {
+    fn a_snapshot_is_unavailable_without_a_recent_checkpoint() {
         let mut store = store(6);
         assert!(store.snapshot(3, 1).is_err());
         assert!(store.take_snapshot_wanted());

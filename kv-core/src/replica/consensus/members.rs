@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_done_that_the_new_voters_could_not_bear() {
+    fn a_change_waits_until_the_new_voters_can_form_a_quorum() {
         // Two of the three planned voters are unresponsive.
         let (after, _) = run_plan(configuration(&[1, 2, 3], &[]), &plan(&[1, 2, 4]), &[2, 4]);
         assert_eq!((after.voters, after.learners), (ids(&[1, 2, 3]), ids(&[4])));
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_was_given_up_leaves_nothing() {
+    fn an_abandoned_plan_is_cleaned_up() {
         let mut half_way = configuration(&[1, 2, 3], &[4]);
         half_way.plan = MapVersion(4);
         let (after, _) = run_plan(half_way.clone(), &plan(&[1, 2, 3]), &[]);
@@ -500,7 +500,7 @@ mod tests {
         /// Checks that raft-rs arrives at the same membership as `Configuration` for any sequence of valid steps.
         /// `apply_conf_changes` relies on this.
         #[test]
-        fn raft_comes_to_the_same_members(steps in prop::collection::vec(steps(), 1..30)) {
+        fn raft_and_configuration_agree_on_membership(steps in prop::collection::vec(steps(), 1..30)) {
             let logger = slog::Logger::root(slog::Discard, slog::o!());
             let storage = MemStorage::new_with_conf_state((vec![1, 2], vec![3]));
             let mut raft = RawNode::new(&Config::new(1), storage, &logger).unwrap();

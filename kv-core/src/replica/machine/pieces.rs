@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_written_in_order_and_few_of_them_wait() {
+    fn pieces_are_written_in_order_and_buffering_is_bounded() {
         let mut pieces = Pieces::new(&[(1, 2), (2, 0)]);
         for offset in (0..100).rev() {
             pieces.receive(1, offset, "x".into());

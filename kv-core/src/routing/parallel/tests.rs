@@ -135,7 +135,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_with_a_checksum_are_refused_or_come_back(body in collection::vec(0..3_u8, 16..23)) {
+    fn any_bytes_with_a_checksum_are_rejected_or_round_trip(body in collection::vec(0..3_u8, 16..23)) {
         let mut bytes = [&[FORMAT], &body[..]].concat();
         bytes.extend(checksum(&bytes));
         prop_assert!(Partition::decode(&bytes).ok().is_none_or(|partition| partition.encode() == bytes));
@@ -143,7 +143,7 @@ proptest! {
 }
 
 #[test]
-fn a_partition_keeps_its_bytes_and_notices_damage() {
+fn a_partition_has_a_stable_encoding_and_detects_corruption() {
     let arc = Arc { first: Position(1), last: Position(2) };
     let bytes = Partition { range: KeyRange::prefix(b"a"), arc }.encode();
     assert_eq!(hex(&bytes), "010100000000000000020000000000000001610101627d8f69d7");

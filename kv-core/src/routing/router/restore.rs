@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_keeps_telling_another_map_is_believed() {
+    fn a_map_that_a_majority_keeps_reporting_is_adopted() {
         for restored in [map(5, 3, 2), map(9, 3, 2)] {
             let mut router = router(&map(9, 3, 4));
             assert!(!report(&mut router, &[1, 2], &restored, 0));
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_lag_are_not() {
+    fn the_map_of_lagging_nodes_is_not_adopted() {
         let own = map(9, 3, 4);
         let older = map(8, 3, 4);
         let mut router = router(&own);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_fewer_nodes_is_believed_and_a_node_that_is_left_over_is_not() {
+    fn a_restore_to_fewer_nodes_is_detected_and_a_leftover_node_is_ignored() {
         let lost = map(9, 5, 4);
         let restored = map(2, 1, 4);
         let mut router = router(&lost);

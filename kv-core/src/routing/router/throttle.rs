@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_asked_about_twice_as_often_as_it_answers() {
+    fn a_node_is_sent_about_twice_as_many_requests_as_it_accepts() {
         assert_eq!(sent(10_000), 10_000);
         assert_eq!(sent(6_000), 10_000);
         assert!((1_000..3_500).contains(&sent(1_000)), "{}", sent(1_000));

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_taken_only_whole_and_for_its_own_watch() {
+    fn a_token_is_accepted_only_if_intact_and_for_the_same_watch() {
         let cluster = ClusterId(7);
         let range = KeyRange::prefix(b"a/");
         let released = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_takes_the_place_of_one_that_was_as_long_and_moves_when_it_outgrows_it() {
+    fn a_value_is_replaced_in_place_if_it_fits_and_moved_otherwise() {
         let mut arena = Arena::default();
         let record_offset = arena.add(b"key", Some([b"12", b"3"]));
         let next = arena.add(b"next", Some([b"", b"unharmed"]));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn long_values_are_shared_and_freed_when_they_are_replaced() {
+    fn large_values_are_shared_and_freed_when_replaced() {
         let mut arena = Arena::default();
         let record_offset = arena.add(b"key", Some([b"head", &value(INLINE_VALUE_BYTES_MAX)]));
         let shared = arena.share(record_offset).unwrap();
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_table_is_a_few_large_pieces() {
+    fn a_large_table_uses_a_few_large_chunks() {
         let mut arena = Arena::default();
         let places: Vec<_> = (0..10_000_u32)
             .map(|number| arena.add(&number.to_be_bytes(), Some([&value(number as usize % 300), b""])))

@@ -95,7 +95,7 @@ mod tests {
     use crate::model::{range::KeyRange, types::LogIndex};
 
     #[test]
-    fn a_long_value_in_the_sample_does_not_inflate_the_estimate() {
+    fn a_large_value_in_the_sample_does_not_inflate_the_estimate() {
         let keys = RangeSet::covering(vec![KeyRange::prefix(b"r")]);
         for seed in 0..30 {
             let mut memtables = Memtables::with_seed(seed);

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_that_touch_unite() {
+    fn adjacent_gaps_are_merged() {
         let mut gaps = Gaps::default();
         gaps.add(gap(1, 3, 100));
         gaps.add(gap(5, 7, 100));
@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_has_its_lower_end_but_not_its_upper_one() {
+    fn a_gap_includes_its_start_and_excludes_its_end() {
         let mut gaps = Gaps(vec![gap(2, 4, 100)]);
         assert_eq!([1, 2, 3, 4].map(|key| gaps.at(&[key]).is_some()), [false, true, true, false]);
         assert_eq!([2, 3, 4, 5].map(|key| gaps.below(&[key]).is_some()), [false, true, true, false]);
     }
 
     #[test]
-    fn a_stored_key_leaves_the_lower_part() {
+    fn writing_a_key_truncates_its_gap_to_the_lower_part() {
         let mut gaps = Gaps(vec![gap(2, 9, 100)]);
         gaps.cut(&[9]);
         assert_eq!(gaps.0, [gap(2, 9, 100)]);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn short_gaps_push_no_long_one_out_and_the_unused_one_goes_first() {
+    fn small_gaps_never_evict_large_ones_and_eviction_is_lru() {
         let mut gaps = Gaps::default();
         (0..8).for_each(|number| gaps.add(gap(2 * number, 2 * number + 1, 100)));
         (20..40).for_each(|number| gaps.add(gap(2 * number, 2 * number + 1, 1)));

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_minutes_of_the_last_hour_are_too_many() {
+    fn a_node_is_dead_after_ten_unresponsive_minutes_in_an_hour() {
         let nine = minutes(DowntimeHistory::default(), 9, true);
         assert!(!nine.is_dead(10));
         assert!(minutes(nine, 1, true).is_dead(10));
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_back_after_as_long_as_it_was_away() {
+    fn a_node_recovers_once_it_is_up_for_as_long_as_it_was_down() {
         let away = minutes(DowntimeHistory::default(), 20, true);
         assert!(!minutes(away, 19, false).has_recovered());
         assert!(minutes(away, 20, false).has_recovered());

@@ -108,7 +108,7 @@ mod tests {
     use crate::model::{configuration::Configuration, types::LogIndex};
 
     #[test]
-    fn order_and_history_do_not_count_but_every_record_does() {
+    fn the_digest_depends_on_every_record_but_not_on_order_or_history() {
         let header = StateHeader::default();
         let mut one = RecordSum::default();
         one.add(b"ka", b"1");
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_is_found_again_from_the_footer() {
+    fn the_sum_is_recovered_from_the_footer() {
         let header = StateHeader { index: LogIndex(9), ..StateHeader::default() };
         let mut sum = RecordSum::default();
         sum.add(b"ka", b"1");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_has_the_hash_of_its_encoded_record() {
+    fn a_large_value_has_the_hash_of_its_encoded_record() {
         for length in [LARGE_VALUE_BYTES - 1, LARGE_VALUE_BYTES, 65_537] {
             let value: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
             let mut record = Vec::new();

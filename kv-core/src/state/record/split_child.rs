@@ -191,7 +191,7 @@ mod tests {
     };
 
     #[test]
-    fn a_record_is_a_leftover_once_the_other_shard_goes_on_by_itself() {
+    fn a_record_becomes_a_leftover_once_the_child_is_independent() {
         let half = Position(1 << 63);
         let place = crate::model::shard_map::ReplicaPlace { replica: ReplicaId(9), node: NodeId(1) };
         let split = Split { child: ShardId(7), cut: half, epoch: Epoch(2), replicas: vec![place], ready: Vec::new() };

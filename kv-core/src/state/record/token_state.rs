@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_shard_knows_only_the_tokens_that_it_has_given_since() {
+    fn a_restored_shard_recognizes_only_tokens_issued_after_the_restore() {
         let mut header = StateHeader::default();
         record_term(&mut header, LogIndex(1), Term(1));
         let own = ClusterId(1);

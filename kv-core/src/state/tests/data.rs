@@ -53,7 +53,7 @@ fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usi
 }
 
 #[test]
-fn a_scan_passes_many_deleted_keys_in_bounded_pages() {
+fn a_scan_skips_many_deleted_keys_in_bounded_pages() {
     let mut replica = replica_at_members_level();
     let puts: Vec<_> = (0..30_000).map(|number| change(name(number), Action::Put(Value::default()))).collect();
     replica.apply(Term(1), &puts[..20_000]);
@@ -103,7 +103,7 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
 }
 
 #[test]
-fn many_due_keys_go_in_steps_and_the_oldest_first() {
+fn many_due_keys_expire_in_batches_oldest_first() {
     let mut replica = replica_at_members_level();
     let mut commands = vec![Command::Time(LogTime(1))];
     commands.extend((0..1_000).map(|number| put_with_ttl(number, 1_000 - number as u64)));
@@ -180,7 +180,7 @@ fn deadlines_have_these_bytes() {
 }
 
 #[test]
-fn a_shard_whose_last_deadline_is_gone_notes_no_time() {
+fn a_shard_stops_recording_time_after_its_last_deadline_is_gone() {
     let mut replica = replica_at_members_level();
     replica.apply(
         Term(1),

@@ -96,7 +96,7 @@ fn a_footer_and_its_digest() {
 }
 
 #[test]
-fn a_footer_with_too_many_terms_or_terms_that_fall_is_refused() {
+fn a_footer_with_too_many_or_decreasing_terms_is_rejected() {
     let mut long = footer();
     long.header.terms = (1..=TERMS_MAX as u64 + 1).map(|number| (Term(number), LogIndex(number))).collect();
     let mut falling = footer();

@@ -102,7 +102,7 @@ impl Model {
 
 proptest! {
     #[test]
-    fn the_state_answers_as_the_model(steps in steps()) {
+    fn the_state_matches_the_model(steps in steps()) {
         let mut model = Model::default();
         let mut replica = Replica::new(Some(HALF));
         let mut term = Term(1);

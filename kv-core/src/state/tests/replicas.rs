@@ -10,7 +10,7 @@ use crate::model::{
 proptest! {
     #[test]
     #[ignore = "slow"]
-    fn histories_of_freezing_and_loading_do_not_show(steps in steps(), other in prop::collection::vec(0_u8..8, 60)) {
+    fn freezes_and_reloads_do_not_affect_the_state(steps in steps(), other in prop::collection::vec(0_u8..8, 60)) {
         // With limits this small, sessions constantly lose their previous entries or are evicted.
         let bounds = bounds(3, 200);
         let mut one = Replica::with_bounds(Some(HALF), bounds);
@@ -72,7 +72,7 @@ fn the_digest_shows_every_change() {
 }
 
 #[test]
-fn older_configurations_can_be_forgotten_unseen() {
+fn discarding_older_configurations_does_not_change_the_digest() {
     let mut replica = Replica::new(Some(WHOLE));
     for index in 2..6 {
         let change = ConfigurationChange { plan: MapVersion(index), step: ConfigurationStep::Note };
@@ -129,7 +129,7 @@ fn the_meta_shard_records_nodes_and_nothing_else() {
 }
 
 #[test]
-fn tables_count_their_bytes_and_know_when_they_changed() {
+fn memtables_track_their_size_and_changes() {
     let mut replica = Replica::new(Some(WHOLE));
     assert!(!replica.state.is_changed());
 

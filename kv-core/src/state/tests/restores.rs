@@ -45,7 +45,7 @@ fn writes_of_clients() -> [Command; 3] {
 }
 
 #[test]
-fn between_its_notes_only_the_restore_writes() {
+fn only_the_restore_can_write_while_it_is_running() {
     let mut replica = Replica::new(Some(Arc::RING));
     let mut apply = |command| replica.apply(Term(1), &[command]).remove(0);
     let restored = |number| Command::Restore(number, Box::new(putting("restored")));
@@ -66,7 +66,7 @@ fn between_its_notes_only_the_restore_writes() {
 }
 
 #[test]
-fn a_restore_does_not_go_on_after_a_recovery() {
+fn a_restore_does_not_continue_after_a_recovery() {
     let mut meta = Replica::new(None);
     let mut map = crate::membership::bootstrap::tests::record(1, 1, 1).layout();
     map.members.level = Level::NEWEST;

@@ -16,7 +16,7 @@ fn previous_of(outcome: &CommandOutcome) -> &Previous {
 }
 
 #[test]
-fn a_retry_is_answered_as_the_first_time_even_if_it_failed() {
+fn a_retry_gets_the_original_outcome_even_if_that_was_a_failure() {
     let mut replica = Replica::new(Some(WHOLE));
     let conditional = Write { condition: Condition::Absent, session: stamp(1, 2, 1), ..put(0, b"c") };
     let entry = [Command::OpenSession(UserId::NOBODY), in_session(1, 1, b"b"), Command::Write(conditional.clone())];
@@ -50,7 +50,7 @@ fn a_write_below_the_floor_is_finished_and_one_past_1024_open_is_refused() {
 }
 
 #[test]
-fn a_key_that_is_not_in_the_arc_is_not_remembered_but_a_remembered_write_is_answered() {
+fn a_write_outside_the_arc_is_not_cached_but_a_cached_one_is_answered() {
     let outside = (0..26).find(|number| !HALF.contains(ring::position(key(*number).as_bytes()))).unwrap();
     let mut replica = Replica::new(Some(HALF));
     let write = Command::Write(Write { session: stamp(1, 1, 1), ..put(outside, b"x") });
@@ -65,7 +65,7 @@ fn a_key_that_is_not_in_the_arc_is_not_remembered_but_a_remembered_write_is_answ
 }
 
 #[test]
-fn a_large_previous_entry_is_returned_but_not_remembered() {
+fn a_large_previous_entry_is_returned_but_not_cached() {
     let mut replica = Replica::new(Some(WHOLE));
     let large = vec![b'x'; OUTCOME_BYTES_MAX];
     replica
@@ -77,7 +77,7 @@ fn a_large_previous_entry_is_returned_but_not_remembered() {
 }
 
 #[test]
-fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
+fn previous_entries_are_evicted_in_lru_order_before_whole_sessions() {
     // Three sessions of 33 bytes each. An outcome takes 17 bytes, or 37 with an 8-byte previous value.
     let mut replica = Replica::with_bounds(Some(WHOLE), bounds(10, 3 * 33 + 3 * 37));
     let open = [
@@ -113,7 +113,7 @@ fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
 }
 
 #[test]
-fn past_the_count_the_least_recently_used_goes() {
+fn the_least_recently_used_session_is_evicted_above_the_count_limit() {
     let mut replica = Replica::with_bounds(Some(WHOLE), bounds(2, 1 << 20));
     replica.apply(
         Term(1),
@@ -131,7 +131,7 @@ fn past_the_count_the_least_recently_used_goes() {
 
 proptest! {
     #[test]
-    fn a_command_adds_no_more_than_is_said_beforehand(commands in prop::collection::vec(write(), 1..30)) {
+    fn a_command_adds_at_most_its_estimated_session_bytes(commands in prop::collection::vec(write(), 1..30)) {
         let mut replica = Replica::new(Some(WHOLE));
         replica.apply(Term(1), &vec![Command::OpenSession(UserId::NOBODY); 4]);
         prop_assert_eq!(replica.state.sessions_bytes(), 4 * session_bytes_added_max(&Command::OpenSession(UserId::NOBODY)));

@@ -49,7 +49,7 @@ fn run(replica: &mut Replica, step: Step) -> StepAnswer {
 }
 
 #[test]
-fn locks_have_a_bound_of_bytes_and_give_them_back() {
+fn lock_bytes_are_limited_and_freed_on_release() {
     let mut replica = shard();
     let prepare = |number| {
         Step::Prepare(Prepare {
@@ -91,7 +91,7 @@ fn a_primary_whose_list_is_full_aborts() {
 }
 
 #[test]
-fn aborts_pass_the_bound_of_a_session_until_it_is_dropped() {
+fn aborts_may_exceed_the_session_limit_until_the_session_is_evicted() {
     let mut replica = shard();
     for sequence in 1..=2 * SESSION_OPEN_MAX + 1 {
         assert!(replica.state.is_undecided(&owner(sequence)));
@@ -122,7 +122,7 @@ fn an_abort_raises_the_floor_up_to_its_own_sequence() {
 }
 
 #[test]
-fn the_stored_bytes() {
+fn stored_records_match_golden_bytes() {
     let owned = "0100000000000000000000000000000002000000000000000103";
     let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok().into());
     let (key, record) = KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();

@@ -63,7 +63,7 @@ fn a_timer_that_is_larger_than_its_key_says_is_not_written_again() {
 }
 
 #[test]
-fn an_entry_works_on_few_huge_heads() {
+fn an_entry_processes_only_a_few_huge_heads() {
     let mut head = Head::default().encode();
     head.resize(1_000_000, 0);
 
@@ -87,7 +87,7 @@ fn an_entry_works_on_few_huge_heads() {
 }
 
 #[test]
-fn an_expiry_works_on_few_partitions_with_a_huge_record_beside_a_small_head() {
+fn an_expiry_processes_only_a_few_partitions_with_a_small_head_and_a_huge_record() {
     for key_of in [Partition::extra, Partition::index] {
         let mut replica = at_level(Level::FAIR_EXPIRY);
         for number in 0..8 {

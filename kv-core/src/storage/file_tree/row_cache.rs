@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_row_is_an_error_once() {
+    fn a_corrupt_row_fails_one_lookup() {
         let corruptions: [fn(&mut CachedRow); 2] =
             [|row| row.buffer = Bytes::from_static(b"key\x06"), |row| row.kind = RowKind::Absent];
         for corrupt in corruptions {
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_shrinks_in_steps_and_leaves_none_of_that_to_a_get() {
+    fn the_cache_shrinks_incrementally_and_never_during_a_get() {
         let mut cache = RowCache::new(1 << 20, 1);
         (0..2_000).for_each(|step| _ = read(&mut cache, step / 2));
         let bytes_max = 100 * memory_bytes(100);

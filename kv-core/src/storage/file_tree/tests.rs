@@ -154,7 +154,7 @@ fn a_changed_byte_is_an_error_or_is_not_read() {
 }
 
 #[test]
-fn an_index_keeps_to_its_memory_and_needs_a_fortieth_of_small_records() {
+fn an_index_fits_its_budget_and_is_a_fortieth_the_size_of_small_records() {
     let changes = numbered(20_000, Some(130));
     let share = |bytes_per_mib| {
         let (_, index) = file(&changes, 0, 1, 440, IndexPlan { bytes_per_mib, ..AMPLE });
@@ -179,7 +179,7 @@ fn a_lookup_reads_once_and_an_absent_key_hardly_ever() {
 }
 
 #[test]
-fn a_turn_reads_neither_hidden_long_values_nor_all_deleted_keys() {
+fn a_bounded_scan_reads_neither_shadowed_large_values_nor_all_tombstones() {
     let span =
         Span { from: b"k", to: b"l", reverse: false, count_max: 3, bytes_max: usize::MAX, shares_buffers: false };
     let (tree, memories) = tree_of(&vec![numbered(5, Some(10_000)); 20], 5, AMPLE);
@@ -189,7 +189,7 @@ fn a_turn_reads_neither_hidden_long_values_nor_all_deleted_keys() {
 }
 
 #[test]
-fn a_turn_counts_hidden_records_and_ends_at_its_bound() {
+fn a_bounded_scan_counts_shadowed_records_and_stops_at_its_limit() {
     let span =
         Span { from: b"k", to: b"l", reverse: false, count_max: 1_000, bytes_max: usize::MAX, shares_buffers: false };
     let (tree, _) = tree_of(&vec![numbered(300, Some(1_000)); 20], 60, AMPLE);
@@ -200,7 +200,7 @@ fn a_turn_counts_hidden_records_and_ends_at_its_bound() {
 }
 
 #[test]
-fn a_batch_ends_at_its_bytes_and_keys_share_their_sections() {
+fn a_batch_stops_at_its_byte_limit_and_keys_share_section_reads() {
     let keys: Vec<_> = (0..20).map(key).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     for (value_bytes, block_records, expected) in [(10, 20, (20, 1)), (1 << 20, 1, (4, 4))] {

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_good_only_at_its_place() {
+    fn a_block_is_valid_only_at_its_own_position() {
         let block = block(b"content");
         for other in [SectorStamp { epoch: SegmentNumber(8), ..STAMP }, SectorStamp { number: 4, ..STAMP }] {
             assert_eq!(read_block(&block, 0, other, Level::NEWEST), BlockRead::Torn);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_version_is_told_from_damage() {
+    fn an_unknown_version_is_distinguished_from_corruption() {
         let mut block = block(b"content");
         block[STAMP_BYTES + 4] = 9;
         assert!(matches!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::Corrupt(_)));

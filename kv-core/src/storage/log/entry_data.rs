@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_stands_side_by_side_and_is_freed_with_the_last_of_its_chunk() {
+    fn data_is_packed_contiguously_and_freed_with_its_chunks_last_entry() {
         let mut kept = EntryData::default();
         let mut held = 0;
         let mut entries = Vec::new();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn long_data_stays_where_it_is_and_little_takes_little() {
+    fn large_data_is_not_copied_and_small_logs_use_small_chunks() {
         let mut kept = EntryData::default();
         let long = Bytes::from(vec![1; COPIED_BYTES_MAX + 1]);
         assert_eq!(kept.keep(long.clone(), 0).as_ptr(), long.as_ptr());

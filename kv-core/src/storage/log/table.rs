@@ -330,7 +330,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_records_are_taken_or_refused_without_a_panic(records in prop::collection::vec(records(), 0..40)) {
+        fn any_records_are_applied_or_rejected_without_a_panic(records in prop::collection::vec(records(), 0..40)) {
             let mut table = ShardTable::default();
             for (number, record) in records.into_iter().enumerate() {
                 let before = table.clone();

@@ -162,7 +162,7 @@ fn a_group_skips_and_rewinds_over_pages() {
 }
 
 #[test]
-fn a_missing_page_is_damage_and_hides_no_message() {
+fn a_missing_page_is_reported_as_corruption_and_hides_no_message() {
     let (mut shard, waiting) = Shard::scattered(Level::LISTED_RETRIES, QUEUE);
     shard.entries.remove(&partition().page(0)).unwrap();
     assert_eq!(shard.run(TopicAction::Rewind(name("old"), waiting[0])), Err(Refusal::Damaged));
@@ -178,7 +178,7 @@ fn a_search_for_parked_messages_that_are_gone_ends() {
 }
 
 #[test]
-fn deliveries_of_purged_messages_leave_their_places_from_level_5_on() {
+fn deliveries_of_purged_messages_free_their_slots_from_level_5_on() {
     for (level, expected) in [(Level::TOPIC_TIMERS, vec![]), (Level::LISTED_RETRIES, vec![1_024])] {
         let mut shard = Shard { level, ..Shard::new(QUEUE) };
         for _ in 0..8 {

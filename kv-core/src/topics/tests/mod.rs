@@ -192,7 +192,7 @@ fn keys_and_records_have_their_stored_form() {
 }
 
 #[test]
-fn a_delivery_is_good_until_another_claim_takes_it() {
+fn a_delivery_is_valid_until_another_claim_takes_it() {
     let mut shard = Shard::new(QUEUE);
     shard.append(1, 1).unwrap();
     let slow = shard.claim("g", 1);
@@ -253,7 +253,7 @@ fn pending_and_dead_messages_and_groups_are_bounded() {
 }
 
 #[test]
-fn old_messages_go_in_steps_and_a_queue_without_groups_keeps_all() {
+fn old_messages_are_deleted_in_batches_and_a_queue_without_groups_keeps_all() {
     let mut shard = Shard::new(Limits { bytes_max: 400, ..QUEUE });
     shard.claim("slow", 0);
     for _ in 0..4 {

@@ -144,7 +144,7 @@ fn retries_and_new_messages_take_turns_from_level_4_on() {
 }
 
 #[test]
-fn thousands_of_retries_hold_up_nothing_and_come_back_once() {
+fn thousands_of_retries_block_nothing_and_are_redelivered_once() {
     let mut shard = Shard::with_timers(QUEUE);
     shard.claim("other", 0);
     shard.postpone("g", 20);
@@ -162,7 +162,7 @@ fn thousands_of_retries_hold_up_nothing_and_come_back_once() {
 }
 
 #[test]
-fn a_partition_that_retries_have_stopped_at_level_3_goes_on_at_level_4() {
+fn a_partition_blocked_by_retries_at_level_3_resumes_at_level_4() {
     let mut shard = Shard::new(QUEUE);
     shard.postpone("g", 8);
     shard.append(2, 1).unwrap();
@@ -175,7 +175,7 @@ fn a_partition_that_retries_have_stopped_at_level_3_goes_on_at_level_4() {
 }
 
 #[test]
-fn the_pause_doubles_up_to_its_bound_and_the_last_failure_leaves_its_reason() {
+fn the_backoff_doubles_up_to_its_limit_and_the_last_failure_reason_is_stored() {
     let mut shard = Shard::with_timers(Limits { attempts_max: 5, ..QUEUE });
     shard
         .run(TopicAction::Tune(Tuning { backoff_min: seconds(2), backoff_max: seconds(9), ..Tuning::default() }))
@@ -283,7 +283,7 @@ fn a_rewind_loses_no_parked_message() {
 }
 
 #[test]
-fn a_restored_delivery_in_its_last_attempt_comes_again_from_level_4_on() {
+fn a_restored_delivery_in_its_last_attempt_is_redelivered_from_level_4_on() {
     for (level, expected) in [(Level::TOPICS, vec![]), (Level::TOPIC_TIMERS, vec![(0, 2)])] {
         let mut shard = Shard { level, ..Shard::new(Limits { attempts_max: 1, ..QUEUE }) };
         shard.append(1, 1).unwrap();

@@ -306,7 +306,7 @@ mod tests {
     use crate::testing::TestCluster;
 
     #[tokio::test]
-    async fn a_write_that_runs_out_of_time_is_answered_by_the_node_and_not_by_its_transport() {
+    async fn a_timed_out_write_gets_its_error_from_the_node_not_the_transport() {
         let cluster = TestCluster::start(1).await.unwrap();
         cluster.faults(1).unwrap().stall_log();
         // Use h2 directly, because tonic's client would time out the call itself.

@@ -78,13 +78,13 @@ mod tests {
     }
 
     #[test]
-    fn a_session_of_a_shard_that_was_split_off_is_not_taken_for_an_inherited_one() {
+    fn a_split_off_shards_session_is_not_mistaken_for_an_inherited_one() {
         let own = (4_097 << SESSION_BITS) + 1;
         assert_eq!(used(opened(own, 7), 7), Some(own));
     }
 
     #[test]
-    fn both_ends_of_an_arc_count_for_its_shard() {
+    fn both_ends_of_an_arc_map_to_its_shard() {
         for count in [1, 3, 12, 4_096] {
             for (shard, arc) in (1..).zip(kv_core::ring::arcs(count)) {
                 assert_eq!([arc.first, arc.last].map(|end| initial_shard(end, count)), [ShardId(shard); 2]);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_good_for_the_shard_in_which_it_was_opened() {
+    fn a_session_is_valid_for_the_shard_that_opened_it() {
         for (session, shard) in [(1, 1), (12, 4_096), ((1 << SESSION_BITS) - 1, 7)] {
             let number = opened(session, shard);
             assert_eq!((used(number, shard), used(number, shard + 1)), (Some(session), None));

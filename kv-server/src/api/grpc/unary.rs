@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_whole_message_is_read_unless_the_call_names_a_compression() {
+    async fn a_single_complete_message_is_decoded_unless_it_is_compressed() {
         for (encoding, expected) in [("identity", Some(Bytes::from_static(&[7, 8]))), ("gzip", None)] {
             let mut request = request(&[&[0, 0, 0, 0, 2, 7, 8], &[]]);
             request.headers_mut().insert(&ENCODING, HeaderValue::from_static(encoding));

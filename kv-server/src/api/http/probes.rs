@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_loop_runs_during_a_rendering_and_an_abandoned_one_keeps_others_out() {
+    async fn rendering_does_not_block_the_loop_and_stays_exclusive_when_abandoned() {
         let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
         let (begin, begun) = oneshot::channel();
         let (end, ended) = oneshot::channel();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_share_a_text_that_was_begun_after_they_arrived() {
+    async fn requests_share_a_rendering_that_started_after_they_arrived() {
         let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
         let ask = |arrived, text: &'static str| scrape(&last, arrived, report(), |_| text.to_owned());
         let earlier = Instant::now().checked_sub(Duration::from_millis(1)).unwrap();

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unknown_outcome_has_its_status_and_nothing_invites_its_retry() {
+    fn only_an_unknown_outcome_maps_to_424_and_it_has_no_retry_hint() {
         for kind in ErrorKind::ALL {
             let paused = |error: Error| error.with(|detail| detail.retry_after_ms = Some(1_200));
             let unknown = Problem::from(paused(Error::unknown(kind, "so"))).into_response();

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_address_of_the_next_page_keeps_every_byte() {
+    fn the_next_page_url_preserves_every_byte() {
         let all: Vec<u8> = (0..=255).collect();
         let first = Query::parse("prefix64=+/8=&reverse&after=a&to=b+%2B").unwrap();
         let next = Query::parse(&first.with_after(&all)).unwrap();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_makes_the_readers_panic_or_puts_a_control_character_into_a_message() {
+    fn no_input_panics_the_parsers_or_puts_control_characters_in_errors() {
         let words =
             ["%", "%1b", "%F", "ä", "&", "=", "+", "/", "key", "64", "wait=", "consistency=bounded=", "9", "e9", "h"];
         let mut random = fastrand::Rng::with_seed(1);

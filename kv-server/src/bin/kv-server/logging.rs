@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_for_an_old_module_covers_its_new_place() {
+    fn a_filter_for_an_old_module_path_applies_to_its_new_path() {
         assert_eq!(with_moved_modules("info,kv_server=debug"), "info,kv_server=debug");
         assert_eq!(with_moved_modules("info,kv_server::tls=off"), "kv_server::net::tls=off,info,kv_server::tls=off");
         assert!(with_moved_modules("kv_server::connections=off").contains("kv_server::net::limits::memory=off,"));

@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_loses_lines_and_the_log_says_where() {
+    fn a_full_queue_drops_lines_and_logs_where_they_were_dropped() {
         logged(|| {
             let mut writer = writer();
             let line = format!("{}\n", "x".repeat(QUEUE_BYTES_MAX / 4 - 1));

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_is_read_beside_version_2() {
+    fn cgroup_v1_is_read_alongside_v2() {
         let groups = "9:name=systemd:/\n4:memory:/docker/c1\n1:cpu:/docker/c1\n0::/\n";
         let file = "/sys/fs/cgroup/memory/docker/c1/memory.limit_in_bytes";
         assert_eq!(usable_mib(groups, MOUNTS_1, &[(file, "536870912\n")]), Some(512));

@@ -30,7 +30,7 @@ fn requests_that_can_never_succeed_are_refused_with_a_message() {
 }
 
 #[test]
-fn a_node_that_ignores_the_fields_for_kept_deadlines_refuses_their_requests() {
+fn keep_ttl_requests_are_rejected_by_a_node_that_ignores_their_fields() {
     let requests = |is_known: bool| {
         let key_keeping_ttl = if is_known { "k".into() } else { Default::default() };
         let mutations = vec![v1::Mutation { key_keeping_ttl, ..Default::default() }];
@@ -50,7 +50,7 @@ fn a_node_that_ignores_the_fields_for_kept_deadlines_refuses_their_requests() {
 }
 
 #[test]
-fn a_read_that_allows_no_age_is_linearizable() {
+fn a_read_with_zero_max_staleness_is_linearizable() {
     let asked = |age_ms_max| {
         let consistency = v1::Consistency::Bounded.into();
         match get_from_wire(v1::GetRequest { key: "k".into(), consistency, age_ms_max }) {
@@ -98,7 +98,7 @@ fn a_write_reports_its_durability() {
 }
 
 #[test]
-fn a_wait_reports_each_fate() {
+fn wait_durable_reports_each_outcome() {
     let fate = |answer| match answer_to_result(7, Ok(answer)).result {
         Some(result::Result::WaitDurable(response)) => response.fate(),
         other => panic!("{other:?}"),

@@ -108,7 +108,7 @@ fn answer(answer: Answer) -> result::Result {
 }
 
 #[test]
-fn requests_and_answers_between_nodes_come_back_as_they_went() {
+fn requests_and_responses_between_nodes_round_trip() {
     for consistency in [Consistency::Linearizable, Consistency::Bounded { age_micros_max: 7_000 }, Consistency::Stale] {
         let decoded =
             operation_from_wire(Some(op::Operation::Page(page_request_to_wire(&page_request(), consistency))));
@@ -125,7 +125,7 @@ fn requests_and_answers_between_nodes_come_back_as_they_went() {
 }
 
 #[test]
-fn totals_come_back_as_they_went_and_only_if_they_were_asked_for() {
+fn totals_round_trip_only_if_requested() {
     let grouping = Grouping::new(2, b"/").unwrap();
     let asked = PageRequest { scan: Scan::default(), totals: Some(grouping), ..page_request() };
     let consistency = Consistency::Stale;
@@ -142,7 +142,7 @@ fn totals_come_back_as_they_went_and_only_if_they_were_asked_for() {
 }
 
 #[test]
-fn an_answer_that_does_not_fit_its_request_is_refused() {
+fn a_response_that_does_not_match_its_request_is_rejected() {
     let result::Result::Page(sent) = answer(Answer::Page(Box::new(page()))) else { panic!("a page") };
     let changed: [fn(&mut PageRequest); 4] = [
         |asked| asked.scan.reverse = false,

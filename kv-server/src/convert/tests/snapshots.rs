@@ -40,7 +40,7 @@ pub(super) fn table() -> SnapshotTable {
 }
 
 #[test]
-fn requests_and_answers_come_back_as_they_went() {
+fn requests_and_responses_round_trip() {
     for request in requests() {
         let sent = snapshot_request_to_wire(&request);
         let operation = Operation::Snapshot(Box::new(request));

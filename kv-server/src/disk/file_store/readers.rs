@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_are_bounded_and_scans_that_hang_hold_up_no_get() {
+    fn threads_are_bounded_and_hung_scans_do_not_block_gets() {
         let readers = ReaderPool::default();
         let disk = Arc::new(RwLock::new(()));
         let (done, ended) = mpsc::channel();

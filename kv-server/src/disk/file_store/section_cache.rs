@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_between_those_steps_evicts_only_as_much_as_it_adds() {
+    fn a_put_while_shrinking_evicts_only_as_much_as_it_adds() {
         let (cache, freed) = watched_cache();
         lock(&cache.state).bytes_max = BASE_BYTES;
         cache.put((u64::MAX, 0), Bytes::from(vec![0; HALF_STEP_BYTES - ENTRY_BYTES]));

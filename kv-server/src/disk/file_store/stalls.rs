@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_reads_get_their_share_of_the_time_and_quick_ones_all() {
+    fn slow_reads_are_throttled_and_fast_reads_are_not() {
         for (micros, expected) in [(5, 8_000..=8_000), (1_000, 1_000..=1_020), (8_000, 1_000..=1_003)] {
             let mut stalls = StallLimiter::default();
             let start = Instant::now();

@@ -113,7 +113,7 @@ impl Fixture {
 }
 
 #[test]
-fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
+fn trees_read_correctly_with_few_open_files_and_release_all_resources() {
     for open_max in [1, 2, 100] {
         let mut bench = Fixture::new(1 << 20, open_max);
         let replica = ReplicaId(1);
@@ -167,7 +167,7 @@ fn a_reader_keeps_the_end_of_a_large_file_that_is_removed() {
 }
 
 #[test]
-fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
+fn a_corrupt_or_truncated_file_is_named_in_the_error() {
     let mut bench = Fixture::new(1 << 20, 100);
     let replica = ReplicaId(1);
     bench.load(replica);
@@ -180,7 +180,7 @@ fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
 }
 
 #[test]
-fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
+fn indexes_stay_within_a_low_memory_limit() {
     // Without a limit, the indexes would take 120 KiB.
     let mut bench = Fixture::new(64 * 1024, 100);
     let limit = 64 * 1024;
@@ -210,7 +210,7 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
 }
 
 #[test]
-fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
+fn non_blocking_reads_find_exactly_what_was_fetched() {
     let mut bench = Fixture::new(1 << 20, 100);
     let replica = ReplicaId(1);
     bench.load(replica);
@@ -241,7 +241,7 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
 }
 
 #[test]
-fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_answer() {
+fn checkpoint_lookups_that_miss_the_page_cache_run_on_reader_threads() {
     let mut bench = Fixture::new(1 << 20, 1);
     let replica = ReplicaId(1);
     bench.store.shared.cached_reads_unsupported.store(true, Ordering::Relaxed);
@@ -280,7 +280,7 @@ fn the_loop_reads_a_compressed_section_once() {
 }
 
 #[test]
-fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
+fn reader_threads_read_compressed_files_and_report_corruption() {
     let mut bench = Fixture { level: Level::COMPRESSION, ..Fixture::new(1 << 20, 100) };
     let replica = ReplicaId(1);
     bench.store.shared.cached_reads_unsupported.store(true, Ordering::Relaxed);

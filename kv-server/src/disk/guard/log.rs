@@ -402,14 +402,14 @@ mod tests {
     }
 
     #[test]
-    fn damage_to_a_cold_page_is_found_before_the_next_write_is_acknowledged() {
+    fn corruption_of_a_cold_page_is_detected_before_the_next_write_is_acknowledged() {
         assert!(detects_corruption(BLOCK_BYTES, |file| file.write_all_at(b"older", 0).unwrap()));
         assert!(detects_corruption(BLOCK_BYTES, |file| file.set_len(0).unwrap()));
         assert!(detects_corruption(0, |file| file.set_len(0).unwrap()));
     }
 
     #[test]
-    fn a_cold_page_is_no_damage() {
+    fn a_cold_page_is_not_reported_as_corrupt() {
         assert!(!detects_corruption(BLOCK_BYTES, |_| {}));
         assert!(!detects_corruption(0, |_| {}), "the first block of a spare replaces its sample");
     }

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_and_bulky_indexes_outlive_the_process_and_leave_nothing_behind() {
+    fn small_and_large_indexes_survive_a_restart_and_leave_no_files_behind() {
         let root = tempfile::tempdir().unwrap();
         let replica = ReplicaId(3);
         let bulky = vec![1; SLED_VALUE_BYTES_MAX + 1];

@@ -237,7 +237,7 @@ mod tests {
     use super::{super::directories::names, *};
 
     #[test]
-    fn trees_are_apart_outlive_a_full_disk_and_are_replaced_after_a_panic() {
+    fn trees_are_isolated_survive_a_full_disk_and_are_replaced_after_a_panic() {
         let root = tempfile::tempdir().unwrap();
         let [one, two] = [1, 2].map(ReplicaId);
         let store = IndexStore::open(root.path(), Engine::Redb);

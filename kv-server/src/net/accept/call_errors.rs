@@ -237,7 +237,7 @@ mod tests {
     };
 
     #[test]
-    fn a_call_is_answered_before_its_deadline_and_the_node_has_less_time() {
+    fn the_response_deadline_and_node_timeout_precede_the_clients_deadline() {
         let shortened = |timeout: &str| {
             let mut headers = HeaderMap::from_iter([(TIMEOUT, timeout.parse().unwrap())]);
             let last = shorten_deadline(&mut headers).unwrap();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_ended_says_whether_it_may_have_taken_effect() {
+    async fn a_terminated_call_reports_whether_it_may_have_taken_effect() {
         let write = call("Put", Some("1m"));
         let read = call("Get", Some("1m"));
         assert_eq!(

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_further_bytes_of_a_slow_message_are_progress() {
+    async fn only_new_bytes_of_a_slow_message_count_as_progress() {
         let mut upload = UploadProgress::default();
         for (case, pause_ms, bytes, complete_bytes, expected) in [
             ("the first bytes", 0, 5_000, 0, false),

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn short_writes_leave_when_the_task_waits() {
+    async fn small_writes_are_flushed_when_the_task_yields() {
         let (near, mut far) = duplex(100);
         let work = coalesce_writes(near, |mut near| async move {
             near.write_u8(7).await.unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_send_ends_the_work() {
+    async fn a_failed_send_aborts_the_task() {
         let (near, _) = duplex(100);
         let work = coalesce_writes(near, |mut near| async move {
             near.write_u8(7).await.unwrap();

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_http2_connection_closes_in_order_and_frees_its_permit_at_once() {
+    fn an_http2_connection_closes_gracefully_and_frees_its_permit_immediately() {
         let evictor = evictor(2);
         let port = Arc::new(Semaphore::new(2));
         let used = [add(&evictor, 1), add(&evictor, 1)];
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_idle_time_counts_from_the_last_call_and_spares_open_calls() {
+    fn the_idle_timeout_counts_from_the_last_call_and_ignores_open_calls() {
         let limits = PortLimits { connections_max: 4, first_call_timeout: WAIT, idle_timeout: Some(2 * WAIT) };
         let evictor = (Evictor::new(limits), evictor(4).1);
         let idle = add(&evictor, 1);

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_takes_one_operation_for_each_shard() {
+    fn opening_a_snapshot_costs_one_operation_per_shard() {
         let clock = &Cell::new(Time(0));
         let limiter = UserRateLimiter::new(Limits { operations: 10, ..Limits::default() }, clock);
         limiter.take(0).unwrap();

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
+    fn a_large_change_for_many_watchers_is_deferred_and_closes_no_connection() {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_medium_length_for_very_many_watchers_closes_none() {
+    fn a_medium_change_for_very_many_watchers_closes_no_connection() {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection = ConnectionState::open(&memory, None);

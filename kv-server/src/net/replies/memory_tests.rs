@@ -84,7 +84,7 @@ fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
 }
 
 #[tokio::test]
-async fn nobody_is_closed_for_memory_that_is_only_reserved() {
+async fn reserved_memory_never_closes_a_connection() {
     let memory = memory(8);
     let connection = ConnectionState::open(&memory, None);
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 15 * MIB / 2]));

@@ -478,7 +478,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn long_pages_of_many_shards_are_refused_before_their_stream_is_closed() {
+    fn large_pages_from_many_shards_are_rejected_before_their_stream_is_closed() {
         let memory = PortMemory::new(8 << 20, UnreadCounters::unregistered());
         let (sender, mut messages) = ResponseSender::new(&ConnectionState::open(&memory, None));
         for _round in 0..2 {

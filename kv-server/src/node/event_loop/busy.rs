@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_core_hears_of_the_last_second_and_the_doctor_of_the_last_minute() {
+    fn the_core_gets_the_last_seconds_usage_and_the_doctor_the_last_minutes() {
         let mut meter = BusyMeter::default();
         let began = Instant::now();
         assert!(meter.record(began, Duration::ZERO).is_none());

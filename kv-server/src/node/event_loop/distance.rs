@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_delay_to_another_zone_that_was_always_there_is_distance() {
+    fn only_a_constant_delay_to_another_zone_counts_as_distance() {
         for (case, distance_ms, other_zone_ms, own_zone_ms, expected) in [
             ("far away", 60, 65, 1, true),
             ("the link has become slow", 1, 65, 1, false),

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_of_space_is_reported_at_once_and_a_gain_after_a_second() {
+    fn a_drop_in_free_space_is_reported_immediately_and_a_rise_after_a_second() {
         let last = FreeSpaceSample { free_bytes: 100, at: Instant::now() };
         let is_due = |free_bytes, later| FreeSpaceSample { free_bytes, at: last.at + later }.is_due_after(last);
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_disk_that_counts_its_inodes_can_lack_them() {
+    fn only_a_disk_with_a_fixed_inode_count_can_run_out() {
         assert!(is_low_on_inodes(500, 63));
         assert!(!is_low_on_inodes(500, 64));
         assert!(!is_low_on_inodes(0, 0));

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_scrub_slice_waits_but_all_other_jobs() {
+    fn only_one_scrub_job_is_queued_but_no_other_job_is_dropped() {
         let (sender, receiver) = channel();
         let scrub = |shard| CheckpointJob::Scrub {
             shard: ShardId(shard),

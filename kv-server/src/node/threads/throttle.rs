@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_thread_rests_only_beside_busy_threads_and_not_for_long() {
+    fn the_thread_pauses_briefly_and_only_while_other_threads_are_busy() {
         let start = Instant::now();
         let ms = Duration::from_millis;
         let mut throttle = BackgroundThrottle::new(start);

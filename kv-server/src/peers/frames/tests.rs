@@ -56,7 +56,7 @@ async fn receiver_after(bytes: &[u8]) -> (InboundConnection<DuplexStream>, Duple
 }
 
 #[tokio::test(start_paused = true)]
-async fn envelopes_arrive_whole_and_in_order_however_the_bytes_are_cut() {
+async fn envelopes_arrive_intact_and_in_order_however_the_bytes_are_split() {
     for pipe_bytes in [1, 3, 5, 4_096, 1 << 20] {
         let (sending, mut receiving) = pair(pipe_bytes, PingFrequency::Frequent).await;
         let sent = [0, 1, 5_000, 2].map(batch);
@@ -72,7 +72,7 @@ async fn envelopes_arrive_whole_and_in_order_however_the_bytes_are_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_connection_stays() {
+async fn an_idle_connection_stays_open() {
     for pings in [PingFrequency::Frequent, PingFrequency::Rare] {
         let (sending, mut receiving) = pair(64, pings).await;
         tokio::select! {
@@ -84,7 +84,7 @@ async fn an_idle_connection_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_gives_up_when_nothing_gets_through_whether_or_not_it_can_write() {
+async fn the_sender_times_out_on_a_dead_link_even_if_it_can_still_write() {
     for (pings, pipe_bytes, secs) in
         [(PingFrequency::Frequent, 8, 3), (PingFrequency::Frequent, 1 << 20, 3), (PingFrequency::Rare, 8, 15)]
     {
@@ -96,7 +96,7 @@ async fn a_caller_gives_up_when_nothing_gets_through_whether_or_not_it_can_write
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stall_of_both_ends_is_no_silence() {
+async fn a_stall_of_both_ends_does_not_trigger_the_keepalive_timeout() {
     let (sending, mut receiving) = pair(64, PingFrequency::Frequent).await;
     let stall = async {
         sleep(Duration::from_secs(1)).await;
@@ -111,7 +111,7 @@ async fn a_stall_of_both_ends_is_no_silence() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unfinished_frame_counts_as_memory_until_the_callee_gives_up() {
+async fn a_partial_frame_counts_as_memory_until_the_receiver_times_out() {
     let (mut receiving, _open) = receiver_after(&[&100_000_u32.to_be_bytes()[..], &[0; 60_000]].concat()).await;
     let state = Arc::clone(&receiving.state);
     let began = Instant::now();
@@ -122,7 +122,7 @@ async fn an_unfinished_frame_counts_as_memory_until_the_callee_gives_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_are_no_frame_are_refused() {
+async fn invalid_frames_are_rejected() {
     let too_long = (PEER_MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
     let framed = |envelope: v1::Envelope| {
         [(envelope.encoded_len() as u32).to_be_bytes().into(), envelope.encode_to_vec()].concat()

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absence_is_news_once_for_each_reason_and_a_warning_once_it_lasts() {
+    fn an_outage_is_logged_once_per_reason_and_warns_if_it_persists() {
         let contacts = PeerContacts::default();
         let addresses = ["a:1".to_owned()];
         let log_level =
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_stranger_is_logged_once_for_each_reason() {
+    fn a_rejected_unknown_peer_is_logged_once_per_reason() {
         let contacts = PeerContacts::default();
         let is_due = |from, reason| contacts.should_log_refusal(from, reason, 0, second(0));
         assert!(is_due(7, "one reason"));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_may_pass_is_logged_once_it_has_lasted() {
+    fn a_possibly_transient_rejection_is_logged_only_if_it_persists() {
         let contacts = PeerContacts::default();
         let due = [0, 3, 20, 23, 26, 27].map(|at| contacts.should_log_refusal(7, "still runs", 6_000_000, second(at)));
         assert_eq!(due, [false, false, false, false, true, false]);

@@ -218,7 +218,7 @@ mod tests {
     use crate::disk::RealFiles;
 
     #[test]
-    fn the_file_grows_beyond_what_releases_read_only_in_a_larger_cluster() {
+    fn the_file_exceeds_the_size_limit_of_old_releases_only_in_large_clusters() {
         let directory = tempfile::tempdir().unwrap();
         let mut files = RealFiles::at(directory.path());
         let mut starts = Starts::default();

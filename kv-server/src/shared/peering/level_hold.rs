@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_has_missed_the_raise_gives_up_its_hold() {
+    fn a_node_that_missed_the_level_raise_releases_its_hold() {
         let hold = LevelHold::new(Level::NEWEST, true);
         let own = NodeId(2);
         let present = Level::MEMBERS;

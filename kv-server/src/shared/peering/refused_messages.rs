@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn misfits_warn_only_if_they_go_on_under_one_map() {
+    fn mismatches_warn_only_if_they_persist_under_the_same_map() {
         let refused = RefusedMessages::default();
         let lasted = |map, second: u64| refused.has_lasted(NodeId(2), MapVersion(map), Time(second * 1_000_000));
         assert!((0..100).all(|second| !lasted(second / 20, second)));

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invitation_holds_for_one_host_and_one_hour() {
+    fn an_invitation_is_valid_for_one_host_and_one_hour() {
         let invitations = Invitations::default();
         invitations.add("Host4.example.", Time(0)).unwrap();
         invitations.add("[fd00:0::4]", Time(0)).unwrap();

@@ -49,7 +49,7 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     #[test]
-    fn a_leader_is_forgotten_when_the_replica_no_longer_hears_it() {
+    fn a_leader_is_evicted_when_the_replica_loses_contact_with_it() {
         let leaders = KnownLeaders::default();
         leaders.record_replica_report(SHARD, false, Some(NodeId(2)));
         assert_eq!(leaders.leader_of(SHARD), Some(NodeId(2)));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_failed_leader_is_forgotten() {
+    fn only_the_failed_leader_is_evicted() {
         let leaders = KnownLeaders::default();
         leaders.record_response(SHARD, NodeId(2), true);
         leaders.record_response(SHARD, NodeId(3), false);

@@ -24,7 +24,7 @@ fn lines(path: &Path, outcome: &str) -> Vec<Value> {
 }
 
 #[test]
-fn floods_cost_no_act_and_each_lost_line_is_counted() {
+fn floods_drop_no_admin_operation_and_each_dropped_line_is_counted() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let (audit, mut sink) = audit(file.path());
     for port in 0..3_000 {
@@ -65,7 +65,7 @@ fn only_a_transaction_that_commits_is_recorded_as_done() {
 }
 
 #[test]
-fn a_log_that_works_again_names_its_loss() {
+fn a_recovered_log_reports_how_many_lines_it_lost() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit");
     let (audit, mut sink) = audit(&path);
@@ -80,7 +80,7 @@ fn a_log_that_works_again_names_its_loss() {
 }
 
 #[test]
-fn a_full_file_rotates_and_the_oldest_goes() {
+fn a_full_file_is_rotated_and_the_oldest_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit");
     let (_, mut sink) = audit(&path);

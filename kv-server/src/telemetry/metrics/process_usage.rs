@@ -98,7 +98,7 @@ mod tests {
 
     /// Context switches are exported as a counter, so the total must not decrease when a thread exits.
     #[test]
-    fn the_switches_of_a_thread_still_count_after_its_end() {
+    fn a_threads_context_switches_still_count_after_it_exits() {
         let switches = || of_this_process().expect("Linux tells").voluntary_switches;
         let sleeper = std::thread::spawn(move || {
             for _ in 0..1_000 {

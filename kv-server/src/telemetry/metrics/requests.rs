@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_counts_once_by_its_method_and_end() {
+    fn a_request_is_counted_once_by_method_and_outcome() {
         let text = text(|requests| {
             requests.record_received(4, false);
             requests.record_received(2, true);

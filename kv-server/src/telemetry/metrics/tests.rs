@@ -76,7 +76,7 @@ fn has(text: &str, lines: &[&str]) {
 }
 
 #[test]
-fn two_nodes_count_apart() {
+fn two_nodes_have_separate_metrics() {
     let one = Metrics::new();
     let other = Metrics::new();
     one.record_turn(3, Duration::from_micros(60));
@@ -124,7 +124,7 @@ fn each_follower_has_its_lag_as_long_as_this_node_leads_it() {
 }
 
 #[test]
-fn holds_count_by_their_cause_and_losses_by_their_reason() {
+fn write_pauses_are_counted_by_cause_and_lost_snapshots_by_reason() {
     let metrics = Metrics::new();
     metrics.snapshots.writes_held(2_500, false);
     metrics.snapshots.writes_held(900, true);

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn further_topics_share_one_series_and_a_topic_that_is_gone_has_none() {
+    fn excess_topics_share_one_series_and_a_deleted_topic_has_none() {
         let registry = Registry::default();
         let mut table = TopicTable::default();
         let gauges = TopicGauges::new(&registry);

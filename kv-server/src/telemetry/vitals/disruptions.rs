@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_is_frequent_with_its_usual_cause_until_the_window_has_passed() {
+    fn frequent_disruptions_report_their_main_cause_until_the_window_passes() {
         let disruptions = Disruptions::default();
         for (at, text) in [(0, "first"), (10, "usual"), (20, "usual"), (30, "last")] {
             assert_eq!(disruptions.instability(Kind::Election, second(at)), None);

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_that_of_the_last_day_and_a_wrong_sample_does_not_count() {
+    fn growth_covers_the_last_day_and_ignores_an_outlier() {
         let after = |minutes: u32, bytes: fn(u32) -> u32| {
             let mut growth = Growth::default();
             let began = Instant::now();

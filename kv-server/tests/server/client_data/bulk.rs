@@ -79,7 +79,7 @@ async fn partitions_and_counts_meet_each_key_once_through_a_split() {
 }
 
 #[tokio::test]
-async fn whole_ranges_need_their_rights() {
+async fn range_operations_need_permission_for_the_whole_range() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     let admin = connect(&cluster).await;
     put_all(&admin, &["read/a".into(), "write/a".into(), "secret".into()], "1").await;

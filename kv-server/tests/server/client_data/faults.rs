@@ -51,7 +51,7 @@ async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_next() {
+async fn a_holder_without_a_quorum_detects_the_loss_and_the_lock_passes_to_the_next() {
     let (mut cluster, client) = cluster().await;
     let guard = client.lock("{cut}.lock").ttl(Duration::from_secs(2)).await.unwrap();
     (1..=2).for_each(|node| cluster.kill(node).unwrap());
@@ -66,7 +66,7 @@ async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
+async fn a_scan_and_a_watch_continue_during_writes_and_a_split() {
     let (_cluster, client) = cluster().await;
     // Each shard holds more than one page of entries, so its part of the scan is still open during the split.
     let stable: Vec<_> = (0..600).map(|number| format!("key/{number:03}")).collect();
@@ -179,7 +179,7 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
 }
 
 #[tokio::test]
-async fn over_tls_a_watch_ends_when_its_user_loses_the_right() {
+async fn over_tls_a_watch_ends_when_its_user_loses_permission() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     let connect = || Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT);
     let admin = connect().connect().await.unwrap().admin();

@@ -143,7 +143,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn nodes_that_are_cut_off_or_killed_give_no_hit_past_the_bound() {
+async fn partitioned_or_killed_nodes_cause_no_hit_past_the_bound() {
     let (mut cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();
     let falls_silent = async || {
@@ -171,7 +171,7 @@ async fn nodes_that_are_cut_off_or_killed_give_no_hit_past_the_bound() {
 }
 
 #[tokio::test]
-async fn a_user_who_loses_the_right_loses_the_cache_and_one_with_a_part_of_the_prefix_reads_without_it() {
+async fn a_revoked_user_loses_the_cache_and_a_partly_permitted_user_bypasses_it() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     let admin = cached(&cluster).connect().await.unwrap().admin();
     let user = admin.add_user("app", Rights::default().write("near/")).await.unwrap();

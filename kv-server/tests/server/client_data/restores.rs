@@ -89,7 +89,7 @@ async fn of_two_holders_with_one_token_only_the_present_one_commits() {
 }
 
 #[tokio::test]
-async fn a_near_cache_forgets_a_value_whose_revision_was_given_again() {
+async fn a_near_cache_evicts_a_value_whose_revision_was_reused() {
     let (mut cluster, writer) = one_node().await;
     writer.put("before", "v").ttl(HOUR).await.unwrap();
     let beginning = back_up(&mut cluster).await;

@@ -13,7 +13,7 @@ fn names() -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
+async fn contending_transactions_all_commit_and_readers_see_no_partial_write() {
     let (cluster, client) = cluster().await;
     let putting = |first: usize| {
         let keys = names().into_iter().cycle().skip(first).take(12);

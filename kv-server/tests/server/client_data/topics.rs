@@ -309,7 +309,7 @@ async fn topics_work_on_a_cluster() {
 }
 
 #[tokio::test]
-async fn a_claim_whose_answer_is_lost_comes_again_after_its_time() {
+async fn a_claim_whose_response_is_lost_is_redelivered_after_its_timeout() {
     let kv = MemoryKv::new();
     let topic = create(&kv.client(), "jobs", TopicOptions::queue()).await;
     let mut consumer = consumer(&topic, "g").await;

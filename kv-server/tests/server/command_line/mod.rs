@@ -332,7 +332,7 @@ fn lines_lost(http: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_node_without_a_founded_cluster_stops_at_once() {
+async fn a_node_without_a_bootstrapped_cluster_stops_immediately() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = "1=127.0.0.1:1,2=127.0.0.1:2";
     let fixed = ["--node", "1", "--cluster", cluster, "--peer-listen", "127.0.0.1:0", "--client", "127.0.0.1:0"];
@@ -382,7 +382,7 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
 }
 
 #[tokio::test]
-async fn a_second_signal_ends_it_at_once() {
+async fn a_second_signal_exits_immediately() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = two_addresses();
     let cluster = format!("1={},2={}", addresses[0], addresses[1]);

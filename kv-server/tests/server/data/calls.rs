@@ -96,7 +96,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_cut_off_from_the_leader_passes_calls_on_through_a_third() {
+async fn a_node_partitioned_from_the_leader_relays_calls_through_a_third() {
     let (cluster, _) = cluster(3, 1, |_| {}).await;
     // Whichever node is the leader, at least one of these partitions separates it from a follower.
     for (one, other) in [(1, 2), (2, 3)] {

@@ -31,7 +31,7 @@ async fn read_all(client: &Client, keys: &[Bytes], value_bytes: usize) {
 }
 
 #[tokio::test]
-async fn a_killed_node_serves_from_its_files_and_proves_them_whichever_engine_is_named() {
+async fn a_killed_node_serves_from_its_files_and_verifies_them_with_any_engine_setting() {
     let (mut cluster, client) = cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let mut keys = Vec::new();
     for (round, on_files) in [true, true, false].into_iter().enumerate() {
@@ -63,7 +63,7 @@ async fn a_hot_key_comes_from_the_cache_of_rows() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
+async fn files_corrupted_under_a_running_node_give_no_wrong_answer() {
     let (cluster, client) = cluster(3, 3, |config| {
         config.settings.checkpoint_ticks = 4;
     })

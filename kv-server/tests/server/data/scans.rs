@@ -29,7 +29,7 @@ fn keys(entries: Result<Vec<v1::KeyEntry>, Status>) -> Vec<Bytes> {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn every_node_scans_all_shards_in_order_also_those_that_it_lacks() {
+async fn every_node_scans_all_shards_in_order_including_remote_ones() {
     let (cluster, client) = cluster(5, 6, |config| config.settings.checkpoint_ticks = 10).await;
     let mut all = fill(&client, "k/", 1_300, 600).await;
     fill(&client, "l/", 3, 1).await;
@@ -95,7 +95,7 @@ async fn a_scan_that_is_not_read_holds_a_few_pages_until_it_is_dropped() {
 }
 
 #[tokio::test]
-async fn many_scans_of_long_values_fit_into_the_least_memory() {
+async fn many_scans_of_large_values_fit_the_smallest_memory_budget() {
     let (cluster, client) = cluster(1, 24, |config| config.unread_bytes_max = 8 << 20).await;
     let all = fill(&client, "k/", 24, 1_000_000).await;
     let by_node = async |reverse| {

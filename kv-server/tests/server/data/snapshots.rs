@@ -129,7 +129,7 @@ async fn a_scan_closes_its_own_snapshot_at_its_end_and_when_it_is_cancelled() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_scan_keeps_its_snapshot_while_its_stream_has_no_room() {
+async fn a_scan_keeps_its_snapshot_while_its_stream_is_full() {
     let (cluster, client) = cluster(1, 2, |_| {}).await;
     let all = fill(&client, "k/", 80, 100_000).await;
     let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
@@ -231,7 +231,7 @@ async fn a_snapshot_is_read_past_a_cut_link_and_is_lost_with_any_of_its_nodes() 
 }
 
 #[tokio::test]
-async fn a_snapshot_reads_files_that_merges_have_deleted() {
+async fn a_snapshot_reads_files_that_compactions_deleted() {
     let (cluster, client) = cluster(1, 1, |config| config.settings.checkpoint_ticks = 2).await;
     let old = random_value("old", 12_000);
     client.put("k", old.clone()).await.unwrap();

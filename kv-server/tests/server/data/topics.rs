@@ -37,7 +37,7 @@ async fn claim(mut node: TopicsClient<Channel>, wait_ms: u64) -> tonic::Result<V
 }
 
 #[tokio::test]
-async fn a_topic_lives_through_any_node() {
+async fn a_topic_works_through_any_node() {
     let (cluster, client) = cluster(2, 3, |_| {}).await;
     for (one, other) in [(1, 2), (2, 1)] {
         let mut one = topics(&cluster, one).await;
@@ -416,7 +416,7 @@ async fn a_short_message_goes_from_a_stub_to_its_subscribers_without_a_get() {
 }
 
 #[tokio::test]
-async fn a_stub_publishes_by_the_layout_of_a_topic_that_was_created_anew() {
+async fn a_stub_publishes_by_the_layout_of_a_recreated_topic() {
     let (cluster, client) = cluster(1, 2, |_| {}).await;
     let topic = client.topic("t");
     let mut stub = topics(&cluster, 1).await;

@@ -117,7 +117,7 @@ async fn a_watch_misses_nothing_over_a_split_and_the_end_of_a_leader() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
+async fn a_stopping_node_ends_its_own_watches_and_others_continue_elsewhere() {
     let (cluster, client) = cluster(4, 1, |_| {}).await;
     let holders = client.admin().layout().await.unwrap().shard(ShardId(1)).unwrap().nodes();
     let other = cluster.nodes().find(|node| holders.iter().all(|holder| holder.0 != *node)).unwrap();
@@ -149,7 +149,7 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_watch_whose_history_is_gone_is_told_so_and_gets_what_exists() {
+async fn a_watch_whose_history_is_gone_is_notified_and_gets_a_listing() {
     let (cluster, client) = cluster(1, 1, |config| config.settings.watch_history_bytes = 10_000).await;
     let mut watches = Watches::open(node(&cluster, 1).await).await;
     let token = watches.start(watch(1, "k/")).await;
@@ -216,7 +216,7 @@ async fn a_watch_past_the_limit_of_the_node_is_refused_until_another_ends() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn many_watches_start_at_once_and_miss_nothing_beside_many_that_are_not_read() {
+async fn many_watches_start_concurrently_and_miss_nothing_despite_many_unread_ones() {
     // Each shard has a single replica, so node 1 forwards most watch polls to other nodes.
     let (cluster, client) = cluster(3, 12, |config| config.replication = 1).await;
     let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();

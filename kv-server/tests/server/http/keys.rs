@@ -270,7 +270,7 @@ async fn behind_a_proxy_the_next_page_is_relative_and_can_still_be_appended_to_t
 }
 
 #[tokio::test]
-async fn long_values_are_listed_in_the_least_memory() {
+async fn large_values_are_listed_with_the_smallest_memory_budget() {
     let (_cluster, caller) = start_with(1, |config| {
         config.shards = 24;
         config.unread_bytes_max = 8 * MIB;
@@ -295,7 +295,7 @@ async fn a_write_with_an_unknown_outcome_has_a_status_that_nobody_retries() {
 }
 
 #[tokio::test]
-async fn without_a_majority_only_stale_reads_are_served() {
+async fn without_a_quorum_only_stale_reads_are_served() {
     let (mut cluster, caller) = start(3).await;
     caller.put("k", "v").await;
     until(async || caller.ask("GET /v1/keys/k?consistency=stale").await.status == 200).await;

@@ -75,7 +75,7 @@ async fn it_works_without_any_leader_and_shows_markup_as_text() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_user_sees_the_cluster_with_the_right_to_monitor_and_only_its_own_prefixes() {
+async fn a_user_with_monitor_permission_sees_the_cluster_and_only_its_own_prefixes() {
     let cluster = TestCluster::start_secure_with(2, None, |config| {
         with_data(config);
         config.ui = true;

@@ -26,7 +26,7 @@ async fn an_idle_connection_is_closed_and_long_requests_stay() {
 }
 
 #[tokio::test]
-async fn waits_leave_room_for_short_requests_and_probes_and_no_connection_is_cut() {
+async fn long_polls_leave_capacity_for_short_requests_and_no_connection_is_closed() {
     let port = 32;
     let (_cluster, caller) = start_with(1, |config| config.http_connections_max = Some(port)).await;
     let mut idle = caller.begin("GET /v1/keys/k", "").await;

@@ -134,7 +134,7 @@ async fn steps_bodies_and_answers_have_limits() {
 }
 
 #[tokio::test]
-async fn a_user_needs_the_right_for_every_step() {
+async fn a_user_needs_permission_for_every_step() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
     cluster.client().await.unwrap().topic("t").create(Default::default()).await.unwrap();
     let user = add_user(&cluster, "user", Rights::default().write("a").read("seen").read("topics/")).await;

@@ -11,7 +11,7 @@ pub(super) async fn add_user(cluster: &TestCluster, name: &str, rights: Rights) 
 }
 
 #[tokio::test]
-async fn each_caller_has_exactly_its_rights() {
+async fn each_caller_has_exactly_its_permissions() {
     let cluster = TestCluster::start_secure_with(2, None, |config| {
         with_data(config);
         config.http_origins = vec!["https://app.example.com".to_owned()];

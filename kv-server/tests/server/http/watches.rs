@@ -64,7 +64,7 @@ fn sorted(events: &[Event]) -> BTreeMap<String, Vec<Event>> {
 }
 
 #[tokio::test]
-async fn a_watch_tells_each_kind_of_event_and_values_stay_data() {
+async fn a_watch_reports_each_kind_of_event_and_values_stay_data() {
     let (_cluster, caller) = start(1).await;
     let revision = caller.put("a/k", "old").await;
     let (mut all, _) = caller.watch("prefix=a/&initial").await;
@@ -91,7 +91,7 @@ async fn a_watch_tells_each_kind_of_event_and_values_stay_data() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
+async fn the_id_of_every_event_resumes_exactly_after_it_at_another_node() {
     let (cluster, one) = start(3).await;
     let other = Caller::of(&cluster, 2);
     let (_, begin) = one.watch("prefix=a/").await;
@@ -122,7 +122,7 @@ async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
 }
 
 #[tokio::test]
-async fn a_watch_behind_the_history_is_told_so_and_gets_what_exists() {
+async fn a_watch_behind_the_history_is_notified_and_gets_a_listing() {
     let (_cluster, caller) = start_with(1, |config| config.settings.watch_history_bytes = 64 * 1024).await;
     let (_, begin) = caller.watch("key=k").await;
     let resumed = caller.with(&format!("last-event-id: {begin}"));
@@ -165,7 +165,7 @@ async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn long_values_that_grow_in_json_reach_a_watch_in_the_least_memory() {
+async fn large_values_that_grow_in_json_reach_a_watch_with_the_smallest_memory_budget() {
     let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 << 20).await;
     // Some chunk boundaries fall inside the three-byte character.
     let value = "\0\0\0\0\0\0\0€\"".repeat(95_000);

@@ -43,7 +43,7 @@ async fn leader(client: &Client) -> NodeId {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_the_mtu() {
+async fn a_leader_whose_large_packets_are_lost_steps_down_and_the_doctor_names_the_mtu() {
     // The map has proxied addresses for nodes 2 and 3. Those two nodes are configured to reach each other directly.
     let proxy = Arc::<Proxy>::default();
     let mut proxied = BTreeMap::new();
@@ -101,7 +101,7 @@ async fn reset_connections_cost_no_leader_and_are_found() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn leaders_that_are_cut_off_again_and_again_are_found() {
+async fn repeatedly_partitioned_leaders_are_found() {
     let cluster = start_cluster(3, 1, |config| config.settings.shards_per_node = 0).await;
     let client = cluster.client().await.unwrap();
     until(async || {
@@ -115,7 +115,7 @@ async fn leaders_that_are_cut_off_again_and_again_are_found() {
 }
 
 #[tokio::test]
-async fn a_long_value_crosses_a_slow_link_once_in_each_direction() {
+async fn a_large_value_crosses_a_slow_link_once_in_each_direction() {
     let proxy = Arc::<Proxy>::default();
     let mut cluster = start_cluster(1, 1, |config| config.settings.shards_per_node = 0).await;
     let address = proxy.listen_for(cluster.addresses(1).unwrap().client.to_string());

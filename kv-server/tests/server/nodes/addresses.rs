@@ -20,7 +20,7 @@ async fn waits_with(server: &Server, words: &str) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() {
+async fn an_initial_member_and_joined_nodes_find_each_other_after_all_have_moved() {
     let mut cluster = start(1, |_| {}).await;
     for _ in 0..2 {
         cluster.join().await.unwrap();
@@ -94,7 +94,7 @@ async fn a_new_node_that_no_peer_reaches_is_not_ready_and_names_its_address() {
 }
 
 #[tokio::test]
-async fn a_node_that_joins_at_the_port_for_clients_is_told_the_one_for_peers() {
+async fn joining_at_the_client_port_reports_the_peer_port() {
     let cluster = TestCluster::start_encrypted_with(1, None, |config| config.shards = 1).await.unwrap();
     let ports = cluster.addresses(1).unwrap();
     let files = cluster.certificates().unwrap();

@@ -44,7 +44,7 @@ async fn three_replicas_become_five_and_three_again_under_load() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_value_reaches_all_nodes_outlasts_their_restart_and_gives_way_to_their_flags() {
+async fn a_value_reaches_all_nodes_survives_restarts_and_is_overridden_by_flags() {
     // The sixth node has no replica of the meta shard.
     let mut cluster = start(6, |config| config.settings.split_bytes = 1 << 30).await;
     let admin = client(&cluster).await.admin();

@@ -67,7 +67,7 @@ impl Hosts {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_founder_is_left() {
+async fn each_wiped_node_replaces_the_member_at_its_address_even_without_initial_members() {
     let (mut hosts, client) = Hosts::bootstrap(3).await;
     write_all(&client, 0..20).await;
     for (host, id) in [(0, 4), (1, 5), (2, 6), (0, 7)] {
@@ -138,7 +138,7 @@ async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() 
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_cluster() {
+async fn listed_nodes_that_are_all_wiped_do_not_bootstrap_if_they_know_their_cluster() {
     let (mut hosts, client) = Hosts::bootstrap(4).await;
     let cluster = client.status().await.unwrap().cluster;
     for cluster_id in [None, Some(cluster)] {
@@ -154,7 +154,7 @@ async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_c
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_standing_invitation_outlasts_a_restart_and_ends_when_it_is_withdrawn() {
+async fn a_standing_invitation_survives_a_restart_and_ends_when_it_is_withdrawn() {
     let mut tls = None;
     let start = TestCluster::start_encrypted_with(3, None, |config| {
         tls = config.tls.clone();

@@ -85,7 +85,7 @@ async fn the_last_budget_is_never_refused_nor_any_after_an_older_release() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_full_node_keeps_its_room_for_a_merge_until_that_is_switched_off() {
+async fn a_full_node_keeps_its_compaction_headroom_until_that_is_disabled() {
     let mut cluster = start(1, |config| {
         config.shards = 1;
         config.settings.checkpoint_ticks = 4;
@@ -111,7 +111,7 @@ async fn a_full_node_keeps_its_room_for_a_merge_until_that_is_switched_off() {
 }
 
 #[tokio::test]
-async fn an_emptied_founder_stops_while_a_member_calls_and_goes_on_with_its_old_directory() {
+async fn a_wiped_initial_member_stops_when_contacted_and_resumes_with_its_old_directory() {
     let mut cluster = start(1, |_| {}).await;
     client(&cluster).await.put("key", "value").await.unwrap();
     cluster.join().await.unwrap();

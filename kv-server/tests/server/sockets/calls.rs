@@ -105,7 +105,7 @@ fn topics_are_created_described_and_deleted() {
 }
 
 #[test]
-fn scans_go_on_after_their_last_key() {
+fn scans_resume_after_their_last_key() {
     paused(async {
         let server = TestServer::start().await;
         for key in ["a", "k1", "k2", "k3", "k4", "k5", "z"] {

@@ -37,7 +37,7 @@ fn sockets_are_limited_for_each_user_and_in_all() {
 }
 
 #[test]
-fn a_stranger_has_five_seconds_and_the_oldest_gives_way() {
+fn an_unauthenticated_socket_has_five_seconds_and_the_oldest_is_evicted() {
     paused(async {
         let server = TestServer::limited(|limits| limits.anonymous_sockets = 3).await;
         let mut known = server.login(ADA).await;

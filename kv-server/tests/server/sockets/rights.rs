@@ -41,7 +41,7 @@ const CALLS: &str = r#"
 "#;
 
 #[test]
-fn each_call_needs_its_right() {
+fn each_call_needs_its_permission() {
     paused(async {
         for granted in ["", "read", "write", "subscribe", "publish", "read write subscribe publish", "all"] {
             // The key has the same name as the topic, to catch any confusion between key and topic permissions.
@@ -70,7 +70,7 @@ fn each_call_needs_its_right() {
 }
 
 #[test]
-fn a_right_ends_at_its_prefix_or_name() {
+fn a_permission_ends_at_its_prefix_or_name() {
     const SCRIPT: &str = r#"
         get {"key":"profile/"} -> null
         get {"key":"profile"} -> Denied
@@ -119,7 +119,7 @@ fn a_range_must_lie_within_one_prefix() {
 }
 
 #[test]
-fn a_place_to_resume_widens_no_right() {
+fn a_resume_position_widens_no_permission() {
     paused(async {
         let server = TestServer::with_room().await;
         let mut backend = server.login(ALL).await;
@@ -144,7 +144,7 @@ fn a_place_to_resume_widens_no_right() {
 }
 
 #[test]
-fn a_right_to_one_key_covers_no_neighbour() {
+fn a_permission_for_one_key_covers_no_neighbour() {
     const RIGHTS: &str = r#"{"user":"ada","read_keys":["r/7"],"write_keys":["w/7"]}"#;
     const SCRIPT: &str = r#"
         get {"key":"r/7"} -> null

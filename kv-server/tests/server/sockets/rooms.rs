@@ -126,7 +126,7 @@ fn a_feed_reports_an_outage_and_repeats_nothing_to_a_reader_ahead_of_it() {
 }
 
 #[test]
-fn a_reader_that_catches_up_outlasts_an_outage() {
+fn a_reader_that_is_catching_up_survives_an_outage() {
     paused(async {
         let server = TestServer::with_room().await;
         server.publish(0..200).await;
@@ -209,7 +209,7 @@ fn a_position_with_a_wrong_hash_is_refused_or_holds_up_nobody() {
 }
 
 #[test]
-fn a_topic_that_is_created_anew_ends_its_old_streams() {
+fn a_recreated_topic_ends_its_old_streams() {
     paused(async {
         let server = TestServer::with_room().await;
         let mut old = server.follow("now").await;

@@ -93,7 +93,7 @@ fn only_a_backends_ticket_may_last_forever_and_no_page_may_use_it() {
 }
 
 #[test]
-fn calls_wait_for_hello_and_a_second_hello_changes_no_right() {
+fn calls_wait_for_hello_and_a_second_hello_changes_no_permission() {
     const PUT: &str = r#"put {"key":"profile/ada/a","value":"1"}"#;
     paused(async {
         let server = TestServer::start().await;

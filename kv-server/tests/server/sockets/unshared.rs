@@ -60,7 +60,7 @@ fn a_watch_resumes_after_each_token_or_says_that_history_is_lost() {
 }
 
 #[test]
-fn a_watch_is_sent_at_its_users_rate_and_leaves_room_for_calls() {
+fn a_watch_is_sent_at_its_users_rate_and_leaves_capacity_for_calls() {
     paused(async {
         let server = TestServer::limited(|limits| limits.user_bytes_per_sec = 1024).await;
         let mut socket = server.login(ADA).await;

@@ -96,7 +96,7 @@ fn a_bad_frame_closes_its_socket_with_the_reason() {
 }
 
 #[test]
-fn a_bad_envelope_gets_an_error_and_its_socket_goes_on() {
+fn a_bad_envelope_gets_an_error_and_its_socket_stays_open() {
     // Each line has the expected error code, the expected response id, and the message to send.
     const CASES: &str = r#"
         -32700 null {"jsonrpc":"2.0","id":1,PUT

@@ -66,7 +66,7 @@ async fn the_audit_names_callers_and_keys_and_no_secret() {
 }
 
 #[tokio::test]
-async fn a_user_past_its_limit_is_told_to_wait_and_others_are_not() {
+async fn a_user_past_its_limit_is_throttled_and_others_are_not() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     let admin = admin(&cluster);
     let other = client(&cluster, "");

@@ -194,7 +194,7 @@ async fn a_new_node_waits_for_its_invitation() {
 }
 
 #[tokio::test]
-async fn a_renewal_must_keep_the_host_that_clients_are_told() {
+async fn a_renewal_must_keep_the_host_that_is_advertised_to_clients() {
     let start =
         TestCluster::start_encrypted_with(1, None, |config| config.client_address = Some("localhost:1".to_owned()));
     let cluster = start.await.unwrap();

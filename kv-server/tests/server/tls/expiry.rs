@@ -84,7 +84,7 @@ fn write_authority(directory: &Path, days: u32, key: &KeyPair) {
 }
 
 #[tokio::test]
-async fn an_authority_with_a_repeated_part_in_its_name_signs_and_the_ends_of_all_authorities_are_watched() {
+async fn a_ca_with_a_repeated_name_part_signs_and_the_expiry_of_all_cas_is_monitored() {
     let [own, other] = [30, 5].map(|days| {
         let directory = tempfile::tempdir().unwrap();
         write_authority(directory.path(), days, &KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap());

@@ -50,7 +50,7 @@ async fn next(news: &mut Streaming<v1::WatchResponse>) -> Result<v1::WatchRespon
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn watches_end_with_a_right_at_nodes_with_and_without_the_shard() {
+async fn watches_end_when_permission_is_lost_at_nodes_with_and_without_the_shard() {
     let cluster = TestCluster::start_secure_with(2, None, |config| {
         config.shards = 1;
         config.replication = 1;
@@ -75,7 +75,7 @@ async fn watches_end_with_a_right_at_nodes_with_and_without_the_shard() {
 }
 
 #[tokio::test]
-async fn a_watch_from_before_authentication_needs_its_right_afterwards() {
+async fn a_watch_from_before_authentication_needs_permission_afterwards() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let name = |params: &mut rcgen::CertificateParams| params.distinguished_name.push(rcgen::DnType::CommonName, "app");
     let directory = cluster.certificates().unwrap();
@@ -92,7 +92,7 @@ async fn a_watch_from_before_authentication_needs_its_right_afterwards() {
 }
 
 #[tokio::test]
-async fn a_scan_waits_for_its_users_limit_and_ends_with_its_right() {
+async fn a_scan_waits_for_its_users_limit_and_ends_when_permission_is_lost() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     let app = Caller::add_user(&cluster, "app", Rights::default().read("a/")).await;
     for key in ["a/1", "a/2", "a/3"] {

@@ -258,7 +258,7 @@ async fn every_method_answers_each_user_as_the_table_says() {
 }
 
 #[tokio::test]
-async fn the_right_to_backups_allows_their_calls_and_no_others() {
+async fn the_backup_permission_allows_backup_calls_and_no_others() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     let user = [Caller::add_user(&cluster, "nightly", Rights::default().backup()).await];
@@ -396,7 +396,7 @@ async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node() {
+async fn every_operation_needs_permission_in_a_batch_and_alone_through_any_node() {
     let messages =
         FileDescriptorSet::decode(kv_proto::DESCRIPTORS).unwrap().file.into_iter().flat_map(|file| file.message_type);
     let fields = messages.filter(|message| message.name() == "Op").flat_map(|message| message.field);

@@ -37,7 +37,7 @@ async fn receive(news: &mut Streaming<v1::SubscribeResponse>) {
 }
 
 #[tokio::test]
-async fn a_cached_layout_grants_no_right() {
+async fn a_cached_layout_grants_no_permission() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
     create(&cluster).await;
     let publish = async |caller: &Caller| {

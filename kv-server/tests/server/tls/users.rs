@@ -39,7 +39,7 @@ async fn the_switch_needs_tls_at_every_member() {
 }
 
 #[tokio::test]
-async fn a_user_that_is_kept_goes_on_over_the_switch_and_no_other() {
+async fn only_kept_users_retain_access_when_authentication_is_enabled() {
     let cluster = TestCluster::start_encrypted_with(1, None, |config| config.shards = 1).await.unwrap();
     let admin = admin(&cluster);
     let mut clients = Vec::new();
@@ -67,7 +67,7 @@ async fn a_user_that_is_kept_goes_on_over_the_switch_and_no_other() {
 }
 
 #[tokio::test]
-async fn rights_that_are_taken_away_end_open_streams() {
+async fn revoking_permissions_ends_open_streams() {
     let cluster = start(2).await;
     let app = Caller::add_user(&cluster, "app", writes("a/")).await;
     for revokes in [false, true] {
@@ -93,7 +93,7 @@ async fn rights_that_are_taken_away_end_open_streams() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_until_it_hears_another() {
+async fn a_node_that_misses_a_revocation_is_reported_and_uses_stored_users_meanwhile() {
     let mut cluster = start(3).await;
     let app = Caller::add_user(&cluster, "app", writes("a/")).await;
     let nobody = Caller::named(cluster.certificates().unwrap(), &[]);
@@ -109,7 +109,7 @@ async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_u
 }
 
 #[tokio::test]
-async fn a_damaged_file_of_users_opens_nothing_and_a_new_administrator_comes_through_the_directory() {
+async fn a_corrupt_users_file_grants_nothing_and_an_admin_is_added_through_the_directory() {
     let directory = tempfile::tempdir().unwrap();
     // This path is too long for a Unix socket address.
     let data = directory.path().join("d".repeat(120));

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_revisions_are_good() {
+    fn increasing_revisions_pass() {
         let history = "0 c1 1@1 put k a sync => 2@2 written 1\n\
                        1 c1 3@3 put j b sync => 6@6 written 3\n\
                        2 c2 4@4 put k c sync => 5@5 written 2\n\
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn revisions_that_go_back_over_two_keys_are_bad() {
+    fn revisions_that_decrease_across_two_keys_are_a_violation() {
         let history = "0 c1 1@1 put k a sync => 2@2 written 2\n1 c1 3@3 put j b sync => 4@4 written 1\n";
         assert!(verdict(history).is_err());
         let history =
@@ -257,14 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_of_two_entries_is_bad() {
+    fn a_revision_shared_by_two_entries_is_a_violation() {
         let history = "0 c1 1@1 put k a sync => 3@3 written 2\n1 c2 2@2 put j b sync => 4@4 written 2\n";
         assert!(verdict(history).is_err());
         assert!(verdict("0 c1 1@1 get k stale => 2@2 read 5:a at:4 age:0\n").is_err());
     }
 
     #[test]
-    fn what_a_condition_met_or_named_was_an_entry_of_its_key() {
+    fn a_revision_observed_by_a_condition_must_belong_to_its_key() {
         let put = "0 c1 1@1 put k a sync => 2@2 written 2\n";
         let then = |then: &str| verdict(&format!("{put}1 c1 3@3 {then}\n"));
         assert_eq!(then("put k b if=rev:9 sync => 4@4 failed Conflict NotApplied current:2"), Ok(()));

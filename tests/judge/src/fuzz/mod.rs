@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_line_is_news_once() {
+    fn a_line_counts_as_new_coverage_only_once() {
         let mut seen = Coverage::default();
         let none = Counts::default();
         assert_eq!(seen.find_new("one\ntwo 1", &none).as_deref(), Some("two 1"));
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bug_behind_three_bytes_is_found_and_made_small() {
+    fn a_bug_behind_three_bytes_is_found_and_minimized() {
         let test = |input: &[u8]| {
             let at = input.windows(3).position(|three| three == [0x80, 0x00, 0xff]);
             assert!(at.is_none(), "the bug");
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_in_digits_is_one_kind() {
+    fn lines_that_differ_only_in_digits_hash_equally() {
         assert_eq!(hash_without_digits("byte 3 of 7"), hash_without_digits("byte 44 of 8"));
         assert_ne!(hash_without_digits("byte 3"), hash_without_digits("bit 3"));
     }

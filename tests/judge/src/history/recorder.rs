@@ -170,7 +170,7 @@ mod tests {
     use crate::history::{Consistency, Mode, Name, Previous, run::Run};
 
     #[test]
-    fn what_many_clients_record_is_a_run() {
+    fn concurrent_clients_record_a_valid_run() {
         let directory = tempfile::tempdir().unwrap();
         let about = RunMetadata { workload: "register".into(), seed: 3, ..RunMetadata::default() };
         let recorder = Recorder::start(&directory.path().join("run.jsonl"), &about).unwrap();

@@ -343,7 +343,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn damaged_lines_are_refused_with_their_number() {
+    fn malformed_lines_are_rejected_with_their_number() {
         for line in SAMPLE.lines() {
             for cut in (0..line.len()).filter(|cut| line.is_char_boundary(*cut)) {
                 // A truncated line is either rejected or happens to be a valid shorter line. Parsing never panics.

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_claims_only_the_faults_that_were_made() {
+    fn a_row_claims_only_the_faults_that_were_injected() {
         let simulated = BTreeMap::from([("disk-full".to_owned(), 0), ("merge-full".to_owned(), 34)]);
         let table = table(&simulated, &BTreeMap::from([("disk-full".to_owned(), 0)]));
         assert!(table.contains("| full disk | yes | no record | L S A |\n"), "{table}");

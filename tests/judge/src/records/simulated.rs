@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_campaign_is_told() {
+    fn a_malformed_campaign_is_reported() {
         for line in ["seeds 1 hours 2", "seeds 1..2", "seeds 1..2 hours 1 failed 1", "seeds 1..2 hours 1 crash", "seed"]
         {
             assert_eq!(Campaign::read_all(line), Err(format!("not a campaign: {line}")));

@@ -25,7 +25,7 @@ fn assert_whole(page: &str) {
 }
 
 #[test]
-fn a_good_run_has_all_pictures() {
+fn a_valid_run_has_all_charts() {
     let params = generate::RunParams { operations: 2_000, clients: 8, keys: 10, unknown_percent: 5, seed: 3 };
     let run = generate::run(params);
     let page = page(&run);
@@ -93,7 +93,7 @@ fn a_cycle_is_drawn_and_its_text_stays_text() {
 }
 
 #[test]
-fn a_fault_that_was_never_undone_is_drawn_to_the_end() {
+fn a_fault_that_was_never_healed_is_drawn_to_the_end() {
     let bars = |until_micros| {
         let mut run = Run { history: "0 c1 1@0 put k a sync => 2@100 written 1".parse().unwrap(), ..Run::default() };
         run.about.program = "check".into();

@@ -14,7 +14,7 @@ use super::{
 };
 
 #[test]
-fn every_judge_of_facts_is_asked() {
+fn every_fact_checker_is_run() {
     let token = Token { shard: ShardId(1), term: Term(2), index: LogIndex(2) };
     let view = ReplicaView { place: place(1), term: Term(2), ..Default::default() };
     let arc =
@@ -67,7 +67,7 @@ fn every_judge_of_facts_is_asked() {
 }
 
 #[test]
-fn every_judge_of_the_history_is_asked() {
+fn every_history_checker_is_run() {
     let facts = [put(2, 2, 1, "a"), put(3, 2, 2, "b")];
     let finish = |history: &str| {
         let mut checkers = Checkers::new(BOUNDS, &ShardMap::default());

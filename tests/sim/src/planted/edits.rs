@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_that_does_not_fit_is_refused() {
+    fn an_edit_that_does_not_apply_is_rejected() {
         assert!(edited("abc", &[("ab", "x")]).unwrap_err().contains("0 times"));
         assert!(edited("a; a;", &[("a;", "x;")]).unwrap_err().contains("2 times"));
         assert!(edited("a b c", &[("a b", "x y"), ("b c", "y z")]).unwrap_err().contains("the same code"));

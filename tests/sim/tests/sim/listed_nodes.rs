@@ -183,7 +183,7 @@ fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> 
 
 #[test]
 #[ignore = "slow"]
-fn no_empty_disk_takes_an_old_id_and_only_nodes_that_know_of_no_cluster_found_one() {
+fn no_empty_disk_takes_an_old_id_and_only_nodes_that_know_no_cluster_bootstrap() {
     let counts: Vec<_> = (0..200).map(|seed| run(seed, false).unwrap_or_else(|why| panic!("{seed}: {why}"))).collect();
     assert!(counts.iter().any(|(second_clusters, _)| *second_clusters > 0));
     assert!(counts.iter().any(|(_, replacements)| *replacements > 3));

@@ -6,7 +6,7 @@ use kv_judge::records::matrix::ROWS;
 use kv_sim::simulator::report::Counts;
 
 #[test]
-fn sim_takes_the_arguments_that_are_written() {
+fn sim_accepts_the_documented_arguments() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let files = [".", "docs", "tests"].into_iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
     let pages = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
@@ -22,7 +22,7 @@ fn sim_takes_the_arguments_that_are_written() {
 }
 
 #[test]
-fn every_fault_that_is_simulated_stands_in_the_matrix() {
+fn every_simulated_fault_is_in_the_matrix() {
     for (kind, _) in Counts::default().faults() {
         let rows = ROWS.iter().filter(|row| row.simulated.contains(&kind)).count();
         assert_eq!(rows, 1, "{kind}");

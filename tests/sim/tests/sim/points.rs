@@ -47,7 +47,7 @@ fn a_point_is_excused_once_and_for_a_reason() {
 
 #[test]
 #[ignore = "slow"]
-fn what_no_run_comes_to_is_reached_by_its_script_or_test() {
+fn points_that_no_run_reaches_are_reached_by_their_script_or_test() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (point, elsewhere) in ELSEWHERE {
         let path = match elsewhere {

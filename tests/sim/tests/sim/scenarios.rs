@@ -141,7 +141,7 @@ fn topics_under_faults_keep_their_promises() {
 /// tests all topologies.
 #[test]
 #[ignore = "slow"]
-fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {
+fn a_sample_of_networks_is_safe_and_as_live_as_required() {
     let all = digraphs::all();
     for number in (0..all.len()).step_by(343).chain([all.len() - 1]) {
         let outcome = every_network::run_network(number, all[number], Trace::new(None));

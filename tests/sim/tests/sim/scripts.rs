@@ -35,7 +35,7 @@ fn difference(before: &str, now: &str) -> String {
 }
 
 #[test]
-fn a_script_does_the_same_again() {
+fn a_script_is_deterministic() {
     let text = "# It is so.\ncluster 3\nput 1 a=1\ntick 30\nexpect leader 1\n";
     assert_eq!(script::run(text).unwrap(), script::run(text).unwrap());
 }

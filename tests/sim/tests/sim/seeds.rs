@@ -58,7 +58,7 @@ fn seeds_that_once_found_something_hold() {
 
 #[test]
 #[ignore = "slow"]
-fn clusters_that_lost_a_majority_go_on() {
+fn clusters_that_lost_a_quorum_recover() {
     // The extra seeds cover these cases:
     //
     // - 51: the run has a forger.
@@ -82,7 +82,7 @@ fn clusters_that_lost_a_majority_go_on() {
 
 #[test]
 #[ignore = "slow"]
-fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
+fn clusters_that_lost_their_logs_recover_from_checkpoints() {
     // With seed 1, a node has only the prepared copy of a split child. Seed 51 has a forger.
     let stats = (1..=sweep::size(12, 60)).map(|seed| {
         recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))

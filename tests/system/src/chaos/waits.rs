@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn only_time_may_end_a_patient_call() {
+    fn a_call_with_a_long_deadline_may_only_fail_by_timeout() {
         let ten = Duration::from_secs(10);
         let with_answer = |answer: &str| {
             find_early_failures(&operations(&format!("0 c1 1@0 get mix/0/1 linearizable => {answer}\n")), ten).is_some()

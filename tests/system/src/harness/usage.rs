@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_is_stopped_stands_still_and_uses_nothing() {
+    fn a_stopped_process_uses_no_cpu() {
         let mut child = Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap();
         let id = child.id();
         let began = Instant::now();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_holds_something() {
+    fn this_process_has_nonzero_usage() {
         let usage = usage(std::process::id()).unwrap();
         assert!(usage.resident_bytes > 100_000, "{usage:?}");
         assert!(usage.files >= 3, "{usage:?}");

@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_caller_was_told_is_what_is_recorded() {
+    async fn the_history_records_the_responses_that_callers_received() {
         let directory = tempfile::tempdir().unwrap();
         let recorder = recorder(directory.path());
         let kv = MemoryKv::new();

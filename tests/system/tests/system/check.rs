@@ -32,7 +32,7 @@ async fn expect_status(mut process: Process, directory: &Path, expected: i32) ->
 }
 
 #[tokio::test]
-async fn the_model_is_told_from_the_file_and_its_text_does_not_control_the_terminal() {
+async fn the_model_is_inferred_from_the_file_and_its_text_cannot_control_the_terminal() {
     let register = "[{:process 0 :type :invoke :f :read} {:process 0 :type :ok :f :read :value \"\x1b[2J\"}]";
     let call = r#"{"process":0,"type":"invoke","value":[["append",1,1]]}"#;
     let lists = format!("{call}\n{}", call.replace("invoke", "ok"));

@@ -20,7 +20,7 @@ fn dependencies(build: &[&str], edges: &str) -> BTreeSet<String> {
 /// Checks that dev-dependencies enable no extra features in the binaries' dependencies. Otherwise the tests would
 /// recompile what the tutorial's build already compiled, and one of the tests runs that build.
 #[test]
-fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
+fn tests_enable_no_feature_that_the_workspace_binaries_do_not() {
     let programs = compiled(&["--workspace", "-e", "normal,build"]);
     let tests = compiled(&["--workspace", "-e", "normal,build,dev"]);
     let again: Vec<_> = programs.difference(&tests).collect();

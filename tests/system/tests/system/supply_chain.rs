@@ -169,7 +169,7 @@ fn all_licences_are_on_the_list() {
 }
 
 #[test]
-fn what_must_be_one_version_is_one() {
+fn crates_that_must_have_one_version_have_one() {
     let versions = versions();
     for name in ["tonic", "prost", "h2", "raft"] {
         let found = versions.get(name).map(Vec::as_slice).unwrap_or_default();
@@ -284,7 +284,7 @@ fn every_exception_has_a_reason_and_is_needed() {
 }
 
 #[test]
-fn property_tests_draw_the_same_cases_at_every_run() {
+fn property_tests_generate_the_same_cases_on_every_run() {
     let seed = proptest::test_runner::Config::default().rng_seed;
     assert_ne!(seed, proptest::test_runner::RngSeed::Random, "cargo reads the seed from .cargo/config.toml");
 }

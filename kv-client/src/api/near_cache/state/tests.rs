@@ -168,7 +168,7 @@ fn no_changes(arc: Arc, revision: u64) -> Changes {
 }
 
 #[test]
-fn no_hit_is_older_than_its_bound_in_whatever_order_things_happen() {
+fn no_hit_exceeds_its_staleness_bound_in_any_interleaving() {
     let mut sums = [0; 5];
     for seed in 0..200 {
         println!("seed {seed}");
@@ -215,7 +215,7 @@ fn warm(bytes_max: usize) -> State {
 }
 
 #[test]
-fn rounds_keep_the_pace_of_the_lowest_bound_and_end_without_reads() {
+fn polling_follows_the_tightest_bound_and_stops_without_reads() {
     let mut cache = warm(1_000);
     assert_eq!(cache.next(Position(0), Time(0)), Step::Wait(SECOND));
     assert_eq!([300_000, u64::MAX].map(|bound| cache.record_demand(b"a", bound, Time(0))), [None, None]);
@@ -232,7 +232,7 @@ fn rounds_keep_the_pace_of_the_lowest_bound_and_end_without_reads() {
 }
 
 #[test]
-fn a_rejection_a_revision_bump_and_a_step_back_end_the_hits_immediately() {
+fn a_rejection_revision_bump_or_revision_regression_stops_hits_immediately() {
     for reply in [Reply::Refused, at(7 + (1 << 32)), at(6)] {
         let mut cache = warm(1_000);
         assert!(cache.read(b"a", u64::MAX, Time(SECOND)).is_some());

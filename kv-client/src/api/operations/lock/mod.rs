@@ -295,7 +295,7 @@ mod tests {
     use crate::testing::MemoryKv;
 
     #[tokio::test]
-    async fn a_contender_that_is_stopped_leaves_no_lock_and_takes_none_away() {
+    async fn a_stopped_contender_leaves_no_lock_behind_and_does_not_release_another() {
         let client = MemoryKv::new().client();
         assert!(client.lock("a").unless(async {}).await.unwrap().is_none());
         assert_eq!(client.get("a").await.unwrap(), None, "it had won");

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stay_options_wherever_they_stand() {
+    fn options_are_recognized_in_any_position() {
         let args = parsed(&["put", "k", "v", "--timeout", "2s", "-o", "json", "--if-revision=7"]).unwrap();
         assert_eq!((args.common.timeout.as_secs(), args.common.output), (2, Some(Format::Json)));
         assert!(matches!(args.command, Wanted::Put(Put { if_revision: Some(7), .. })));

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_consistency_reads_as_it_is_written() {
+    fn a_consistency_round_trips_through_text() {
         for text in ["linearizable", "stale", "bounded=500ms", "bounded=1m30s"] {
             assert_eq!(consistency_text(consistency(text).unwrap()), text);
         }

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_near_miss_gets_its_cause() {
+    fn malformed_input_reports_its_cause() {
         for (text, cause) in [
             ("0", "numbered from 1"),
             ("host4:7201", "looks like an address"),
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_and_its_number_are_one_word() {
+    fn a_kind_and_its_number_are_joined_into_one_argument() {
         let joined = |line: &str, at| {
             let words = joined(line.split(' ').map(OsString::from).collect(), at);
             words.into_iter().map(|word| word.into_string().unwrap()).collect::<Vec<_>>().join("|")

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_text_stay_readable() {
+    fn non_utf8_bytes_stay_readable() {
         let mut object = json!({});
         json_bytes(&mut object, "value", "g\u{fc}n".as_bytes());
         json_bytes(&mut object, "key", b"\xff\x00");

@@ -68,7 +68,7 @@ fn wrong_places_and_times_are_refused() {
 /// Checks that a backup that runs out of disk space leaves the previous backup intact. A file size limit simulates the
 /// full disk, since a real one would require root.
 #[test]
-fn a_full_disk_leaves_the_earlier_backup_whole() {
+fn a_full_disk_leaves_the_earlier_backup_intact() {
     let (cluster, url) = backed_up();
     cluster.fill(100, 1000);
     let mut limited = Command::new("sh");
@@ -82,7 +82,7 @@ fn a_full_disk_leaves_the_earlier_backup_whole() {
 }
 
 #[test]
-fn the_next_backup_removes_the_halves_of_all_objects() {
+fn the_next_backup_removes_all_partially_written_objects() {
     let (cluster, url) = backed_up();
     let objects = ["files", "hashes", "backups"].map(|folder| files(&url, folder).pop().unwrap());
     let [marker, foreign] = ["running/0123456789abcdef", "hashes/notes"].map(|name| Path::new(&url).join(name));
@@ -127,7 +127,7 @@ fn of_several_clusters_in_one_store_only_an_id_chooses_another_one() {
 }
 
 #[test]
-fn a_whole_backup_whose_keep_fails_has_an_exit_code_of_its_own() {
+fn a_complete_backup_whose_pruning_fails_has_its_own_exit_code() {
     let (cluster, url) = backed_up();
     fs::write(files(&url, "backups").pop().unwrap(), "").unwrap();
     let ran = cluster.kv(&format!("backup {url} --keep 1"));

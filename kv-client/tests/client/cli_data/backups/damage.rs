@@ -9,7 +9,7 @@ use super::{
 };
 
 #[test]
-fn verify_names_all_damaged_files_and_the_next_backup_sends_them_again() {
+fn verify_names_all_corrupt_files_and_the_next_backup_uploads_them_again() {
     let (cluster, url) = backed_up();
     let largest: Vec<_> = files(&url, "files").into_iter().rev().take(3).collect();
     flip_a_bit(&largest[0]);
@@ -26,7 +26,7 @@ fn verify_names_all_damaged_files_and_the_next_backup_sends_them_again() {
 }
 
 #[test]
-fn a_reader_that_can_not_note_damage_advises_a_full_backup_on_which_later_ones_build() {
+fn a_reader_that_cannot_record_corruption_advises_a_full_backup() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 1000);
@@ -47,7 +47,7 @@ fn a_reader_that_can_not_note_damage_advises_a_full_backup_on_which_later_ones_b
 
 #[test]
 #[ignore = "slow"]
-fn the_whole_shards_of_a_damaged_backup_are_restored_and_read_and_the_rest_is_named() {
+fn intact_shards_of_a_corrupt_backup_are_restored_and_the_rest_are_reported() {
     let (cluster, url) = backed_up();
     let new = Cluster::start();
     let file = files(&url, "files").pop().unwrap();

@@ -87,7 +87,7 @@ fn runs_between_prunes_list_no_files_and_still_replace_one_that_was_cut_short() 
 
 #[test]
 #[ignore = "slow"]
-fn a_series_outlives_an_outage_of_the_cluster() {
+fn periodic_backups_survive_a_cluster_outage() {
     let mut cluster = Cluster::start();
     let url = cluster.path("store");
     let series = cluster.spawn(&format!("backup {url} --every 200ms --timeout 1s"), None);
@@ -112,7 +112,7 @@ fn wrong_usage_and_a_denial_end_the_series() {
 }
 
 #[test]
-fn a_series_outlives_a_certificate_that_is_missing_for_a_moment() {
+fn periodic_backups_survive_a_briefly_missing_certificate() {
     let cluster = Cluster::of(TestCluster::start_secure_with(1, None, |config| config.shards = 1));
     let authority = cluster.nodes.certificates().unwrap().join("ca.pem");
     let mut series = cluster.spawn(&format!("backup {} --every 100ms", cluster.path("store")), None);
@@ -129,7 +129,7 @@ fn a_series_outlives_a_certificate_that_is_missing_for_a_moment() {
 }
 
 #[test]
-fn a_series_that_has_worked_outlives_a_denial() {
+fn periodic_backups_survive_a_denial_after_a_success() {
     let mut cluster = Cluster::of(TestCluster::start_secure_with(1, None, |config| config.shards = 1));
     let url = cluster.path("store");
     cluster.variables = vec![("KV_TOKEN", cluster.ok("user add timer --backup").trim().to_owned())];
@@ -147,7 +147,7 @@ fn a_series_that_has_worked_outlives_a_denial() {
 }
 
 #[test]
-fn a_series_outlives_an_encrypted_backup_in_its_store() {
+fn periodic_backups_survive_an_encrypted_backup_in_the_store() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
     let mut series = cluster.spawn(&format!("backup {url} --every 500ms"), None);
@@ -178,7 +178,7 @@ fn a_series_ends_once_the_cluster_was_recovered_without_its_nodes() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_series_outlives_a_full_disk_under_its_output() {
+fn periodic_backups_survive_a_full_disk_under_their_output() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
     let full = || File::options().write(true).open("/dev/full").unwrap();

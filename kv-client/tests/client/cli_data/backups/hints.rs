@@ -163,7 +163,7 @@ fn undo_counts_a_changed_time_to_live_and_its_hint_restores_it() {
 }
 
 #[test]
-fn undo_tells_a_wrong_prefix_from_a_wrong_window() {
+fn undo_distinguishes_a_wrong_prefix_from_a_wrong_window() {
     let (cluster, url) = start();
     let from = cluster.back_up_after(&["put orders/1 good", "put users/1 good"]);
     let to = cluster.back_up_after(&["put orders/1 wrong"]);
@@ -257,7 +257,7 @@ fn an_interrupted_restore_is_finished_from_the_same_backup() {
 
 #[test]
 #[ignore = "slow"]
-fn the_hints_on_damage_lead_to_intact_data() {
+fn the_hints_on_corruption_lead_to_intact_data() {
     let (cluster, url) = start();
     cluster.fill(100, 1_000);
     let content = cluster.content();

@@ -31,7 +31,7 @@ pub(super) fn assert_exits_with(running: Running, code: i32, cause: &str) {
 }
 
 #[test]
-fn a_backup_keeps_a_second_one_out_until_it_is_interrupted_or_a_minute_dead() {
+fn a_backup_holds_the_lock_until_it_is_interrupted_or_dead_for_a_minute() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);
@@ -65,7 +65,7 @@ fn a_backup_outlives_the_nodes_that_it_reads() {
 
 #[test]
 #[ignore = "slow"]
-fn a_backup_does_not_wait_until_a_node_that_is_cut_off_gives_up() {
+fn a_backup_does_not_wait_for_a_partitioned_node_to_time_out() {
     let cluster = Cluster::of(TestCluster::start_with(3, None, |config| config.shards = 3));
     let url = cluster.path("store");
     cluster.nodes.partition(&[1, 2], &[3]).unwrap();
@@ -120,7 +120,7 @@ fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
 
 #[test]
 #[ignore = "slow"]
-fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_restart() {
+fn an_interrupted_restore_blocks_clients_and_resumes_after_a_split_and_a_restart() {
     let s3 = S3::start();
     let (content, mut new) = half_restored(&s3);
     until(|| new.kv("shard split 3").code == 0);
@@ -147,7 +147,7 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
 }
 
 #[test]
-fn a_restore_goes_on_with_a_shard_that_later_ones_have_overtaken() {
+fn a_restore_resumes_a_shard_that_later_shards_have_overtaken() {
     let s3 = S3::start();
     let old = s3.serve(Cluster::start());
     let new = s3.serve(Cluster::start());
@@ -231,7 +231,7 @@ fn an_interrupted_restore_takes_no_other_backup_and_can_be_cancelled() {
 }
 
 #[test]
-fn a_write_between_the_first_look_and_the_closing_is_kept_and_ends_the_restore() {
+fn a_write_between_the_first_check_and_closing_is_kept_and_aborts_the_restore() {
     let s3 = S3::start();
     let old = s3.serve(Cluster::start());
     let new = s3.serve(Cluster::start());
@@ -290,7 +290,7 @@ fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
 }
 
 #[test]
-fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
+fn a_backup_removed_during_verification_is_not_reported_as_corrupt() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);
@@ -304,7 +304,7 @@ fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
 
 #[test]
 #[ignore = "slow"]
-fn a_backup_that_is_removed_while_it_is_read_is_not_called_damaged() {
+fn a_backup_removed_during_a_read_is_not_reported_as_corrupt() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     cluster.fill(100, 10);

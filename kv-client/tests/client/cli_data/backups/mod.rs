@@ -168,7 +168,7 @@ fn a_second_backup_sends_the_changes_and_keep_removes_only_what_no_backup_needs(
 
 #[test]
 #[ignore = "slow"]
-fn a_prefix_is_restored_after_a_word_on_what_it_overwrites() {
+fn a_prefix_is_restored_after_a_warning_about_overwritten_keys() {
     let (cluster, url) = backed_up();
     let value = cluster.ok("get key-10");
     for line in ["put key-10 new", "put key-1x new", "put key-20 new", "del key-11"] {

@@ -86,7 +86,7 @@ fn a_backup_with_a_date_in_the_future_is_older_than_those_that_are_taken_after_i
 
 #[test]
 #[ignore = "slow"]
-fn the_last_backup_that_has_keys_and_no_damage_stays() {
+fn the_last_intact_backup_with_keys_is_kept() {
     let (cluster, url) = backed_up();
     let with_keys = cluster.ids(&url).remove(0);
     let earlier_files = files(&url, "files");
@@ -151,7 +151,7 @@ fn a_store_that_takes_not_even_a_lock_is_pruned_by_hand_or_by_the_next_backup() 
 }
 
 #[test]
-fn a_damaged_backup_does_not_take_the_place_of_its_days_whole_one() {
+fn a_corrupt_backup_does_not_replace_the_intact_backup_of_its_day() {
     let (cluster, url) = backed_up();
     redate(&url, &cluster.ids(&url)[0], "2020-03-19T03:00");
     let whole = redate(&url, &cluster.back_up(&url), "2020-03-20T03:00");
@@ -204,7 +204,7 @@ fn a_time_never_chooses_a_later_backup_that_a_wrong_clock_has_dated_back() {
 }
 
 #[test]
-fn files_whose_manifests_are_away_outlast_prunes_and_backups() {
+fn files_with_missing_manifests_survive_prunes_and_backups() {
     let (cluster, url) = backed_up();
     let manifest = files(&url, "backups").remove(0);
     let away = cluster.path("away");
@@ -226,7 +226,7 @@ fn files_whose_manifests_are_away_outlast_prunes_and_backups() {
 
 #[test]
 #[ignore = "slow"]
-fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days() {
+fn files_of_a_failed_first_backup_are_removed_immediately_and_orphans_after_30_days() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
     s3.inject_fault("PUT hashes/", 0, Fault::Reject);
@@ -304,7 +304,7 @@ fn nothing_is_pruned_until_a_protected_backup_without_a_manifest_is_given_up() {
 }
 
 #[test]
-fn a_time_passes_over_a_backup_whose_cut_ended_later() {
+fn selecting_by_time_skips_a_backup_whose_cut_ended_later() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
     cluster.ok("put price good");

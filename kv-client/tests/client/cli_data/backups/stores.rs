@@ -18,7 +18,7 @@ fn filled(s3: &S3) -> Cluster {
 
 #[test]
 #[ignore = "slow"]
-fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
+fn a_request_is_retried_until_the_store_timeout() {
     let s3 = S3::start();
     let cluster = filled(&s3);
     // The object store library on its own gives up after 10 retries. With this timeout, the backoff never exceeds one
@@ -37,7 +37,7 @@ fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
 
 #[test]
 #[ignore = "slow"]
-fn a_request_that_is_swallowed_is_sent_again() {
+fn a_request_without_a_response_is_retried() {
     let s3 = S3::start();
     let cluster = filled(&s3);
     for (request, command) in
@@ -51,7 +51,7 @@ fn a_request_that_is_swallowed_is_sent_again() {
 
 #[test]
 #[ignore = "slow"]
-fn a_transient_refusal_is_repeated_although_its_status_blames_the_client() {
+fn a_transient_error_is_retried_despite_its_client_error_status() {
     let s3 = S3::start();
     let cluster = filled(&s3);
     for request in ["PUT files/", "PUT backups/", "GET /bucket?", "DELETE files/"] {
@@ -66,7 +66,7 @@ fn a_transient_refusal_is_repeated_although_its_status_blames_the_client() {
 
 #[test]
 #[ignore = "slow"]
-fn an_upload_in_parts_is_begun_again_only_if_the_store_has_lost_it() {
+fn a_multipart_upload_restarts_only_if_the_store_lost_it() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1)));
     let mut noise = vec![0; 9 << 20];
@@ -128,7 +128,7 @@ fn a_backup_does_not_build_on_archived_files() {
 }
 
 #[test]
-fn without_the_right_to_delete_each_backup_works_and_says_so() {
+fn without_delete_permission_each_backup_succeeds_with_a_warning() {
     let s3 = S3::start();
     let cluster = filled(&s3);
     s3.inject_fault("DELETE", 0, Fault::Reject);
@@ -140,7 +140,7 @@ fn without_the_right_to_delete_each_backup_works_and_says_so() {
 
 #[test]
 #[ignore = "slow"]
-fn a_bucket_with_object_lock_gets_checksums_and_a_word_on_its_versions() {
+fn a_bucket_with_object_lock_gets_checksums_and_a_note_about_versions() {
     let s3 = S3::start();
     let cluster = filled(&s3);
     s3.configure(Bucket { is_locked: true, ..Bucket::default() });
@@ -152,7 +152,7 @@ fn a_bucket_with_object_lock_gets_checksums_and_a_word_on_its_versions() {
 }
 
 #[test]
-fn slips_in_variables_are_forgiven_or_named_and_no_secret_is_shown() {
+fn mistakes_in_variables_are_tolerated_or_reported_and_no_secret_is_shown() {
     let s3 = S3::start();
     let mut cluster = s3.serve(Cluster::start());
     let good = cluster.variables.clone();

@@ -116,7 +116,7 @@ fn the_key_of_a_blob_restores_its_pieces_too_and_no_garbage_takes_them() {
 
 #[test]
 #[ignore = "slow"]
-fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
+fn an_import_skips_existing_topics_and_incomplete_data() {
     let cluster = with_all_kinds();
     let export = cluster.ok("export");
     cluster.import(export.lines()).ok();
@@ -147,7 +147,7 @@ fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
 }
 
 #[test]
-fn an_export_that_is_cut_off_brings_no_topic_although_its_messages_expire() {
+fn a_truncated_export_imports_no_topic_although_its_messages_expire() {
     let cluster = Cluster::start();
     until(|| cluster.kv("topic create jobs --max-age 7d").code == 0);
     cluster.publish("1\n2\n3");

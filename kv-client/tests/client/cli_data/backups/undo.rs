@@ -118,7 +118,7 @@ fn locks_and_topics_are_left_out_and_named() {
 
 #[test]
 #[ignore = "slow"]
-fn a_damaged_pruned_or_foreign_backup_is_refused_before_any_write() {
+fn a_corrupt_pruned_or_foreign_backup_is_refused_before_any_write() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
     let Mistake { ids: [from, to], undo, .. } = Mistake::make(&cluster, &url, "");

@@ -225,7 +225,7 @@ impl World {
 }
 
 #[test]
-fn three_members_found_a_cluster_in_one_exchange() {
+fn three_members_bootstrap_a_cluster_in_one_exchange() {
     let mut world = World::new(3, 0);
     for id in [3, 1, 2] {
         world.start(NodeId(id));
@@ -282,7 +282,7 @@ fn a_waiting_node_names_the_members_that_it_waits_for() {
 }
 
 #[test]
-fn another_configuration_stops_the_higher_id() {
+fn a_configuration_mismatch_stops_the_node_with_the_higher_id() {
     let (mut one, _) = Bootstrapper::new(start(NodeId(1), 2, None, 1)).unwrap();
     let mut different = start(NodeId(2), 2, None, 2);
     different.settings.shards = 24;
@@ -352,7 +352,7 @@ fn a_refusal_stops_only_the_incarnation_that_it_names() {
 }
 
 #[test]
-fn settings_that_are_not_those_of_the_directory_are_refused() {
+fn settings_that_differ_from_the_data_directory_are_rejected() {
     let mut world = World::new(3, 0);
     world.run_without_faults();
     let disk = world.machines[&NodeId(2)].disk.clone();

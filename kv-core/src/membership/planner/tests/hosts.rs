@@ -51,7 +51,7 @@ fn bootstrap_makes_disjoint_triples() {
 }
 
 #[test]
-fn the_members_of_three_hosts_form_triples_whenever_they_come() {
+fn the_members_of_three_hosts_form_triples_regardless_of_join_order() {
     let added_together = Cluster::of_three_hosts(4);
     let mut added_gradually = Cluster::of_three_hosts(1);
     for host in 1..=3 {
@@ -139,7 +139,7 @@ fn a_host_joins_drains_and_leaves_as_one() {
 }
 
 #[test]
-fn a_further_member_leaves_alone() {
+fn an_additional_member_leaves_without_its_host() {
     let mut cluster = Cluster::of_three_hosts(4);
     cluster.set_member_state(6, Standing::Leaving);
     cluster.set_member_state(1, Standing::Draining);
@@ -152,7 +152,7 @@ fn a_further_member_leaves_alone() {
 }
 
 #[test]
-fn two_votes_on_a_host_are_refused_and_so_is_a_further_member_below_the_level() {
+fn two_voters_on_a_host_and_extra_members_below_the_level_are_rejected() {
     let mut cluster = Cluster::of_three_hosts(2);
     let row = cluster.map().shards[1].clone();
     let plan = ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: [1, 2, 4].map(NodeId).into() };

@@ -84,7 +84,7 @@ fn a_node_without_free_space_gets_nothing_and_no_shard_shrinks_for_it() {
 }
 
 #[test]
-fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
+fn the_meta_shard_drops_two_unreachable_voters_of_five_but_not_one_of_three() {
     for (nodes, silent, voters) in [(5, 2, 3), (5, 1, 5), (3, 1, 3), (5, 4, 5)] {
         let mut cluster = Cluster::new(nodes, 4, 3);
         cluster.unreachable = (1..=silent).map(NodeId).collect();
@@ -98,7 +98,7 @@ fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
 }
 
 #[test]
-fn the_successor_of_a_silent_node_takes_nothing_from_the_others() {
+fn the_replacement_of_an_unreachable_node_takes_nothing_from_the_others() {
     let mut cluster = Cluster::new(3, 12, 3);
     cluster.unreachable.insert(NodeId(2));
     cluster.join(1);

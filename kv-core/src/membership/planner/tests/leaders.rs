@@ -94,7 +94,7 @@ fn the_leaders_of_three_nodes_gather_on_one_and_spread_again() {
 }
 
 #[test]
-fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
+fn no_row_changes_while_the_highest_ranked_node_is_unreachable() {
     let mut gathered = with_leader_placement(&record(3, 12, 3));
     gathered.planner_input.gathers_leaders = true;
     gathered.settle();
@@ -163,7 +163,7 @@ fn shards_without_a_replica_in_the_leader_zone_are_spread_over_the_other_nodes()
 }
 
 #[test]
-fn a_silent_node_of_the_leader_zone_gets_no_leaders() {
+fn an_unreachable_node_in_the_leader_zone_gets_no_leaders() {
     let mut cluster = with_leader_placement(&zoned("abc", 12, 3));
     cluster.settle();
 

@@ -208,7 +208,7 @@ fn a_drained_node_holds_nothing_and_gets_its_share_back() {
 }
 
 #[test]
-fn a_node_that_drains_keeps_what_has_no_other_place() {
+fn a_draining_node_keeps_replicas_that_have_nowhere_to_go() {
     let mut cluster = Cluster::new(3, 12, 3);
     cluster.set_member_state(2, Standing::Draining);
     cluster.settle();
@@ -219,7 +219,7 @@ fn a_node_that_drains_keeps_what_has_no_other_place() {
 }
 
 #[test]
-fn the_meta_shard_gives_way_to_a_drain_as_long_as_it_bears_as_much_as_the_others() {
+fn the_meta_shard_shrinks_for_a_drain_if_it_stays_as_fault_tolerant_as_others() {
     for (nodes, replication, drained, meta) in [(5, 3, 1, 3), (5, 3, 2, 3), (6, 3, 1, 5), (6, 3, 2, 3), (5, 5, 1, 5)] {
         let mut cluster = Cluster::new(nodes, 12, replication);
         for node in 1..=drained {
@@ -236,7 +236,7 @@ fn the_meta_shard_gives_way_to_a_drain_as_long_as_it_bears_as_much_as_the_others
 }
 
 #[test]
-fn what_a_person_moves_stays_there() {
+fn replicas_moved_by_an_operator_stay_in_place() {
     let mut cluster = Cluster::new(4, 12, 3);
     let new = cluster.join(1);
     cluster.settle();
@@ -251,7 +251,7 @@ fn what_a_person_moves_stays_there() {
 }
 
 #[test]
-fn a_removed_node_leaves_and_its_replicas_are_made_anew() {
+fn a_removed_node_leaves_and_its_replicas_are_rebuilt() {
     let mut cluster = Cluster::new(3, 12, 3);
     cluster.unreachable.insert(NodeId(2));
     let new = cluster.join(1);
@@ -294,7 +294,7 @@ fn shards_with_shared_zone(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn one_never_becomes_two() {
+fn a_single_replica_never_grows_to_two() {
     let mut cluster = Cluster::new(1, 12, 3);
     cluster.join(1);
     cluster.join(1);
@@ -331,7 +331,7 @@ fn a_dead_node_is_replaced_in_its_zone() {
 }
 
 #[test]
-fn the_silent_go_first() {
+fn replicas_on_unreachable_nodes_are_dropped_first() {
     let mut cluster = Cluster::new(5, 3, 5);
     cluster.unreachable.insert(NodeId(2));
     cluster.set_member_state(5, Standing::Leaving);
@@ -349,7 +349,7 @@ fn a_drain_of_one_of_two() {
 }
 
 #[test]
-fn plans_that_hang_stop_no_others() {
+fn stuck_plans_do_not_block_other_plans() {
     let mut cluster = Cluster::new(12, 60, 3);
     let map = cluster.map();
 
@@ -402,7 +402,7 @@ fn a_removed_node_is_replaced_before_it_goes() {
 }
 
 #[test]
-fn a_node_more_in_each_zone_keeps_zones_apart() {
+fn adding_a_node_to_each_zone_keeps_replicas_in_separate_zones() {
     let mut cluster = zoned(3, 48, 3, 3);
     for zone in 0..3 {
         cluster.join_in(&format!("z{zone}"), 1);

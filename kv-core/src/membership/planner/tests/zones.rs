@@ -87,7 +87,7 @@ fn an_older_bootstrap_layout_is_repaired_at_level_3_once_accepted_and_only_where
 }
 
 #[test]
-fn the_meta_shard_neither_grows_nor_shrinks_into_a_zone_for_a_silent_node() {
+fn an_unreachable_node_does_not_make_the_meta_shard_crowd_a_zone() {
     let mut cluster = Cluster::bootstrapped(&zoned("aaabc", 4, 3));
     let new = cluster.join_in("b", 1);
     cluster.unreachable.insert(new);

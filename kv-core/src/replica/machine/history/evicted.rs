@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_prefix_stays_apart_from_its_busy_neighbours() {
+    fn an_idle_prefix_is_not_merged_with_its_busy_neighbours() {
         let mut evicted = EvictedChanges::up_to(Revision(5));
         evicted.record(b"config/a", Revision(6));
         for revision in 7..10_000 {

@@ -4,7 +4,7 @@ use super::*;
 use crate::model::types::{Revision, Sequence, SessionId, UserId};
 
 #[test]
-fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
+fn a_write_that_cannot_be_async_defaults_to_sync() {
     use Durability::{Async, Sync};
     let plain = Write {
         key: Key::new("a").expect("it is short"),

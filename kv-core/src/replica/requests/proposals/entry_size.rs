@@ -70,7 +70,7 @@ mod tests {
     };
 
     #[test]
-    fn an_entry_fits_the_time_and_few_commands_that_read() {
+    fn an_entry_leaves_space_for_the_time_and_limits_commands_that_read() {
         let expiries = vec![Command::Expire(Vec::new()); BATCH_COMMANDS_MAX];
         assert_eq!(entry_commands(expiries.iter(), 0), BATCH_COMMANDS_MAX - 1);
         let commands_per_entry = |action| {

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_woken_in_vain_waits_only_the_rest_of_its_time() {
+    fn a_spuriously_woken_request_waits_only_for_its_remaining_time() {
         let mut quiet = QuietWatches::default();
         quiet.insert(watch(1, 3));
         quiet.insert(watch(2, 2));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_pass_without_ticks() {
+    fn deadlines_expire_without_ticks() {
         let mut quiet = QuietWatches::default();
         quiet.insert(watch(1, 50));
         assert!(quiet.take_overdue(Time(1)).is_empty());

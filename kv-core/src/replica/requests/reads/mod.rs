@@ -432,7 +432,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_own_requests_that_wait_for_a_stalled_log_only_the_oldest_and_the_newest_stay() {
+    fn a_stalled_log_keeps_only_the_oldest_and_newest_internal_requests() {
         let mut reads = Reads::default();
         for index in 1..=10 {
             reads.request_confirmation();

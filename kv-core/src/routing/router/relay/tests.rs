@@ -39,7 +39,7 @@ fn timeout_error() -> Error {
 const BACKOFF: Retry = Retry::AfterBackoff(BACKOFF_MICROS_MIN);
 
 #[test]
-fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
+fn tries_the_local_replica_then_the_hinted_leader_then_round_robin() {
     let mut relay = relay(3, OperationKind::Write);
     assert_eq!(next_node(&mut relay, 1), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Retry::Immediately);
@@ -57,7 +57,7 @@ fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
 }
 
 #[test]
-fn the_known_leader_is_asked_first_then_the_own_replica() {
+fn tries_the_known_leader_before_the_local_replica() {
     let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
     assert_eq!(next_node(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), BACKOFF);
@@ -67,7 +67,7 @@ fn the_known_leader_is_asked_first_then_the_own_replica() {
 }
 
 #[test]
-fn nodes_that_name_each_other_are_not_asked_in_a_tight_circle() {
+fn circular_redirects_cause_a_backoff() {
     let mut relay = relay(2, OperationKind::Read);
     let further: Vec<_> =
         (0..5).map(|turn| relay.failed(NodeId(2 + turn % 2), &led_by(3 - turn % 2), Time(1))).collect();
@@ -77,7 +77,7 @@ fn nodes_that_name_each_other_are_not_asked_in_a_tight_circle() {
 }
 
 #[test]
-fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
+fn a_possibly_applied_write_is_retried_only_in_a_session() {
     for kind in [ErrorKind::NotLeader, ErrorKind::NoQuorum, ErrorKind::Corrupt, ErrorKind::StaleEpoch] {
         let unknown = Error::unknown(kind, "lost");
         for operation in KINDS {
@@ -91,7 +91,7 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
 }
 
 #[test]
-fn it_ends_where_nothing_is_won_and_in_time() {
+fn gives_up_when_a_retry_cannot_help_or_the_deadline_is_near() {
     let mut late = relay(2, OperationKind::Read);
     let last = Time(DEADLINE.0 - BACKOFF_MICROS_MIN);
     assert_eq!(late.failed(NodeId(2), &refused(ErrorKind::NotLeader), last), Retry::No);
@@ -111,7 +111,7 @@ fn it_ends_where_nothing_is_won_and_in_time() {
 }
 
 #[test]
-fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
+fn an_unresponsive_leader_is_skipped_despite_hints_to_it() {
     for kind in [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::SessionWrite] {
         let mut relay = relay(3, kind).with_leader_hint(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), RESPONSE_TIMEOUT_MICROS_MIN));
@@ -145,7 +145,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
 }
 
 #[test]
-fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
+fn the_backoff_is_a_quarter_of_the_time_since_the_first_failure() {
     let mut relay = relay(3, OperationKind::Read);
     let no_leader = refused(ErrorKind::NoQuorum);
     for (now, pause) in [(700_000, BACKOFF_MICROS_MIN), (800_000, 25_000), (3_000_000, BACKOFF_MICROS_MAX)] {
@@ -154,7 +154,7 @@ fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
 }
 
 #[test]
-fn a_new_leader_is_asked_as_soon_as_it_is_named() {
+fn a_hint_to_a_new_leader_is_followed_immediately() {
     let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
     next_node(&mut relay, 0);
     relay.failed(NodeId(4), &timeout_error(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
@@ -164,7 +164,7 @@ fn a_new_leader_is_asked_as_soon_as_it_is_named() {
 }
 
 #[test]
-fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not() {
+fn an_unreachable_node_counts_as_unresponsive_but_one_that_refuses_does_not() {
     let unreachable = refused(ErrorKind::NoQuorum);
     for (waited, is_silent) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (1_000, false)] {
         // This applies even to a write without a session, because it was never sent.
@@ -178,7 +178,7 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
 }
 
 #[test]
-fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused_for_load_is_not() {
+fn a_stuck_call_is_retried_elsewhere_but_an_overload_rejection_is_not() {
     for (waited, should_retry) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (500_000, false)] {
         let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
         next_node(&mut relay, 0);
@@ -188,7 +188,7 @@ fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused
 }
 
 #[test]
-fn a_call_keeps_the_outcome_of_all_its_tries() {
+fn the_outcome_covers_all_attempts() {
     for operation in KINDS {
         let mut relay = relay(2, operation);
         assert_eq!(relay.give_up(refused(ErrorKind::NotLeader)).outcome(), Outcome::NotApplied);
@@ -207,7 +207,7 @@ fn a_call_keeps_the_outcome_of_all_its_tries() {
 }
 
 #[test]
-fn the_wait_for_a_frozen_leader_does_not_lengthen_the_next_pause() {
+fn waiting_for_a_frozen_leader_does_not_lengthen_the_next_backoff() {
     let mut relay = relay(3, OperationKind::SessionWrite);
     assert_eq!(next_node(&mut relay, 0), 3);
     assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(0)), Retry::Immediately);

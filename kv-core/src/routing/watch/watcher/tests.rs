@@ -39,7 +39,7 @@ fn unresponsive(_: NodeId) -> Result<Option<Changes>, Error> {
 }
 
 #[test]
-fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
+fn a_watch_with_a_slow_reader_tries_all_replicas_before_giving_up() {
     assert_eq!(with_slow_reader(|_| Ok(None)), (3, Ok(News::HistoryLost)));
     let one_misses_history = |node| if node == NodeId(1) { Ok(None) } else { unresponsive(node) };
     assert_eq!(with_slow_reader(one_misses_history), (4, Ok(News::HistoryLost)));
@@ -55,7 +55,7 @@ fn no_changes_up_to(revision: u64, call: &WatchCall, unlisted: Option<Bytes>) ->
 }
 
 #[test]
-fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
+fn a_watch_reports_progress_while_waiting_for_an_unreachable_replica() {
     let (mut watcher, map) = started();
     let mut notified_at = 0;
     for second in 1..100 {
@@ -73,7 +73,7 @@ fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
 }
 
 #[test]
-fn a_place_that_a_replica_renews_early_is_told() {
+fn a_position_that_a_replica_renews_early_is_reported() {
     let (mut watcher, map) = started();
     for (revision, is_reported) in [(8, true), (8, false), (9, true)] {
         let call = watcher.next_calls(&map, NodeId(1)).remove(0);

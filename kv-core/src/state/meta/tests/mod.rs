@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn the_account_is_read_back_from_its_records() {
+fn the_cluster_state_round_trips_through_its_records() {
     let map = record(3, 2, 3).layout();
     let mut state = ClusterState::default();
     let mut changes = Vec::new();
@@ -62,7 +62,7 @@ fn plan_of(user_store: &testing::TestCluster, shard: u64) -> Option<Plan> {
 }
 
 #[test]
-fn a_late_account_ends_no_later_plan() {
+fn a_late_replica_report_does_not_complete_a_newer_plan() {
     let mut user_store = testing::TestCluster::new(&record(5, 1, 3).layout());
     let row = user_store.map().shards[1].clone();
     let nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
@@ -91,7 +91,7 @@ fn a_late_account_ends_no_later_plan() {
 }
 
 #[test]
-fn a_wrong_account_spoils_no_map() {
+fn an_invalid_replica_report_does_not_corrupt_the_map() {
     let mut user_store = testing::TestCluster::new(&record(5, 2, 3).layout());
     let row = user_store.map().shards[1].clone();
     let free = (1..=5).map(NodeId).find(|node| row.replica_on(*node).is_none()).unwrap();
@@ -171,7 +171,7 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
 }
 
 #[test]
-fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
+fn a_plan_aborts_an_unprepared_split_and_its_ids_are_not_reused() {
     let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
     let shard = ShardId(1);
     let other = ShardId(2);
@@ -188,7 +188,7 @@ fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
 }
 
 #[test]
-fn an_operation_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
+fn a_cancelled_operation_withdraws_its_plans_from_level_3_on() {
     for (level, member_state, kept) in [
         (Level::PLAN_WITHDRAWAL, Standing::Leaving, true),
         (Level::PLAN_WITHDRAWAL, Standing::Draining, true),

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_travel_beside_a_message_and_leave_its_bytes_as_they_are() {
+    fn keys_are_encoded_separately_and_do_not_change_the_message_bytes() {
         let plain = messages().remove(0);
         let ranges = vec![KeyRange::prefix(b"a/"), KeyRange { from: "x".into(), to: None }];
         let message = CutMessage { keys: RangeSet::covering(ranges), ..plain.clone() };
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_back_and_changed_bytes_are_refused_or_another_message() {
+    fn a_message_round_trips_and_altered_bytes_never_decode_to_it() {
         for message in messages() {
             let bytes = message.encode();
             assert_eq!(CutMessage::decode(bytes.clone(), None), Ok(message));

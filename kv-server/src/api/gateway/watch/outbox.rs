@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn polls_past_a_window_wait_in_order_and_delay_no_other_line() {
+    fn polls_beyond_a_window_queue_in_order_without_delaying_other_windows() {
         let outbox = Outbox::default();
         let watches = mailboxes(7);
         let sent =
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_of_a_watch_stands_still_while_any_of_its_polls_is_held_back() {
+    fn a_watchs_clock_pauses_while_any_of_its_polls_is_queued() {
         let outbox = Outbox::default();
         let watches = mailboxes(2);
         let [first, second] = [(1, 10), (2, 20)].map(|(shard, since)| {

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_waits_for_a_turn_and_fails_with_a_shard_that_serves_nobody() {
+    fn a_start_waits_for_a_permit_and_fails_if_its_shard_is_unavailable() {
         let starts = StartLimiter::default();
         let quick = |only| starts.run_limited(only, 12, ready(Ok(()))).boxed();
         let slow = || {

@@ -14,12 +14,12 @@ fn serve(arguments: &[&str]) -> Serve {
 }
 
 #[test]
-fn the_command_line_is_sound() {
+fn the_command_line_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn a_flag_beats_the_file_and_the_file_the_default() {
+fn flags_override_the_file_and_the_file_overrides_defaults() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kv.toml");
     let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = \"20ms\"\n";
@@ -46,7 +46,7 @@ fn read_leases_are_off_unless_a_flag_or_a_key_asks_for_them() {
 }
 
 #[test]
-fn data_over_http_and_the_history_of_watches_are_set_by_flags_or_keys() {
+fn http_data_and_watch_history_are_set_by_flags_or_keys() {
     let one = "--node 1 --cluster 1=a:1 --http a:2";
     let config = |flags: String| serve(&flags.split(' ').collect::<Vec<_>>()).keys().unwrap().config().unwrap();
     assert!(!config(one.to_owned()).http_data);
@@ -155,7 +155,7 @@ fn compression_is_on_unless_it_is_turned_off() {
 }
 
 #[test]
-fn a_default_value_that_is_named_means_what_it_says() {
+fn an_explicit_value_that_equals_the_default_is_honored() {
     let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
     assert!(!config("disk_reserve_bytes = '256MiB'").sets_disk_reserve);
     assert_eq!(config("disk_reserve_bytes = '256MiB'").merge_room, None);
@@ -198,7 +198,7 @@ fn a_configuration_file() {
 }
 
 #[test]
-fn a_part_of_the_tls_settings_is_a_mistake() {
+fn incomplete_tls_settings_are_rejected() {
     let tls = |text: &str| parse_file(text).unwrap().tls();
     let files = "tls_cert = 'c'\ntls_key = 'k'\ntls_ca = 'a'\n";
     assert_eq!(tls(files), Ok(Some(kv_server::tls::TlsConfig::new("c", "k", "a"))));

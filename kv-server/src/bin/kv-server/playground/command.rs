@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn text_behind_a_hash_sign_is_kept_or_refused() {
+    fn text_after_a_hash_sign_is_kept_or_rejected() {
         assert_eq!(Command::parse("put title Issue #12"), Ok(Command::Put("title".into(), "Issue #12".into(), None)));
         for line in ["incr issue #12", "del --yes --prefix issue #12", "lock job #1"] {
             assert!(Command::parse(line).unwrap_err().contains("may be text or a comment"), "{line}");
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_options_are_those_of_kv() {
+    fn options_match_the_kv_cli() {
         <DataCommand as clap::CommandFactory>::command().debug_assert();
         for line in ["scan 'a b' --reverse --limit 2", "incr k -5", "del --prefix a -y", "lock -x", "\\sleep 1.5s"] {
             assert!(matches!(Command::parse(line), Ok(Command::Data(_))), "{line}");
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read() {
+    fn command_lines_are_parsed() {
         assert_eq!(Command::parse("put a b c"), Ok(Command::Put("a".into(), "b c".into(), None)));
         assert_eq!(Command::parse("get a"), Ok(Command::Get("a".into())));
         assert_eq!(Command::parse("\\partition 1 2,3"), Ok(Command::Partition(vec![1], vec![2, 3])));

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn each_loss_is_told_with_its_shards() {
+    fn each_loss_is_reported_with_its_shards() {
         let short = Left::UpTo { last: LogIndex(9), undecided: 1, voters_left: 1, voters: 3 };
         let whole = Left::Everything { undecided: 0 };
         let text = describe_consequences(&recovery(&[short.clone(), whole, short.clone(), short, Left::Nothing]), &[])
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_written_as_a_shell_takes_them() {
+    fn paths_are_quoted_for_the_shell() {
         assert_eq!(shell_quote(Path::new("data/2")), "data/2");
         assert_eq!(shell_quote(Path::new("it's\x1b\n")), r"$'it\'s\x1b\n'");
         assert_eq!(shell_quote(Path::new("my data's")), r"'my data'\''s'");

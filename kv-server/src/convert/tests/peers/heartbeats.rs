@@ -89,7 +89,7 @@ fn a_message_that_does_not_fit_into_a_row_stays_separate() {
 }
 
 #[test]
-fn rows_that_do_not_fit_are_refused_and_the_other_messages_taken() {
+fn invalid_rows_are_rejected_and_the_other_messages_accepted() {
     let rows = |count| v1::Heartbeats {
         shards: vec![1; count],
         to: vec![2; count],

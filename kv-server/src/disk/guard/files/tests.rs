@@ -182,7 +182,7 @@ fn a_closed_file_behind_a_dangling_link_is_waited_for() {
 }
 
 #[test]
-fn a_file_that_waits_for_its_repair_holds_up_confirmations_but_not_the_worker() {
+fn a_file_awaiting_repair_blocks_confirmations_but_not_the_worker() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = Node::start(directory.path());
     node.write(2, &mut || {});

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_found_in_single_bytes_as_well() {
+    fn frames_are_parsed_when_they_arrive_byte_by_byte() {
         let mut whole = after_preface();
         let mut single = after_preface();
         let bytes = [frame(6, 8), frame(0, 0), frame(0, 1_000), frame(1, 20), frame(4, 6), frame(0, 10)].concat();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_stops_after_the_last_reset_that_may_be_read_and_goes_on_there() {
+    fn scanning_stops_after_the_last_allowed_reset_and_resumes_there() {
         let pair = [frame(1, 60), frame(3, 4)].concat();
         let bytes = pair.repeat(5);
         let mut frame_limit = after_preface();

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn no_operation_of_a_good_log_is_shown_to_be_wrong() {
+    fn a_valid_history_has_no_counterexample() {
         for seed in 0..40 {
             let log = busy(60, 1 + seed as usize % 8, seed);
             assert_eq!(super::super::judge(&log), super::super::RegisterVerdict::Ok, "seed {seed}");
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn a_violation_on_a_busy_register_is_cut_down_in_few_steps() {
+    fn a_violation_on_a_busy_register_is_shrunk_in_few_steps() {
         for seed in 0..4 {
             let mut log = busy(1_000, 20, seed);
             let is_read = |operation: &RegisterOperation| {

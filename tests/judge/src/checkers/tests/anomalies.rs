@@ -74,7 +74,7 @@ fn lost_updates_and_conditions_that_were_not_met() {
 }
 
 #[test]
-fn what_a_write_is_told_of_the_entry_before_and_of_its_own_revision() {
+fn wrong_previous_entries_and_revisions_in_write_responses() {
     for wrong in ["written 3 absent", "written 3 entry:1:a", "written 2 entry:2:b", "written 0", "written 1"] {
         assert_bad(Guarantee::Order, &after_two_puts(&format!("put k c previous sync => 6@500 {wrong}")));
     }
@@ -90,7 +90,7 @@ fn what_a_write_is_told_of_the_entry_before_and_of_its_own_revision() {
 }
 
 #[test]
-fn writes_without_effect_that_have_one() {
+fn failed_writes_that_take_effect() {
     let refused = "failed Overloaded NotApplied";
     assert_bad(
         Guarantee::Order,
@@ -144,7 +144,7 @@ fn writes_of_unknown_outcome_take_effect_late_and_not_twice() {
 const ASYNC_WRITE: &str = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n";
 
 #[test]
-fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_kept() {
+fn an_async_write_is_durable_if_a_later_one_of_its_leader_is() {
     let read = |event: u64, found: &str| {
         format!("9 c2 {event}@900 get k linearizable => {}@990 read {found} age:0\n", event + 1)
     };
@@ -184,7 +184,7 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
 }
 
 #[test]
-fn what_was_called_lost_and_had_an_effect() {
+fn writes_reported_lost_that_took_effect() {
     assert_bad(
         Guarantee::Order,
         "0 c1 1@0 put k a sync => 2@100 written 1 1/2/4\n1 c1 3@200 delete k async => 4@300 accepted 1/2/5\n\
@@ -207,7 +207,7 @@ fn a_shard_has_one_log() {
 }
 
 #[test]
-fn a_revision_that_a_condition_met_is_one_of_its_key() {
+fn a_revision_that_a_condition_observed_must_belong_to_its_key() {
     // Revision 2 belongs to another key in the same shard. Linearizability of `k` alone would allow this history, but
     // the shard's revisions don't.
     let met = |what: &str| {
@@ -227,7 +227,7 @@ fn a_revision_that_a_condition_met_is_one_of_its_key() {
 }
 
 #[test]
-fn an_old_read_knows_what_anybody_was_told_before() {
+fn a_stale_read_reflects_all_responses_older_than_its_age() {
     let old = |at: u64| {
         format!(
             "0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n1 c1 3@110 delete j sync => 4@120 written 0 1/2/6\n\
@@ -239,7 +239,7 @@ fn an_old_read_knows_what_anybody_was_told_before() {
 }
 
 #[test]
-fn counters_count_what_nobody_acknowledged_too() {
+fn counters_may_include_unacknowledged_increments() {
     let counter = |puts: [&str; 2], last: &str| {
         format!(
             "0 c1 1@0 put counter/k {} if=absent sync => 2@100 failed Timeout Unknown\n\
@@ -254,7 +254,7 @@ fn counters_count_what_nobody_acknowledged_too() {
 }
 
 #[test]
-fn the_last_look_is_held_against_what_was_told_before_it() {
+fn the_final_read_is_checked_against_earlier_responses() {
     let judged = |history: &str| {
         let mut run = run(history);
         run.events.push(RunEvent { from_micros: 350, until_micros: None, what: RunEventData::FinalReads { event: 5 } });
@@ -277,7 +277,7 @@ fn the_last_look_is_held_against_what_was_told_before_it() {
 }
 
 #[test]
-fn a_run_in_which_nobody_was_told_anything_has_not_passed() {
+fn a_run_without_any_informative_response_does_not_pass() {
     for silent in [
         "",
         "0 c1 1@0 put k a sync => never\n",
@@ -290,7 +290,7 @@ fn a_run_in_which_nobody_was_told_anything_has_not_passed() {
 }
 
 #[test]
-fn a_workload_that_writes_a_value_twice_to_one_key_is_at_fault_and_not_the_store() {
+fn a_value_written_twice_to_one_key_is_blamed_on_the_workload() {
     let history = "0 c1 1@0 put k a sync => 2@100 written 1\n1 c1 3@200 put k a sync => 4@300 written 2\n\
                    2 c1 5@400 get k linearizable => 6@500 read 2:a age:0\n";
     let run = run(history);

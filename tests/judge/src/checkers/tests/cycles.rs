@@ -21,7 +21,7 @@ fn refused(history: &[Transaction<char>]) -> Vec<String> {
 }
 
 #[test]
-fn a_snapshot_may_lack_a_concurrent_write_but_not_an_earlier_one() {
+fn a_snapshot_may_miss_a_concurrent_write_but_not_an_earlier_one() {
     let history = |second_put| {
         [write("x", 1..3, &[('x', 1)]), write("y", second_put, &[('y', 1)]), read("s", 0..9, &[('x', 0), ('y', 1)])]
     };

@@ -41,7 +41,7 @@ fn one_key_is_a_register_with_compare_and_set() {
 }
 
 #[test]
-fn of_many_keys_each_value_has_its_key_and_no_process_lives_on() {
+fn a_multi_key_export_pairs_values_with_keys_and_retires_crashed_processes() {
     let text = written(None, "7:v1");
     assert!(text.contains(":process 0, :type :info, :f :write, :value [\"j\" \"w\"]}"), "{text}");
     let after: String = text.lines().skip_while(|line| !line.contains(":info")).skip(1).collect();

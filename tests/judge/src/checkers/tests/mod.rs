@@ -45,7 +45,7 @@ const GOOD: &str = "\
 ";
 
 #[test]
-fn a_good_run_is_ok_and_every_promise_was_looked_at() {
+fn a_valid_run_passes_and_every_guarantee_is_checked() {
     let mut run = run(&format!(
         "{GOOD}10 c9 31@9100 get k linearizable => 32@9200 read 3:c at:4 age:0\n\
                                 11 c9 33@9100 get j linearizable => 34@9200 read 5:d at:5 age:0\n"
@@ -62,7 +62,7 @@ fn a_good_run_is_ok_and_every_promise_was_looked_at() {
 }
 
 #[test]
-fn answers_without_an_order_are_bad() {
+fn non_linearizable_responses_are_a_violation() {
     assert_violated(
         "0 c1 1@0 put k a sync => 4@900 written 1\n\
                    1 c2 2@0 put k b sync => 3@800 written 2\n\
@@ -82,7 +82,7 @@ fn answers_without_an_order_are_bad() {
 }
 
 #[test]
-fn the_halves_of_a_split_shard_count_their_revisions_apart() {
+fn the_halves_of_a_split_shard_have_independent_revisions() {
     let mut run = run("0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n\
          1 c1 3@200 put j b sync => 4@300 written 2 1/2/7\n\
          2 c1 5@400 put k c sync => 6@500 written 2 2/3/8\n");
@@ -93,7 +93,7 @@ fn the_halves_of_a_split_shard_count_their_revisions_apart() {
 }
 
 #[test]
-fn revisions_over_keys_are_judged_where_tokens_tell_the_shard() {
+fn revisions_are_checked_across_keys_if_tokens_identify_the_shard() {
     let history = |shard: u8| {
         format!(
             "0 c1 1@0 put k a sync => 2@100 written 7 1/2/5\n\
@@ -117,7 +117,7 @@ fn revisions_over_keys_are_judged_where_tokens_tell_the_shard() {
 }
 
 #[test]
-fn a_key_that_goes_back_is_bad() {
+fn a_non_monotonic_read_is_a_violation() {
     assert_violated(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c1 3@200 put k b sync => 4@300 written 2\n\
@@ -128,7 +128,7 @@ fn a_key_that_goes_back_is_bad() {
 }
 
 #[test]
-fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
+fn a_write_applied_twice_or_despite_rejection_is_a_violation() {
     assert_violated(
         "0 c1 1@0 put k a sync => 9@100 failed Timeout Unknown\n\
                    1 c2 2@0 get k linearizable => 3@10 read 1:a age:0\n\
@@ -177,7 +177,7 @@ fn a_workload_that_writes_a_value_twice_is_undecided() {
 }
 
 #[test]
-fn what_is_gone_in_the_end_is_bad() {
+fn a_write_missing_from_the_final_reads_is_a_violation() {
     let judged = |last: &str| {
         let mut run = run(&format!(
             "0 c1 1@0 put k a sync => 2@100 written 1\n\
@@ -198,7 +198,7 @@ fn what_is_gone_in_the_end_is_bad() {
 }
 
 #[test]
-fn an_async_loss_that_is_no_suffix_or_too_long_is_bad() {
+fn an_async_loss_that_is_not_a_bounded_suffix_is_a_violation() {
     let accepted = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n1 c1 3@200 put j b async => 4@300 accepted 1/2/6\n\
                     2 c1 5@400 wait_durable 1/2/5 => 6@500 lost\n";
     assert_eq!(violations_of(&run(accepted)), []);
@@ -216,7 +216,7 @@ fn an_async_loss_that_is_no_suffix_or_too_long_is_bad() {
 }
 
 #[test]
-fn wait_durable_that_contradicts_itself_or_an_answer_is_bad() {
+fn a_contradictory_wait_durable_response_is_a_violation() {
     let twice = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n1 c1 3@200 wait_durable 1/2/5 => 4@300 durable\n\
                  2 c1 5@400 wait_durable 1/2/5 => 6@500 lost\n";
     assert_violated(twice, Guarantee::Durable, &[1, 2]);
@@ -225,7 +225,7 @@ fn wait_durable_that_contradicts_itself_or_an_answer_is_bad() {
 }
 
 #[test]
-fn a_read_that_is_older_than_it_says_or_than_was_asked_is_bad() {
+fn a_read_older_than_reported_or_requested_is_a_violation() {
     assert_violated("0 c1 1@0 get k bounded:500 => 2@100 read absent age:501\n", Guarantee::Age, &[0]);
     let of_another_key = |called_micros: u64| {
         run(&format!(
@@ -241,7 +241,7 @@ fn a_read_that_is_older_than_it_says_or_than_was_asked_is_bad() {
 }
 
 #[test]
-fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
+fn lost_or_duplicated_list_and_counter_updates_are_violations() {
     let judged = |workload: &str, history: &str| {
         let mut run = run(history);
         run.about.workload = workload.into();
@@ -273,7 +273,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
 }
 
 #[test]
-fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
+fn a_synthetic_run_passes_and_fails_with_one_response_changed() {
     let params = generate::RunParams { operations: 4_000, clients: 16, keys: 10, unknown_percent: 5, seed: 7 };
     let good = generate::run(params);
     let judged = judge(&good);
@@ -299,7 +299,7 @@ fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
 }
 
 #[test]
-fn a_search_that_explodes_is_given_up_and_is_no_pass() {
+fn a_search_that_hits_its_step_limit_does_not_pass() {
     // The history is not linearizable, but proving that requires trying all subsets of the writes with an unknown
     // outcome.
     let mut history = "80 c1 1@0 put k u sync => never\n".to_owned();

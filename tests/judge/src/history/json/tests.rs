@@ -44,7 +44,7 @@ fn a_run_reads_back_as_it_was_written() {
 const ABOUT: &str = r#"{"type":"about","format":1,"settings":{"durability":"async"}}"#;
 
 #[test]
-fn others_may_leave_out_what_they_do_not_know() {
+fn other_programs_may_omit_optional_fields() {
     let text = format!(
         "{ABOUT}\n\n\
          {{\"type\":\"invoke\",\"id\":70,\"client\":1,\"event\":3,\"micros\":0,\"f\":\"put\",\"key\":\"a b\",\"value\":\"\",\"ours\":[1]}}\n\
@@ -59,7 +59,7 @@ fn others_may_leave_out_what_they_do_not_know() {
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_line() {
+fn errors_report_their_line_number() {
     let invoke = r#"{"type":"invoke","id":0,"client":1,"event":5,"micros":4,"f":"get","key":"k"}"#;
     let ok = r#"{"type":"ok","id":0,"event":6,"micros":9,"found":null}"#;
     for (lines, line, expected) in [
@@ -97,7 +97,7 @@ fn what_is_wrong_is_told_with_its_line() {
 }
 
 #[test]
-fn damaged_bytes_never_panic() {
+fn corrupt_bytes_never_panic() {
     let text = written(&sample()).into_bytes();
     for place in 0..text.len() {
         for byte in [0, b'"', b'9', 0xff] {

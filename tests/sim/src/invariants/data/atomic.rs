@@ -138,7 +138,7 @@ mod tests {
     use crate::invariants::facts::versions::testing::at;
 
     #[test]
-    fn a_second_run_and_an_answer_of_another_run_are_refused() {
+    fn a_second_execution_or_a_mismatched_response_is_rejected() {
         let command = Command::Transact(Box::default());
         let committed = |revision| {
             Box::new(Transacted::Committed { revisions: vec![Revision(revision)], reads: None, topic: None })

@@ -118,14 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_may_have_any_version_from_its_beginning_on() {
+    fn a_backup_may_contain_any_version_since_it_started() {
         for backup in [&[("a", 1), ("b", 2)][..], &[("a", 1), ("b", 4)], &[("b", 2)]] {
             assert_eq!(violated_property(25, &[], backup), None, "{backup:?}");
         }
     }
 
     #[test]
-    fn an_old_missing_doubled_or_invented_entry_is_refused() {
+    fn a_stale_missing_duplicate_or_invented_entry_is_rejected() {
         for backup in
             [&[("a", 1), ("b", 2)][..], &[("a", 3)], &[("b", 2), ("b", 2)], &[("b", 3)], &[("b", 2), ("c", 1)]]
         {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_transaction_is_refused() {
+    fn a_partial_transaction_is_rejected() {
         let together = [("a", 3), ("b", 4)];
         assert_eq!(violated_property(25, &together, &together), None);
         assert_eq!(violated_property(5, &together, &[("b", 4)]), None, "`a` was deleted since");

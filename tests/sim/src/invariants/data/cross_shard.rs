@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_finished_whole_and_once() {
+    fn a_commit_is_applied_completely_and_exactly_once() {
         let committed = || {
             let (mut checker, decide, outcome) = called();
             assert_eq!(checker.committed(at(3), &decide, &outcome).unwrap().0, at(2));

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_late_although_the_clock_of_its_shard_stands_still() {
+    fn a_key_is_late_even_if_its_shards_clock_is_stalled() {
         let key = Key::new("k").unwrap();
         let deadlines = [Deadline { key: &key, at: LogTime(50), shard_time: LogTime(20) }];
         let mut lateness = LatenessChecker::default();

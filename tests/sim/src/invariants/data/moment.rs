@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_may_lack_only_a_write_that_nobody_saw_before_its_call_and_its_other_writes() {
+    fn a_cut_may_miss_only_writes_unseen_before_its_call_and_its_other_writes() {
         assert_eq!(two_writes(25).cut(only_the_slow_write(25)), Ok(()));
         assert!(two_writes(25).cut(only_the_slow_write(35)).is_err());
         assert!(two_writes(35).cut(only_the_slow_write(25)).is_err());

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_different_moments_are_right() {
+    fn entries_from_different_moments_are_accepted() {
         assert_eq!(check_scan(25, &[("a", 1), ("b", 4)], None), Ok(()));
         assert_eq!(check_scan(25, &[("b", 2)], None), Ok(()), "a was deleted meanwhile");
         assert_eq!(check_scan(25, &[("a", 3)], Some(1)), Ok(()));

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_has_each_entry_of_the_model_and_its_first_time_to_live() {
+    fn a_page_has_every_model_entry_and_repeats_the_first_reported_ttl() {
         let mut contents = ExpectedContents::of(&[state(Arc::RING)], &KeyRange::default()).unwrap();
         let request = PageRequest {
             scan: Scan::default(),

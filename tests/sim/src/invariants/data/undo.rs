@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_doubled_invented_or_misdated_difference_is_refused() {
+    fn a_missing_duplicate_invented_or_misdated_difference_is_rejected() {
         let [changed, repeated] = ["changed", "repeated"].map(|name| Key::new(name).unwrap());
         let [old, new, again] = [entry("old", 1), entry("new", 2), entry("old", 3)];
         let states = BTreeMap::from([

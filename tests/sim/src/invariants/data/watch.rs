@@ -157,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn right_watches_hold() {
+    fn correct_watches_are_accepted() {
         assert_eq!(check_watch(false, &[(Put, "b", 4), (Put, "a", 3), (Delete, "a", 5)]), Ok(()));
         assert_eq!(check_watch(true, &[(Exists, "a", 3), (Delete, "a", 5), (Exists, "b", 2), (Put, "b", 4)]), Ok(()));
         assert_eq!(check_watch(true, &[(Exists, "b", 4)]), Ok(()));
     }
 
     #[test]
-    fn wrong_watches_are_refused() {
+    fn incorrect_watches_are_rejected() {
         check_watch(false, &[(Put, "b", 4), (Delete, "a", 5)]).expect_err("a gap");
         check_watch(false, &[(Put, "a", 3), (Put, "a", 3), (Put, "b", 4), (Delete, "a", 5)]).expect_err("twice");
         check_watch(false, &[(Put, "a", 3), (Put, "b", 4)]).expect_err("the delete never comes");

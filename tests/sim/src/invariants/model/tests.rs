@@ -131,7 +131,7 @@ fn facts(results: &[(Vec<CommandOutcome>, Digest)]) -> Vec<Fact> {
 }
 
 #[test]
-fn the_core_comes_to_what_the_model_comes_to() {
+fn the_core_and_the_model_agree() {
     for bounds in [
         BOUNDS,
         SessionBounds { sessions_max: 2, ..BOUNDS },
@@ -146,7 +146,7 @@ fn the_core_comes_to_what_the_model_comes_to() {
 }
 
 #[test]
-fn another_outcome_is_bad() {
+fn a_different_outcome_is_rejected() {
     let commands = [Command::Write(put("a", "1")), Command::OpenSession(UserId::NOBODY)];
     let good = [written(1), CommandOutcome::SessionOpened(SessionId(1))];
     assert_eq!(verdict(&[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
@@ -161,7 +161,7 @@ fn another_outcome_is_bad() {
 }
 
 #[test]
-fn a_condition_a_previous_entry_and_a_second_run_are_known() {
+fn the_model_covers_conditions_previous_entries_and_retries() {
     let asking = Write { return_previous: true, ..put("a", "2") };
     let absent = Write { condition: Condition::Absent, ..put("a", "3") };
     let commands = [
@@ -191,7 +191,7 @@ fn a_condition_a_previous_entry_and_a_second_run_are_known() {
 }
 
 #[test]
-fn who_is_forgotten_is_known() {
+fn the_model_predicts_which_session_is_evicted() {
     let bounds = SessionBounds { sessions_max: 2, ..BOUNDS };
     let opened = |id| CommandOutcome::SessionOpened(SessionId(id));
     let commands = [
@@ -210,7 +210,7 @@ fn who_is_forgotten_is_known() {
 }
 
 #[test]
-fn a_state_that_all_replicas_forget_alike_is_bad() {
+fn a_state_that_all_replicas_lose_in_the_same_way_is_rejected() {
     let results = core_results(BOUNDS);
     let mut forgotten = facts(&results);
     // All replicas have the state from one entry earlier.
@@ -219,14 +219,14 @@ fn a_state_that_all_replicas_forget_alike_is_bad() {
 }
 
 #[test]
-fn a_digest_that_comes_before_its_entry_is_judged_with_it() {
+fn a_digest_reported_before_its_entry_is_checked_when_it_commits() {
     let digest = core_results(BOUNDS)[0].1;
     assert_eq!(verdict(&[held(2, digest), first_applied(2, &[])]), Ok(()));
     verdict(&[held(2, Digest(7)), first_applied(2, &[])]).unwrap_err();
 }
 
 #[test]
-fn a_gap_or_a_term_that_falls_is_bad() {
+fn a_gap_or_a_decreasing_term_is_rejected() {
     verdict(&[first_applied(3, &[])]).unwrap_err();
     verdict(&[outcome(2, &[])]).unwrap_err();
     let falls = Fact::FirstApplied { shard: SHARD, index: LogIndex(2), term: Term(0), commands: vec![], change: None };

@@ -44,12 +44,12 @@ mod tests {
     }
 
     #[test]
-    fn one_leader_per_term_is_good() {
+    fn one_leader_per_term_is_accepted() {
         assert_eq!(verdict(&[leads(1, 2, 1), leads(2, 3, 1), leads(1, 2, 1), leads(1, 4, 1)]), Ok(()));
     }
 
     #[test]
-    fn two_leaders_of_a_term_are_bad() {
+    fn two_leaders_in_one_term_are_rejected() {
         assert_eq!(verdict(&[leads(1, 2, 1), leads(2, 2, 1)]).unwrap_err().at.event, 2);
         let view = ReplicaView { place: place(2), term: Term(2), role: Role::Leader, ..Default::default() };
         assert!(verdict(&[leads(1, 2, 1), Fact::View(view)]).is_err());

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_that_are_kept_are_good() {
+    fn kept_promises_are_accepted() {
         let facts = [
             voted(2, 2),
             started(1, 2, Some(2), 1, &[]),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_vote_or_term_is_bad() {
+    fn a_lost_vote_or_term_is_rejected() {
         assert!(verdict(&[voted(2, 2), started(1, 2, None, 1, &[])]).is_err());
         assert!(verdict(&[voted(2, 2), started(1, 1, None, 1, &[])]).is_err());
         assert!(verdict(&[voted(2, 2), voted(2, 3)]).is_err());
@@ -171,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_replica_that_comes_back_is_bad() {
+    fn a_removed_replica_that_reappears_is_rejected() {
         let removed = Fact::Removed { place: place(1) };
         assert_eq!(verdict(&[voted(2, 2), removed.clone(), started(2, 2, None, 1, &[])]), Ok(()));
         assert!(verdict(&[removed, started(1, 2, None, 1, &[])]).is_err());
     }
 
     #[test]
-    fn a_replica_that_is_gone_may_have_promised_nothing() {
+    fn a_replica_may_vanish_only_if_it_promised_nothing() {
         let gone = Fact::NotFound { place: place(1) };
         assert_eq!(verdict(&[started(1, 1, None, 1, &[]), gone.clone()]), Ok(()));
         assert_eq!(verdict(&[appended(1, 2, 2, 20), gone.clone()]), Ok(()));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_entry_that_was_acknowledged_is_bad() {
+    fn losing_an_acknowledged_entry_is_rejected() {
         assert!(verdict(&[appended(1, 2, 2, 20), accepted(2, 2), started(1, 2, None, 1, &[])]).is_err());
     }
 }

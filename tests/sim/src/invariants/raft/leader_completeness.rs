@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_with_all_that_was_committed_is_good() {
+    fn a_leader_with_all_committed_entries_is_accepted() {
         let facts = [
             leads(1, 2, 1),
             appended(1, 2, 2, 20),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_leader_of_an_old_term_is_good() {
+    fn a_late_leader_of_an_old_term_is_accepted() {
         let facts = [
             appended(1, 2, 5, 20),
             committed(1, 2),
@@ -152,20 +152,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_lacks_a_committed_entry_is_bad() {
+    fn a_leader_missing_a_committed_entry_is_rejected() {
         assert!(verdict(&[appended(1, 2, 2, 20), committed(1, 2), leads(3, 3, 1)]).is_err());
         let other_entry = [appended(1, 2, 2, 20), committed(1, 2), appended(3, 2, 1, 21), leads(3, 3, 2)];
         assert!(verdict(&other_entry).is_err());
     }
 
     #[test]
-    fn overwriting_a_committed_entry_is_bad() {
+    fn overwriting_a_committed_entry_is_rejected() {
         let facts = [appended(1, 2, 2, 20), committed(1, 2), appended(1, 2, 3, 21)];
         assert!(verdict(&facts).unwrap_err().what.contains("overwrites"));
     }
 
     #[test]
-    fn committing_what_is_not_there_or_twice_is_bad() {
+    fn committing_a_missing_or_conflicting_entry_is_rejected() {
         assert!(verdict(&[committed(1, 2)]).is_err());
         let twice = [appended(1, 2, 3, 20), committed(1, 2), appended(2, 2, 2, 21), committed(2, 2)];
         assert!(verdict(&twice).is_err());

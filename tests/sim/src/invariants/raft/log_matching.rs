@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_that_diverge_and_are_fixed_are_good() {
+    fn logs_that_diverge_and_are_repaired_are_accepted() {
         let facts = [
             appended(1, 2, 2, 20),
             appended(2, 2, 2, 20),
@@ -89,12 +89,12 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_with_two_contents_is_bad() {
+    fn an_entry_with_two_different_contents_is_rejected() {
         assert!(verdict(&[appended(1, 2, 2, 20), appended(2, 2, 2, 21)]).is_err());
     }
 
     #[test]
-    fn a_conflict_that_was_not_overwritten_is_bad() {
+    fn a_conflict_that_was_not_overwritten_is_rejected() {
         let facts = [
             appended(1, 2, 2, 20),
             appended(2, 2, 3, 21),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_and_entries_from_nowhere_are_bad() {
+    fn gaps_and_entries_that_were_never_appended_are_rejected() {
         assert!(verdict(&[appended(1, 3, 2, 20)]).is_err());
         assert!(verdict(&[appended(1, 2, 2, 20), started(1, 2, None, 1, &[fingerprint(2, 2, 21)])]).is_err());
         assert!(verdict(&[appended(1, 2, 2, 20), started(1, 2, None, 1, &[fingerprint(3, 2, 20)])]).is_err());

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_and_a_start_are_good() {
+    fn increasing_values_and_restarts_are_accepted() {
         let facts = [
             view(2, None, 3, 2),
             view(2, Some(1), 3, 3),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_goes_back_is_bad() {
+    fn any_regression_is_rejected() {
         let first = view(3, Some(2), 5, 4);
         for later in [
             view(2, Some(2), 5, 4),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn applying_ahead_of_commit_or_committing_ahead_of_the_log_is_bad() {
+    fn applying_ahead_of_commit_or_committing_ahead_of_the_log_is_rejected() {
         assert!(verdict(&[view(2, None, 3, 4)]).is_err());
         assert!(verdict(&[view(2, None, 10, 4)]).is_err());
     }

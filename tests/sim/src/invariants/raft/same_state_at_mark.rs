@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_majority_holds_may_be_offered_and_what_it_contradicts_thrown_away() {
+    fn a_quorums_state_may_be_offered_and_a_conflicting_state_discarded() {
         verdict(&[held(1, 5), held(2, 5), offered(2, 5), held(3, 6), discarded(3)]).unwrap();
     }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn who_once_held_what_the_majority_holds_may_hold_another_state_now() {
+    fn a_replica_that_had_the_quorums_state_may_have_another_state_now() {
         verdict(&[held(1, 5), held(2, 5), held(3, 5), held(3, 6), discarded(3)]).unwrap();
         verdict(&[held(1, 5), held(3, 5), held(3, 6), discarded(3)]).unwrap_err();
     }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn one_voice_is_no_reason_to_throw_a_state_away() {
+    fn a_single_differing_replica_does_not_justify_discarding_a_state() {
         verdict(&[held(1, 5), held(2, 6), discarded(2)]).unwrap_err();
         verdict(&[held(1, 5), held(2, 5), held(3, 5), discarded(2)]).unwrap_err();
     }

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_everywhere_and_again_after_a_start_is_good() {
+    fn identical_entries_and_reapplying_after_a_restart_are_accepted() {
         let facts = [
             applied(1, 2, 2, written(1)),
             applied(1, 3, 2, written(2)),
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn another_entry_or_outcome_is_bad() {
+    fn a_different_entry_or_outcome_is_rejected() {
         assert!(verdict(&[applied(1, 2, 2, written(1)), applied(2, 2, 3, written(1))]).is_err());
         assert!(verdict(&[applied(1, 2, 2, written(1)), applied(2, 2, 2, written(2))]).is_err());
     }
 
     #[test]
-    fn a_gap_is_bad() {
+    fn a_gap_is_rejected() {
         assert!(verdict(&[applied(1, 2, 2, written(1)), applied(1, 4, 2, written(2))]).is_err());
         assert!(verdict(&[applied(1, 2, 2, written(1)), applied(1, 2, 2, written(1))]).is_err());
     }

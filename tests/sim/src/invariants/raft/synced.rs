@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_majority_has_synced_is_good() {
+    fn entries_synced_by_a_quorum_are_accepted() {
         let facts = vec![synced(1, &[entry(2, 2)]), synced(3, &[entry(2, 2), entry(3, 2)]), committed(2, 2)];
         assert_eq!(verdict(&all(std::slice::from_ref(&facts))), Ok(()));
         // It makes no difference if a disk loses entries later, or if they were already committed.
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_start_finds_is_synced() {
+    fn entries_recovered_at_startup_count_as_synced() {
         let mut facts = begin();
         facts[0] = started(1, 2, Some(1), 1, &[fingerprint(2, 2, 20)]);
         facts.extend([synced(2, &[entry(2, 2)]), committed(1, 2), votes(1, 2, 1), accepts(1, 2, 2)]);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_minority_has_synced_is_not_committed() {
+    fn committing_entries_synced_by_a_minority_is_rejected() {
         let one = vec![synced(1, &[entry(2, 2)]), committed(1, 2)];
         assert!(verdict(&all(&[one])).unwrap_err().what.contains("takes 2 for committed"));
         let two_terms = vec![synced(1, &[entry(2, 2)]), synced(2, &[entry(2, 3)]), committed(1, 2)];
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn who_votes_follows_from_the_configuration() {
+    fn the_configuration_determines_the_voters() {
         let moved = vec![configured(2, &[1, 4, 5]), synced(1, &[entry(3, 2), entry(4, 2)])];
         let by_former_voters = vec![synced(2, &[entry(3, 2), entry(4, 2)])];
         // The leader may have committed the next entry before it learned that the configuration change was committed.
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_before_the_sync_is_bad() {
+    fn an_acknowledgement_before_the_sync_is_rejected() {
         assert_eq!(verdict(&all(&[vec![synced(2, &[entry(2, 2)]), accepts(2, 2, 2)]])), Ok(()));
         assert!(verdict(&all(&[vec![synced(2, &[entry(2, 2)]), accepts(2, 2, 3)]])).is_err());
         // A response to an earlier leader is ignored if it is sent while a later leader overwrites the log. A response
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_before_the_sync_is_bad() {
+    fn a_vote_before_the_sync_is_rejected() {
         assert_eq!(verdict(&all(&[vec![synced(2, &[hard_state(4, 1)]), votes(2, 4, 1), votes(2, 3, 3)]])), Ok(()));
         assert!(verdict(&all(&[vec![votes(2, 4, 1)]])).is_err());
         assert!(verdict(&all(&[vec![synced(2, &[hard_state(4, 1)]), votes(2, 4, 3)]])).is_err());

@@ -113,7 +113,7 @@ mod tests {
     const PUTS: &str = "0 c1 1@1 put k a sync => 2@2 written 1\n1 c1 3@3 put k b sync => 4@4 written 5\n";
 
     #[test]
-    fn the_last_write_or_a_later_one_is_good() {
+    fn the_last_write_or_a_later_one_is_accepted() {
         assert_eq!(verdict(PUTS, "5:b"), Ok(()));
         assert_eq!(verdict(PUTS, "7:unknown"), Ok(()));
         assert_eq!(verdict(&format!("{PUTS}2 c1 5@5 delete k sync => 6@6 written 6\n"), "absent"), Ok(()));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_bad() {
+    fn a_lost_write_is_rejected() {
         assert!(verdict(PUTS, "absent").is_err());
         assert!(verdict(PUTS, "1:a").is_err());
         assert!(verdict(PUTS, "5:c").is_err());
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_read_is_bad() {
+    fn a_key_without_a_final_read_is_rejected() {
         let unread = "0 c1 1@1 put other a sync => 2@2 written 1\n";
         assert!(verdict(unread, "absent").unwrap_err().what.contains("not read"));
     }

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn losing_a_suffix_is_good() {
+    fn losing_a_suffix_is_accepted() {
         let facts = [
             accepted(2, 2, 10),
             accepted(2, 3, 10),
@@ -150,13 +150,13 @@ mod tests {
     }
 
     #[test]
-    fn losing_what_is_not_a_suffix_is_bad() {
+    fn losing_a_non_suffix_is_rejected() {
         let facts = [accepted(2, 2, 10), accepted(2, 3, 10), applied(1, 2, 3, vec![]), applied(1, 3, 2, vec![])];
         assert!(verdict(&facts).is_err());
     }
 
     #[test]
-    fn more_than_the_bound_is_bad() {
+    fn exceeding_the_bound_is_rejected() {
         // The facts are 1 ms apart, so 101 writes span exactly the 100 ms limit, and one more exceeds it.
         let commands: Vec<_> = (0..=101).map(|i| accepted(2, 2 + i, 1)).collect();
         assert_eq!(verdict(&commands[..101]), Ok(()));

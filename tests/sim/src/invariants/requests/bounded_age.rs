@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn old_states_of_an_honest_age_are_good() {
+    fn stale_reads_with_an_accurate_age_are_accepted() {
         // The facts are 1 ms apart.
         let facts = [
             wrote(5),
@@ -99,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn an_age_above_the_bound_or_none_at_all_is_bad() {
+    fn an_age_above_the_bound_or_a_missing_age_is_rejected() {
         assert!(verdict(&[read(0, Some(10), Some(11), Some(0))]).is_err());
         assert!(verdict(&[read(0, Some(10), None, None)]).is_err());
     }
 
     #[test]
-    fn a_state_without_what_was_acknowledged_before_is_bad() {
+    fn a_state_missing_an_earlier_acknowledged_write_is_rejected() {
         assert!(verdict(&[wrote(5), wrote(6), read(5, Some(100), Some(10), Some(2_500))]).is_err());
         assert!(verdict(&[wrote(5), wrote(6), wrote(4), read(5, None, Some(10), Some(3_500))]).is_err());
     }

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn true_answers_are_good() {
+    fn correct_answers_are_accepted() {
         let facts = [
             applied(1, 2, 2, vec![]),
             answered(2, 2, true),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn lies_are_bad() {
+    fn false_answers_are_rejected() {
         assert!(verdict(&[answered(2, 2, true)]).is_err());
         assert!(verdict(&[applied(1, 2, 3, vec![]), answered(2, 2, true)]).is_err());
         assert!(verdict(&[applied(1, 2, 2, vec![]), answered(2, 2, false)]).is_err());

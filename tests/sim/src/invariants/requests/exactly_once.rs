@@ -164,7 +164,7 @@ mod tests {
     const ACKNOWLEDGED: &str = "0 c1 1@1 put k a sync 1/1/1 => 9@9 written 1\n";
 
     #[test]
-    fn a_remembered_outcome_is_good() {
+    fn a_cached_outcome_is_accepted() {
         let facts = [
             applied(1, 2, 2, write(1, "a", at(1))),
             applied(2, 2, 2, write(1, "a", at(1))),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_runs_twice_is_bad() {
+    fn a_write_that_runs_twice_is_rejected() {
         let twice = |sequence, value| {
             [applied(1, 2, 2, write(sequence, value, at(1))), applied(1, 3, 2, write(sequence, value, at(2)))]
         };
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_runs_in_both_halves_of_a_split_is_bad() {
+    fn a_write_that_runs_in_both_halves_of_a_split_is_rejected() {
         let in_shard = |shard: u64, index, outcome| {
             let mut fact = applied(1, index, 2, write(1, "", outcome));
             if let Fact::Applied { place, .. } = &mut fact {
@@ -205,13 +205,13 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_is_given_twice_is_bad() {
+    fn a_revision_assigned_twice_is_rejected() {
         let facts = [applied(1, 2, 2, write(1, "a", at(1))), applied(1, 3, 2, write(2, "b", at(1)))];
         assert!(verdict(&facts, "").is_err());
     }
 
     #[test]
-    fn a_condition_that_is_judged_again_is_bad() {
+    fn a_condition_evaluated_twice_is_rejected() {
         let facts = [
             applied(1, 2, 2, write(1, "a", CommandOutcome::Conflict { current: Revision(1) })),
             applied(1, 3, 2, write(1, "a", at(2))),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_of_what_was_not_applied_is_bad() {
+    fn acknowledging_an_unapplied_write_is_rejected() {
         assert!(verdict(&[], ACKNOWLEDGED).is_err());
         assert!(verdict(&[applied(1, 2, 2, write(1, "a", at(2)))], ACKNOWLEDGED).is_err());
         assert!(verdict(&[], "0 c1 1@1 delete k sync 1/1/1 => 9@9 written 1\n").is_err());

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_of_what_was_applied_are_good() {
+    fn reads_of_applied_entries_are_accepted() {
         let history = "0 c1 1@1 get k stale => 2@2 read 2:a age:5\n\
                        1 c1 3@3 get k linearizable => 4@4 read 3:b age:0\n\
                        2 c1 5@5 delete k sync => never\n\
@@ -170,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_what_is_not_yet_committed_is_bad() {
+    fn a_read_of_an_uncommitted_entry_is_rejected() {
         assert!(verdict(&[answered(2, "a"), put(2, "a")], "").is_err());
         assert!(verdict(&[put(2, "a"), answered(2, "b")], "").is_err());
         assert!(verdict(&[put(2, "a")], "0 c1 1@1 get k stale => 2@2 read 2:b age:5\n").is_err());
     }
 
     #[test]
-    fn a_read_that_is_forgotten_is_bad() {
+    fn a_read_that_is_later_rolled_back_is_rejected() {
         let then = |later: &str| {
             format!(
                 "0 c1 1@1 get k stale => 2@2 read 3:b age:0\n\

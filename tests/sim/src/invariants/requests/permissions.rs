@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_table_a_missing_one_and_a_second_one_of_a_version_are_refused() {
+    fn an_outdated_missing_or_conflicting_user_table_is_rejected() {
         let with = |users: &Users, name| {
             let user = User::new(UserId(1), name, Rights::all(), TokenHash([0; 32]));
             Arc::new(users.after(&UserChange::NewAdministrator(user), 0).unwrap())

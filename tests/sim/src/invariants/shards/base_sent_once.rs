@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_base_may_be_resumed_but_not_begun_again() {
+    fn a_base_may_be_resumed_but_not_restarted() {
         let mut checker = BaseSentOnce::default();
         let shard = ShardId(1);
         let to = NodeId(4);

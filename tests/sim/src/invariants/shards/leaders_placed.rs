@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_that_belong_elsewhere_are_refused() {
+    fn misplaced_leaders_are_rejected() {
         let [spread, mut gathered, mut near] = [ClusterSettings::default(); 3];
         gathered.set(Setting::Leaders, Some(1));
         near.set(Setting::LeaderZone, Some(zone_hash("near")));

@@ -50,12 +50,12 @@ mod tests {
     }
 
     #[test]
-    fn a_row_with_the_groups_voters_is_good_in_any_order() {
+    fn a_row_with_the_groups_voters_is_accepted_in_any_order() {
         assert_eq!(verdict(&[(3, 3), (1, 1), (2, 2)], &[1, 2, 3]), Ok(()));
     }
 
     #[test]
-    fn a_row_with_others_is_bad() {
+    fn a_row_with_other_replicas_is_rejected() {
         verdict(&[(1, 1), (2, 2)], &[1, 2, 3]).unwrap_err();
         verdict(&[(1, 1), (2, 2), (4, 4)], &[1, 2, 3]).unwrap_err();
         verdict(&[(1, 1), (2, 2), (3, 4)], &[1, 2, 3]).unwrap_err();

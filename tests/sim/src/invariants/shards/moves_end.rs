@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn plans_that_are_carried_out_or_replaced_in_time_are_good() {
+    fn plans_that_finish_or_are_replaced_in_time_are_accepted() {
         let mut moves = MovesEnd::within(10);
         assert_eq!(moves.check(100, &planned(5)), Ok(false));
         assert_eq!(moves.check(110, &planned(5)), Ok(false));
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_takes_longer_is_bad() {
+    fn a_plan_that_exceeds_the_time_limit_is_rejected() {
         let mut moves = MovesEnd::within(10);
         assert_eq!(moves.check(100, &planned(5)), Ok(false));
         moves.check(111, &planned(5)).unwrap_err();

@@ -106,13 +106,13 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_there_is_good() {
+    fn a_node_with_only_its_assigned_replicas_is_accepted() {
         assert_eq!(verdict(at_rest()), Ok(()));
         assert_eq!(verdict(NodeContents { node: NodeId(9), ..NodeContents::default() }), Ok(()));
     }
 
     #[test]
-    fn a_group_on_its_way_is_bad() {
+    fn a_group_with_a_learner_or_joint_configuration_is_rejected() {
         let learner = groups(|group| group.learners.push(ReplicaId(4)));
         check(&map(), &learner, &[]).unwrap_err();
         let joint = groups(|group| group.voters_outgoing.push(ReplicaId(4)));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_bad() {
+    fn leftover_replica_data_is_rejected() {
         let left = BTreeSet::from([ReplicaId(7)]);
         verdict(NodeContents { node: NodeId(1), ..at_rest() }).unwrap_err();
         verdict(NodeContents { replicas: BTreeMap::from([(SHARD, ReplicaId(7))]), ..at_rest() }).unwrap_err();

@@ -69,13 +69,13 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_is_cut_once_is_good() {
+    fn a_ring_with_disjoint_arcs_is_accepted() {
         let facts = [holds(1, 1, 0, 9), holds(2, 1, 10, 19), holds(1, 2, 0, 4), holds(3, 2, 5, 9), holds(1, 1, 0, 9)];
         assert_eq!(verdict(&facts), Ok(()));
     }
 
     #[test]
-    fn two_owners_or_two_arcs_are_bad() {
+    fn two_owners_or_two_arcs_are_rejected() {
         assert!(verdict(&[holds(1, 1, 0, 9), holds(2, 1, 9, 19)]).is_err());
         assert!(verdict(&[holds(1, 1, 0, 9), holds(1, 1, 0, 8)]).is_err());
     }

@@ -174,7 +174,7 @@ mod tests {
     use crate::simulator::plan::{Options, Plan};
 
     #[test]
-    fn kinds_are_listed_in_their_order_and_every_one_is_drawn_by_some_seed() {
+    fn kinds_are_listed_in_order_and_each_is_generated_by_some_seed() {
         for (place, (burst, ..)) in ALL.iter().enumerate() {
             assert_eq!(*burst as usize, place);
         }

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_is_enough_to_come_from_one_plan_to_another() {
+    fn overrides_turn_one_plan_into_another() {
         let mut plan = Plan::draw(1, Options::default());
         for setting in Plan::draw(2, Options::default()).overrides_from(&plan) {
             plan.set(&setting).unwrap();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_nothing_is_refused() {
+    fn invalid_plan_text_is_rejected() {
         let mut plan = Plan::draw(1, Options::default());
         for setting in ["nodes", "nodes=", "nodes=x", "noodles=3", "faults_kept=1,x", "links.ordered=2"] {
             assert!(plan.set(setting).is_err(), "{setting}");

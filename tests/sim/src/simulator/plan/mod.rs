@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_draws_the_same_plan_each_time() {
+    fn a_seed_always_generates_the_same_plan() {
         for seed in 0..50 {
             let draw = || format!("{:?}", Plan::draw(seed, Options::default()));
             assert_eq!(draw(), draw());

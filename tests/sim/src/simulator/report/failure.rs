@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_property_of_the_checkers_has_a_sentence() {
+    fn every_checked_property_has_a_description() {
         for name in [kv_judge::consistency::linearizability::NAME, "async loss", "kept promises", "one owner"] {
             assert!(GUARANTEES.iter().any(|(known, _)| *known == name), "{name}");
         }

@@ -176,7 +176,7 @@ mod tests {
     };
 
     #[test]
-    fn what_no_run_came_to_is_missing_and_told_first() {
+    fn unreached_points_are_reported_as_missing_and_listed_first() {
         let plan = Plan::draw(1, Options { sim_secs: Some(5), light: true });
         let (report, _) = run(plan, Trace::new(None));
         let mut coverage = PointCoverage::default();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_a_column_and_what_concerns_all_has_none() {
+    fn node_events_get_a_column_and_cluster_events_do_not() {
         let entry = |at, node, what: &str| Entry { at, node, what: what.to_owned() };
         let entries = [entry(1, Some(0), "is up"), entry(2, None, "QUIET"), entry(9, Some(1), "too late")];
         let text = table(&entries, 2, 5);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_long_timeline_the_end_is_shown() {
+    fn a_long_timeline_shows_only_its_end() {
         let entries: Vec<_> = (0..100).map(|at| Entry { at, node: Some(0), what: format!("event {at}") }).collect();
         let text = table(&entries, 1, 100);
         assert!(text.contains("60 earlier rows"));

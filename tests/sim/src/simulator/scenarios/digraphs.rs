@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn there_are_9608_kinds_and_none_is_another_renamed() {
+    fn there_are_9608_networks_and_no_two_are_isomorphic() {
         let kinds = all();
         assert_eq!(kinds.len(), 9_608);
         assert_eq!((kinds[0], kinds[9_607]), (Digraph(0), Digraph::COMPLETE));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_and_a_ring_are_owed_a_leader_and_a_one_way_ring_is_not() {
+    fn a_star_and_a_ring_can_elect_a_leader_and_a_one_way_ring_cannot() {
         let of = |links: &[(usize, usize)]| Digraph(links.iter().map(|(from, to)| 1 << link(*from, *to)).sum());
         let star = of(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
         assert!(star.can_elect_leader());

@@ -44,7 +44,7 @@ fn end(world: World) {
 
 #[test]
 #[ignore = "slow"]
-fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
+fn a_node_with_a_stalled_disk_leads_nothing_until_the_disk_recovers() {
     let mut world = World::new(fault_free_plan(60), Trace::new(None));
     world.run_until(5_000_000);
     assert!(leads_any(&world, 0), "it owns a shard");
@@ -64,7 +64,7 @@ fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
 
 #[test]
 #[ignore = "slow"]
-fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_afterwards() {
+fn a_wal_that_cannot_shrink_rejects_writes_at_its_limit_and_then_recovers() {
     let mut plan = fault_free_plan(60);
     plan.nodes = 1;
     plan.replication = 1;
@@ -119,7 +119,7 @@ fn log() -> (SimDisk, LogSettings, Recovered) {
 }
 
 #[test]
-fn only_damage_of_all_that_stands_behind_makes_a_block_look_torn() {
+fn a_block_looks_torn_only_if_everything_after_it_is_corrupt() {
     let (disk, settings, _) = log();
     let path =
         disk.paths().into_iter().rfind(|path| path.starts_with("log/") && disk.content(path).unwrap()[0] != 0).unwrap();
@@ -141,7 +141,7 @@ fn only_damage_of_all_that_stands_behind_makes_a_block_look_torn() {
 }
 
 #[test]
-fn damage_that_leaves_the_stamps_excuses_no_end_of_the_log() {
+fn corruption_that_leaves_the_stamps_intact_must_not_truncate_the_wal() {
     let (disk, settings, _) = log();
     let path =
         disk.paths().into_iter().rfind(|path| path.starts_with("log/") && disk.content(path).unwrap()[0] != 0).unwrap();
@@ -158,7 +158,7 @@ fn damage_that_leaves_the_stamps_excuses_no_end_of_the_log() {
 }
 
 #[test]
-fn a_log_that_says_something_else_without_such_damage_is_found() {
+fn a_changed_wal_without_such_corruption_is_detected() {
     let (disk, settings, contents) = log();
     assert_eq!(classify_corruption(&disk, &SimDisk::new(), &settings), CorruptionEffect::Refused, "no log at all");
     let other = disk.fork();

@@ -139,7 +139,7 @@ mod tests {
     use crate::simulator::scenarios::digraphs;
 
     #[test]
-    fn the_list_of_exceptions_is_what_the_rule_says() {
+    fn the_exception_list_matches_the_networks_with_a_trap() {
         let mut list = String::from(
             "# Directed networks of five nodes in which a shard may stall although some node has two-way links with a majority.\n\
              # Number, links (`ab` both ways, `a>b` from a to b only), and the node that springs the trap: if it leads when the\n\

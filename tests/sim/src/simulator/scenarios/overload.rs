@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_collapse_is_seen() {
+    fn a_goodput_collapse_is_detected() {
         let measured = |goodput| LoadMeasurement {
             offered: 1,
             goodput,

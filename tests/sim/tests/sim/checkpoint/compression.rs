@@ -220,7 +220,7 @@ fn the_same_records_give_the_same_files_in_steps_of_any_size() {
 }
 
 #[test]
-fn a_rotten_compressed_section_is_an_error_and_never_a_wrong_value() {
+fn a_corrupt_compressed_section_is_an_error_and_never_a_wrong_value() {
     let history = history(vec![(COMPRESSED, texts(0..50, 1))]);
     for bytes_per_mib in [0, AMPLE_PLAN.bytes_per_mib] {
         let plan = IndexPlan { bytes_per_mib, ..AMPLE_PLAN };

@@ -96,7 +96,7 @@ fn files_that_are_lost_or_exchanged_are_found() {
 }
 
 #[test]
-fn a_power_cut_does_not_bring_back_a_damaged_file_that_a_load_has_deleted() {
+fn a_power_cut_does_not_bring_back_a_corrupt_file_that_a_load_deleted() {
     let (history, disk) = small();
     let newest = disk.paths().into_iter().find(|path| path.ends_with("delta-31")).unwrap();
     disk.flip_bit(&newest, 200);
@@ -110,7 +110,7 @@ fn a_power_cut_does_not_bring_back_a_damaged_file_that_a_load_has_deleted() {
 }
 
 #[test]
-fn an_older_checkpoint_is_loaded_if_it_is_still_of_use() {
+fn an_older_checkpoint_is_loaded_if_it_is_still_usable() {
     let (history, disk) = small();
     let newest = disk.paths().into_iter().find(|path| path.ends_with("delta-31")).unwrap();
     disk.flip_bit(&newest, 300);
@@ -139,7 +139,7 @@ fn no_file_and_no_initial_state_is_a_failure() {
 }
 
 #[test]
-fn while_the_log_has_all_damaged_files_cost_nothing() {
+fn corrupt_files_lose_nothing_while_the_log_is_complete() {
     let (history, disk) = small();
     for path in disk.paths() {
         disk.flip_bit(&path, 300);

@@ -73,7 +73,7 @@ pub(crate) fn a_checkpoint_that_is_durable_outlives_a_crash_at_any_step_after_it
 }
 
 #[test]
-fn what_was_loaded_after_a_kill_outlives_a_loss_of_power() {
+fn state_loaded_after_a_kill_survives_a_power_loss() {
     let history = history();
     let mut random = fastrand::Rng::with_seed(3);
     for steps in 0..60 {
@@ -129,7 +129,7 @@ fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
 }
 
 #[test]
-fn a_load_that_is_cut_short_can_be_begun_again() {
+fn an_interrupted_load_can_be_restarted() {
     let history = history();
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=4);

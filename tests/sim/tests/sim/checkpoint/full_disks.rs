@@ -56,7 +56,7 @@ fn a_compaction_that_ran_out_of_space_is_retried_regardless_of_writes() {
 }
 
 #[test]
-fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
+fn a_state_is_not_discarded_for_a_temporarily_unusable_index() {
     let history = History::new(31, 3, 20, 40);
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=3);

@@ -147,7 +147,7 @@ fn history() -> History {
 }
 
 #[test]
-fn only_what_is_lacking_is_sent_and_the_replica_goes_on_from_there() {
+fn only_missing_files_are_sent_and_the_replica_continues_from_there() {
     let history = history();
     let (mut sender, receiver) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();
@@ -236,7 +236,7 @@ pub(crate) fn refetched_unverified_files_are_not_mistaken_for_those_that_the_log
 }
 
 #[test]
-fn a_piece_that_was_spoiled_on_its_way_is_found_and_can_be_sent_again() {
+fn a_piece_corrupted_in_transit_is_detected_and_can_be_resent() {
     let history = history();
     let (mut sender, _) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();
@@ -258,7 +258,7 @@ fn a_piece_that_was_spoiled_on_its_way_is_found_and_can_be_sent_again() {
 }
 
 #[test]
-fn a_file_that_has_rotted_here_is_not_taken_for_the_one_offered() {
+fn a_corrupt_local_file_is_not_mistaken_for_the_offered_one() {
     let history = history();
     let (mut sender, mut receiver) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();
@@ -275,7 +275,7 @@ fn a_file_that_has_rotted_here_is_not_taken_for_the_one_offered() {
 }
 
 #[test]
-fn a_replica_that_lost_its_own_takes_an_older_one_that_its_log_goes_on_from() {
+fn a_replica_that_lost_its_checkpoint_takes_an_older_one_that_its_log_continues() {
     let history = history();
     let (mut sender, _) = pair(&history);
     let mut receiver = sender.fork();
@@ -356,7 +356,7 @@ fn running_out_of_space_for_a_peers_files_loses_only_those_files() {
 }
 
 #[test]
-fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() {
+fn an_interrupted_stream_resumes_and_a_discarded_one_leaves_nothing() {
     let history = history();
     let (mut sender, _) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();
@@ -414,7 +414,7 @@ fn stagings(bench: &Bench) -> usize {
 }
 
 #[test]
-fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do_not_share() {
+fn a_later_stream_sends_only_missing_data_and_reuses_shared_files() {
     let history = history();
     let (mut sender, _) = pair(&history);
     let first = offer(&mut sender, STREAM).unwrap();
@@ -464,7 +464,7 @@ fn leftover_files_survive_a_load_and_are_verified_before_use() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_stream_that_goes_on_leaves_the_old_state() {
+fn a_crash_at_any_step_of_a_resumed_stream_leaves_the_old_state() {
     let history = history();
     let (mut sender, receiver) = pair(&history);
     let first = offer(&mut sender, STREAM).unwrap();

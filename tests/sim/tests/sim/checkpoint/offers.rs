@@ -73,7 +73,7 @@ fn a_release_spares_offered_files_to_which_a_load_has_fallen_back() {
 }
 
 #[test]
-fn an_offered_file_that_rotted_is_found_by_its_sender() {
+fn a_corrupt_offered_file_is_detected_by_its_sender() {
     let history = History::new(14, 4, 5, 40);
     for way in ["a bit", "its end", "all of it"] {
         let mut bench = Bench::bootstrap(&history);

@@ -107,7 +107,7 @@ fn a_crash_at_any_step_of_a_further_round_leaves_the_state_that_the_log_names() 
 }
 
 #[test]
-fn a_new_delta_that_was_spoiled_is_refused() {
+fn a_corrupt_new_delta_is_refused() {
     for spoiled in 2..5 {
         let mut round = Round::second(Bench::new());
         let spoil = |file, bytes: &mut Vec<u8>| bytes[30] ^= u8::from(file == spoiled);
@@ -137,7 +137,7 @@ fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
 }
 
 #[test]
-fn a_kept_file_whose_rot_fails_a_round_is_fetched_in_the_next() {
+fn a_corrupt_kept_file_fails_a_round_and_is_fetched_in_the_next() {
     let mut round = Round::second(Bench::new());
     round.corrupt_base(30);
     assert!(matches!(round.gather(), GatherOutcome::Failed(_)));
@@ -153,7 +153,7 @@ fn a_replica_that_has_caught_up_checks_the_files_that_it_keeps() {
 }
 
 #[test]
-fn a_verification_goes_on_in_parts_while_the_replica_writes_checkpoints() {
+fn verification_proceeds_in_slices_while_the_replica_writes_checkpoints() {
     let mut round = Round::second(Bench::new());
     assert!(send(&mut round.sender, &mut round.receiver, &round.second, |_, _| {}).is_ok());
     round.receiver.worker = round.receiver.worker.with_step_records_max(1);
@@ -175,7 +175,7 @@ fn a_verification_goes_on_in_parts_while_the_replica_writes_checkpoints() {
 }
 
 #[test]
-fn a_large_file_is_synced_while_it_comes() {
+fn a_large_file_is_synced_while_it_is_received() {
     let history = history();
     let mut sender = Bench::bootstrap(&history);
     sender.worker = sender.worker.with_chunks_of(512);

@@ -49,7 +49,7 @@ fn a_step_handles_no_more_than_a_slice() {
 }
 
 #[test]
-fn a_table_that_is_done_with_is_freed_by_the_worker() {
+fn a_finished_table_is_freed_by_the_worker() {
     let mut bench = Bench::bootstrap(&History::new(23, 1, 600, 700));
     let table = Arc::new(Memtable::with_seed(1));
     bench.worker.submit(CheckpointJob::Free { table: Arc::clone(&table) });

@@ -11,7 +11,7 @@ fn identity(incarnation: u128) -> IdentityFile {
 }
 
 #[test]
-fn what_a_start_has_read_of_an_identity_outlives_a_loss_of_power() {
+fn an_identity_read_at_startup_survives_a_power_loss() {
     let load = |disk: &SimDisk| IdentityFile::load(&mut disk.files(), NodeId(1)).unwrap();
     for is_first in [true, false] {
         for steps in 0.. {

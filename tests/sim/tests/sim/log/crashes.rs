@@ -197,7 +197,7 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
 }
 
 #[test]
-fn what_is_told_after_a_failed_sync_survives_the_power() {
+fn data_returned_after_a_failed_sync_survives_a_power_loss() {
     for keep_cache_of_second in [false, true] {
         let (disk, model) = small_log();
         let failed = batch(vec![entry(1, 4, 1, 900)]);
@@ -226,7 +226,7 @@ fn what_is_told_after_a_failed_sync_survives_the_power() {
 }
 
 #[test]
-fn a_failed_sync_of_the_recovery_is_not_believed() {
+fn a_failed_sync_during_recovery_is_not_trusted() {
     let (disk, model) = small_log();
     let torn = batch(vec![entry(1, 4, 1, 1_900)]);
     append_unsynced(&disk, &torn);

@@ -118,7 +118,7 @@ fn on_a_full_disk_the_log_shrinks_to_two_segments_and_a_spare() {
 
 #[test]
 #[ignore = "slow"]
-fn a_crash_at_any_step_of_that_loses_nothing_and_the_log_still_shrinks() {
+fn a_crash_at_any_step_of_shrinking_loses_nothing_and_the_log_still_shrinks() {
     let mut random = fastrand::Rng::with_seed(1);
     for attempt in 0_u64.. {
         let mut world = World::grown();

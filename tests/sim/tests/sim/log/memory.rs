@@ -25,7 +25,7 @@ fn read(live: u64, single_pass_bytes_max: u64) -> (Result<Recovered, LogError>, 
 }
 
 #[test]
-fn two_passes_load_no_entry_that_was_given_up() {
+fn two_passes_load_no_truncated_entry() {
     let (once, once_bytes) = read(10, u64::MAX);
     let (twice, twice_bytes) = read(10, 0);
 

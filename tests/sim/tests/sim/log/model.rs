@@ -20,7 +20,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: sweep::size(40, 400), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_log_tells_what_was_acknowledged(seed: u64) {
+    fn the_log_returns_what_was_acknowledged(seed: u64) {
         run(seed);
     }
 }

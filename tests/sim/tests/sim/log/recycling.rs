@@ -126,7 +126,7 @@ fn an_overwritten_tail_does_not_pin_its_segment() {
 }
 
 #[test]
-fn many_segments_freed_at_once_are_used_again_in_their_turn() {
+fn many_segments_freed_together_are_reused_in_order() {
     const SPARES: usize = 5;
     let mut world = World::with(LogSettings { spares_max: SPARES, ..settings(SEGMENT_BYTES) });
     world.append(vec![create(1)]);

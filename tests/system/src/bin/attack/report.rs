@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_hold_is_said() {
+    fn violated_requirements_are_reported() {
         let broken = |change: fn(&mut Line), judges_times| {
             let mut line = line();
             change(&mut line);

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_disks_of_runs_that_are_left_are_unmounted() {
+    fn only_disks_of_abandoned_runs_are_unmounted() {
         let directory = tempfile::tempdir().unwrap();
         let run = |name: &str, maker: &str| {
             let run = directory.path().join(name);

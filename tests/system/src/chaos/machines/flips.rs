@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bit_of_what_is_in_use_flips_and_comes_back() {
+    fn one_bit_of_used_data_is_flipped_and_restored() {
         let directory = tempfile::tempdir().unwrap();
         let below = directory.path().join("log");
         fs::create_dir(&below).unwrap();

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_link_does_to_its_bytes_is_counted() {
+    async fn delayed_blocked_and_cut_traffic_is_counted() {
         let node = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let mut links = Links::default();
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));

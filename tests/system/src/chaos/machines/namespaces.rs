@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_runs_made_has_a_maker() {
+    fn only_names_created_by_runs_have_an_owner() {
         for ours in ["kvc7-1", "kvc7-12o", "kvc7-1i", "kvc7b"] {
             assert_eq!(owner_pid(ours), Some(7), "{ours}");
         }
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_packets_of_a_rule_are_found_in_what_is_listed() {
+    fn dropped_packets_are_parsed_from_the_rule_listing() {
         let listed = "Chain INPUT (policy ACCEPT 15 packets, 812 bytes)\n    \
                       pkts      bytes target     prot opt in     out     source               destination         \n       \
                       3      180 DROP       0    --  *      *       198.18.7.12          0.0.0.0/0           \n       \

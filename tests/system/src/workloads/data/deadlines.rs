@@ -160,20 +160,20 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_go_on_time_or_late() {
+    fn a_key_may_expire_on_time_or_late() {
         for absent in [2_999, 3_000, 60_000] {
             assert_eq!(judge(&record(Some(absent), &[])).verdict(), Verdict::Ok);
         }
     }
 
     #[test]
-    fn a_key_that_goes_early_or_never_is_refused() {
+    fn a_key_that_expires_early_or_never_is_refused() {
         judge(&record(Some(2_990), &[])).assert_refuses("k was absent at 2.990s, 10.000ms early");
         judge(&record(None, &["k"])).assert_refuses("k was still there");
     }
 
     #[test]
-    fn a_record_in_which_no_key_went_does_not_pass() {
+    fn a_record_in_which_no_key_expired_does_not_pass() {
         assert_eq!(judge(&record(None, &[])).verdict(), Verdict::Undecided);
     }
 }

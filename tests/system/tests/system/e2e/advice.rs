@@ -163,7 +163,7 @@ async fn advice_leads_from_no_flag_to_three_nodes_and_through_the_loss_of_the_on
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_damaged_and_a_removed_node_come_back_with_their_peers() {
+async fn a_corrupt_and_a_removed_node_come_back_with_their_peers() {
     let mut machines = Machines::bootstrap(Machines::with_peers).await;
     let line = machines.with_peers(2);
 
@@ -226,7 +226,7 @@ async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
 #[tokio::test]
 #[cfg(target_os = "linux")]
 #[ignore = "slow"]
-async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_helps() {
+async fn a_name_that_resolves_to_loopback_is_reported_to_clients_with_a_flag_to_fix_it() {
     // kv treats `127.0.257` as a hostname, and the resolver turns it into 127.0.1.1 without using /etc/hosts or DNS.
     // The peers connect to 127.0.0.1.
     let mut machines = Machines::new();
@@ -247,7 +247,7 @@ async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_hel
 #[tokio::test]
 #[cfg(target_os = "linux")]
 #[ignore = "slow"]
-async fn a_founder_or_joiner_that_waits_for_a_name_mentions_loopback() {
+async fn an_initial_member_or_joiner_that_waits_for_a_name_mentions_loopback() {
     let mut machines = Machines::new();
     let name = format!("127.1:{}", machines.ports[1]);
     for peers in [format!("{},{name}", machines.peer(0)), name] {

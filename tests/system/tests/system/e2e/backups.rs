@@ -44,7 +44,7 @@ async fn start_proxy(at: usize, behind: watch::Receiver<Vec<String>>) -> String 
 }
 
 #[tokio::test]
-async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
+async fn a_lost_cluster_is_restored_on_five_nodes_and_its_clients_are_notified() {
     let (_directory, store) = store().await;
     let behind = watch::Sender::new(Vec::new());
     let mut hosts = join_all((0..3).map(|at| start_proxy(at, behind.subscribe()))).await.into_iter();
@@ -134,7 +134,7 @@ async fn a_cluster_that_takes_a_foreign_prefix_confirms_no_write_of_the_lost_one
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn revisions_rise_over_restores_that_follow_each_other_at_once() {
+async fn revisions_rise_across_back_to_back_restores() {
     let (_directory, store) = store().await;
     let original = cluster(1).await;
     let original = client(&original).await;

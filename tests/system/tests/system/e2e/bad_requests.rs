@@ -91,7 +91,7 @@ async fn keys_and_values_out_of_bounds() {
 }
 
 #[tokio::test]
-async fn shards_epochs_and_options_that_can_not_be() {
+async fn invalid_shards_epochs_and_options() {
     // Use the first cluster level. At later levels, only the key determines the shard, so an epoch is never stale.
     let cluster = TestCluster::start_with(3, None, |config| config.settings.level = Level::FIRST);
     let (cluster, client) = add_canary(cluster.await.unwrap()).await;

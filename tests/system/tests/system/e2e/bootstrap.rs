@@ -9,7 +9,7 @@ use crate::e2e::{
 };
 
 #[tokio::test]
-async fn three_nodes_found_one_cluster_with_a_leader_for_every_shard() {
+async fn three_nodes_bootstrap_one_cluster_with_a_leader_for_every_shard() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
     let status = until("the cluster is whole", || async {

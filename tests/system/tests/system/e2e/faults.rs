@@ -34,7 +34,7 @@ async fn until_reported(client: &Client, node: NodeId, is_active: bool) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
+async fn each_node_may_be_killed_and_restarted_during_writes() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
     for round in 1..=3 {
@@ -61,7 +61,7 @@ async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
 }
 
 #[tokio::test]
-async fn all_nodes_may_be_killed_at_once() {
+async fn all_nodes_may_be_killed_together() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
     put_keys(&client, 40).await;
@@ -116,7 +116,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
 }
 
 #[tokio::test]
-async fn without_a_majority_calls_end_by_their_deadline_and_say_whether_they_took_effect() {
+async fn without_a_quorum_calls_end_by_their_deadline_and_report_their_outcome() {
     let mut cluster = cluster(3).await;
     let long_deadline_client = client(&cluster).await;
     long_deadline_client.put("hello", "world").await.unwrap();

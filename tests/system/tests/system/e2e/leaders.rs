@@ -76,7 +76,7 @@ async fn write_until(cluster: &TestCluster, writer: u64, puts: &Cell<u64>, is_do
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn hand_overs_fail_no_put_that_has_no_session() {
+async fn leadership_transfers_fail_no_put_without_a_session() {
     // Before a transfer, the leader waits up to half an election timeout for its pending writes, and an election can
     // leave outcomes unknown. A long timeout keeps a busy machine from triggering either problem.
     let cluster = one_shard(|config| config.settings.election_ticks = 100).await;

@@ -44,7 +44,7 @@ async fn conditions_hold_or_change_nothing() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn many_keys_of_all_shards_are_read_at_once_and_in_order() {
+async fn many_keys_of_all_shards_are_read_in_one_call_and_in_order() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
     for key in keys(100).step_by(2) {
@@ -68,7 +68,7 @@ async fn the_largest_key_and_value_are_kept_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn an_async_write_is_read_at_once_and_becomes_durable() {
+async fn an_async_write_is_readable_immediately_and_becomes_durable() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
     for key in keys(30) {

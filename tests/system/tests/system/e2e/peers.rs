@@ -83,7 +83,7 @@ async fn handshake(cluster: &TestCluster, by: Transport, hello: PeerHello) -> (C
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn callers_that_are_no_peers_are_told_why() {
+async fn non_peers_are_rejected_with_a_reason() {
     tokio::join!(assert_non_peers_rejected(Transport::Grpc), assert_non_peers_rejected(Transport::Frames));
 }
 
@@ -114,7 +114,7 @@ async fn assert_non_peers_rejected(by: Transport) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn what_no_peer_would_say_is_not_believed() {
+async fn bogus_peer_messages_are_harmless() {
     tokio::join!(assert_bogus_messages_harmless(Transport::Grpc), assert_bogus_messages_harmless(Transport::Frames));
 }
 
@@ -303,7 +303,7 @@ async fn of_two_processes_with_one_directory_the_second_ends() {
 }
 
 #[tokio::test]
-async fn a_node_that_the_cluster_was_founded_without_hears_that_it_cannot_join() {
+async fn a_node_left_out_of_the_bootstrap_learns_that_it_cannot_join() {
     let cluster = cluster(3).await;
     let peers = |node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string());
     let mut members: BTreeMap<_, _> = cluster.nodes().map(peers).collect();

@@ -48,7 +48,7 @@ async fn follower_and_leader(cluster: &kv_server::testing::TestCluster, key: &st
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
+async fn a_write_that_may_have_happened_is_never_retried_automatically() {
     let mut cluster = cluster(3).await;
     let alone = raw::unary(&address(&cluster, 1)).await;
     for key in keys(30) {
@@ -131,7 +131,7 @@ async fn a_session_is_opened_for_a_key() {
 }
 
 #[tokio::test]
-async fn a_conflict_brings_what_the_key_holds_to_who_asked_for_it() {
+async fn a_conflict_returns_the_current_entry_if_requested() {
     let cluster = cluster(3).await;
     let long = "v".repeat(5_000);
     for node in 1..=3 {
@@ -194,7 +194,7 @@ async fn a_read_that_allows_no_age_is_answered_by_the_leader() {
 }
 
 #[tokio::test]
-async fn what_was_handed_to_a_node_that_hangs_is_asked_of_the_next_leader() {
+async fn a_request_forwarded_to_a_hanging_node_is_retried_at_the_next_leader() {
     let cluster = cluster(3).await;
     let (follower, leader) = follower_and_leader(&cluster, "hello").await;
     let mut client = raw::unary(&address(&cluster, follower)).await;

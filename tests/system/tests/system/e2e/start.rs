@@ -27,7 +27,7 @@ async fn a_wiped_directory_is_refused_under_its_old_id() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
+async fn a_missing_or_corrupt_key_index_is_rebuilt() {
     let often = |config: &mut Config| config.settings.checkpoint_ticks = 4;
     let mut cluster = TestCluster::start_with(3, None, often).await.unwrap();
     let client = client(&cluster).await;
@@ -60,7 +60,7 @@ async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
+async fn a_corrupt_or_missing_wal_is_refused_and_nothing_changes() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
     put_keys(&client, 60).await;
@@ -106,7 +106,7 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
 }
 
 #[tokio::test]
-async fn another_nodes_directory_one_in_use_and_addresses_that_can_not_be_had() {
+async fn a_foreign_or_locked_directory_and_unavailable_addresses_are_refused() {
     let cluster = cluster(1).await;
     let members =
         || [(NodeId(1), "127.0.0.1:0".to_owned()), (NodeId(2), "127.0.0.1:0".to_owned())].into_iter().collect();

@@ -177,7 +177,7 @@ fn commands_of(program: &str) -> Vec<String> {
 }
 
 #[test]
-fn chaos_takes_the_arguments_that_are_written() {
+fn chaos_accepts_the_documented_arguments() {
     for arguments in commands_of("chaos") {
         let ran = Command::new(env!("CARGO_BIN_EXE_chaos"))
             .args(arguments.split_whitespace())

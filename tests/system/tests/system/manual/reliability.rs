@@ -17,7 +17,7 @@ fn record(name: &str) -> String {
 }
 
 #[test]
-fn its_faults_are_those_of_the_records() {
+fn the_fault_matrix_matches_the_recorded_runs() {
     let [simulated, chaos] = ["simulated.txt", "chaos.jsonl"].map(record);
     let records = Records { simulated: &simulated, chaos: &chaos };
     let page = read(PAGE);
@@ -32,7 +32,7 @@ fn its_faults_are_those_of_the_records() {
 }
 
 #[test]
-fn every_fault_on_real_processes_stands_in_the_matrix() {
+fn every_fault_on_real_processes_is_in_the_matrix() {
     let sum = chaos::Sum::of(&chaos::read_all(&record("chaos.jsonl")).unwrap());
     assert!(sum.faults.len() > 10, "{:?}", sum.faults);
     for kind in sum.faults.keys() {

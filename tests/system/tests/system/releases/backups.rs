@@ -108,7 +108,7 @@ async fn the_retries_delays_and_ids_of_0_1_3_are_restored_into_a_serving_cluster
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_protected_backup_of_0_1_4_outlasts_a_prune_and_is_restored_with_its_pages_and_tickets() {
+async fn a_protected_backup_of_0_1_4_survives_a_prune_and_restores_its_pages_and_tickets() {
     let folder = unpack("0.1.4/backups");
     let (store, [protected, newer]) = open(folder.path()).await;
     assert!(protected.is_protected);

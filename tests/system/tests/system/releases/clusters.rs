@@ -164,47 +164,47 @@ async fn assert_opens_intact(release: &str, engine: &str, other: &str) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_1_on_sled_opens_whole() {
+async fn a_cluster_of_0_1_1_on_sled_opens_intact() {
     assert_opens_intact("0.1.1", "sled", "redb").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_1_on_redb_opens_whole() {
+async fn a_cluster_of_0_1_1_on_redb_opens_intact() {
     assert_opens_intact("0.1.1", "redb", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_1_on_files_opens_whole() {
+async fn a_cluster_of_0_1_1_on_files_opens_intact() {
     assert_opens_intact("0.1.1", "files", "sled").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_2_opens_whole() {
+async fn a_cluster_of_0_1_2_opens_intact() {
     assert_opens_intact("0.1.2", "files", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_3_opens_whole() {
+async fn a_cluster_of_0_1_3_opens_intact() {
     assert_opens_intact("0.1.3", "files", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_4_opens_whole() {
+async fn a_cluster_of_0_1_4_opens_intact() {
     assert_opens_intact("0.1.4", "files", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_5_opens_whole() {
+async fn a_cluster_of_0_1_5_opens_intact() {
     assert_opens_intact("0.1.5", "files", "files").await;
 }
 
 #[tokio::test]
-async fn a_cluster_of_0_1_6_opens_whole() {
+async fn a_cluster_of_0_1_6_opens_intact() {
     assert_opens_intact("0.1.6", "files", "files").await;
 }

@@ -52,7 +52,7 @@ pub(super) async fn check(client: &Client, told: &str) {
 }
 
 #[tokio::test]
-async fn data_of_0_1_0_opens_whole_on_either_engine_and_rises_to_the_newest_level() {
+async fn data_of_0_1_0_opens_intact_on_either_engine_and_rises_to_the_newest_level() {
     for name in ["sled-stopped", "sled-killed", "redb-stopped", "redb-killed"] {
         let folder = unpack(&format!("0.1.0/{name}"));
         fs::rename(folder.path().join(name), folder.path().join("1")).unwrap();

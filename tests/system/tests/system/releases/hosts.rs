@@ -66,14 +66,14 @@ async fn open_and_check(folder: &Path) -> (TestCluster, Host, Client) {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_setting() {
+async fn a_cluster_of_0_1_2_with_a_host_opens_with_its_queue_blob_and_setting() {
     let folder = unpack("0.1.2/hosts");
     let (_cluster, _host, _client) = open_and_check(folder.path()).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_ids() {
+async fn a_cluster_of_0_1_3_with_a_host_opens_with_its_retries_delays_and_ids() {
     let folder = unpack("0.1.3/hosts");
     let listed = fs::read_to_string(folder.path().join("topic-keys.txt")).unwrap();
     check_stored_keys(&Vec::from_iter(listed.lines().map(str::to_owned)));
@@ -84,7 +84,7 @@ async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_runs() {
+async fn a_cluster_of_0_1_4_with_a_host_opens_with_its_pages_tickets_and_runs() {
     let folder = unpack("0.1.4/hosts");
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
     let keys = Vec::from_iter(read("topic-keys.txt").lines().map(str::to_owned));
@@ -105,7 +105,7 @@ async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_r
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_cluster_of_0_1_5_with_a_host_opens_whole_with_its_tickets_for_single_keys() {
+async fn a_cluster_of_0_1_5_with_a_host_opens_with_its_tickets_for_single_keys() {
     let folder = unpack("0.1.5/hosts");
     let (_cluster, _host, client) = open_and_check(folder.path()).await;
     check_pages_and_skip(&client).await;
@@ -115,7 +115,7 @@ async fn a_cluster_of_0_1_5_with_a_host_opens_whole_with_its_tickets_for_single_
 }
 
 #[tokio::test]
-async fn a_cluster_of_0_1_6_with_a_host_opens_whole_with_its_limits_and_a_file_set_aside() {
+async fn a_cluster_of_0_1_6_with_a_host_opens_with_its_limits_and_a_file_set_aside() {
     let folder = unpack("0.1.6/hosts");
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
     let limits = read("2/limits");

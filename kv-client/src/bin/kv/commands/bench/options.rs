@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_to_repeat_is_the_command() {
+    fn the_printed_command_reproduces_the_options() {
         for given in [
             "--mix get --count 5 --async --fill --remove",
             "--rate 12.5 --distribution zipf --warm-up 0s --duration 90s --repeat 5 --connections 8",

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn half_an_account_is_none() {
+    fn incomplete_samples_give_no_process_usage() {
         let before = sample(vec![node(1, 5, 10), node(2, 6, 10)]);
         let mut silent = node(2, 6, 20);
         silent.report = Err("no answer".to_owned());

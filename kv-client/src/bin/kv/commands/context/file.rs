@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_reads_as_people_save_it_and_no_mistake_shows_a_token() {
+    fn common_encodings_parse_and_errors_never_show_a_token() {
         let text = "\u{feff}# mine\r\n\r\n[contexts.a]\r\nendpoints = 'h:1'\r\ntoken = 'kv_1'";
         for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()] {
             assert_eq!(Contexts::parse::<Contexts>(&bytes).unwrap().contexts["a"].token.as_deref(), Some("kv_1"));

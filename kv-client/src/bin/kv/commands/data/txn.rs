@@ -214,7 +214,7 @@ mod tests {
     ];
 
     #[test]
-    fn lines_and_json_read_the_same_however_they_are_saved() {
+    fn lines_and_json_parse_the_same_in_any_encoding() {
         let expected = parse(LINES.as_bytes()).unwrap();
         assert_eq!(expected.positions, ["line 2", "line 3", "line 5", "line 6", "line 7"]);
         assert_eq!(
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_gets_its_place_and_its_cause() {
+    fn an_error_reports_its_position_and_cause() {
         let second = |object: &str| format!("{}\n\n{object}\n", OBJECTS[0]).into_bytes();
         for (bytes, expected) in [
             (b"get a\r\n\r\nput a".to_vec(), "line 3: a word is missing"),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_input_is_read_or_gets_its_place() {
+    fn corrupt_input_parses_or_reports_its_position() {
         let objects = OBJECTS.join("\n");
         let array = format!("[{}]", OBJECTS.join(",\n"));
         // JSON can continue on the next line, so its error may be reported on a later line.

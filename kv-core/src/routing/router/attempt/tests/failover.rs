@@ -22,7 +22,7 @@ fn round(
 }
 
 #[test]
-fn without_a_leader_the_wait_is_a_quarter_of_the_time_since_the_first_failure() {
+fn leaderless_backoff_is_a_quarter_of_the_time_since_the_first_failure() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
     let no_leader = Error::not_applied(ErrorKind::NoQuorum, "no leader");
@@ -35,7 +35,7 @@ fn without_a_leader_the_wait_is_a_quarter_of_the_time_since_the_first_failure() 
 }
 
 #[test]
-fn under_overload_the_wait_still_doubles() {
+fn overload_backoff_still_doubles() {
     let mut attempt = attempt(OperationKind::SessionWrite);
     let overloaded = Error::overloaded("too much", 0);
 
@@ -45,7 +45,7 @@ fn under_overload_the_wait_still_doubles() {
 }
 
 #[test]
-fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
+fn an_unresponsive_node_is_skipped_until_it_responds_or_the_skip_expires() {
     let frozen = nodes()[0];
     let still_leads = not_leader().with(|detail| detail.leader = Some(frozen));
 
@@ -70,12 +70,12 @@ fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
 }
 
 #[test]
-fn a_write_without_a_session_waits_for_a_silent_node() {
+fn a_write_without_a_session_waits_for_an_unresponsive_node() {
     assert!(!attempt(OperationKind::Write).aborts_on_silence());
 }
 
 #[test]
-fn a_node_that_named_the_frozen_leader_is_asked_again_without_a_wait() {
+fn a_node_that_redirected_to_a_frozen_leader_is_retried_without_backoff() {
     let [follower, other, frozen] = nodes();
     let led_by = |leader| not_leader().with(|detail| detail.leader = Some(leader));
     let mut router = router();

@@ -82,7 +82,7 @@ fn sent_to(decision: &Decision) -> Option<NodeId> {
 }
 
 #[test]
-fn without_a_map_it_waits_and_wants_one() {
+fn without_a_map_an_attempt_waits_and_requests_one() {
     let mut router = Router::new();
     let mut attempt = attempt(OperationKind::Read);
     assert!(matches!(attempt.next(&mut router, LastResult::Nothing, Time(0), 7), Decision::Wait { .. }));
@@ -97,7 +97,7 @@ fn without_a_map_it_waits_and_wants_one() {
 }
 
 #[test]
-fn a_hint_of_the_leader_is_followed_and_remembered() {
+fn a_leader_hint_is_followed_and_cached() {
     let mut router = router();
     let mut first = attempt(OperationKind::SessionWrite);
     assert_eq!(sent_to(&first.next(&mut router, LastResult::Nothing, Time(0), 0)), Some(nodes()[0]));
@@ -112,7 +112,7 @@ fn a_hint_of_the_leader_is_followed_and_remembered() {
 }
 
 #[test]
-fn hints_in_a_circle_end_in_a_wait() {
+fn circular_leader_hints_cause_a_backoff() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::Read);
     let mut decision = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -130,7 +130,7 @@ fn hints_in_a_circle_end_in_a_wait() {
 }
 
 #[test]
-fn a_fresher_row_is_taken_from_a_refusal() {
+fn a_newer_row_in_an_error_is_adopted() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
     let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -146,7 +146,7 @@ fn a_fresher_row_is_taken_from_a_refusal() {
 }
 
 #[test]
-fn a_row_that_cannot_be_right_is_not_taken() {
+fn an_invalid_row_is_ignored() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::Read);
     let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -163,7 +163,7 @@ fn a_row_that_cannot_be_right_is_not_taken() {
 }
 
 #[test]
-fn a_node_that_is_down_is_passed_over_by_all_and_tried_by_one_when_due() {
+fn a_down_node_is_skipped_and_gets_one_trial_after_its_backoff() {
     let mut router = router();
     let mut first = attempt(OperationKind::Read);
     let _ = first.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -194,7 +194,7 @@ fn many_reports_of_one_failure_count_once() {
 }
 
 #[test]
-fn one_slow_operation_does_not_make_a_node_that_answers_pass_for_down() {
+fn one_slow_operation_does_not_mark_a_responsive_node_as_down() {
     let mut router = router();
     let mut slow = attempt(OperationKind::Read);
     let _ = slow.next(&mut router, LastResult::Nothing, Time(5), 0);
@@ -226,7 +226,7 @@ fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
 }
 
 #[test]
-fn a_write_without_a_session_is_sent_again_only_while_nothing_can_have_come_of_it() {
+fn a_write_without_a_session_is_retried_only_if_it_had_no_effect() {
     let mut router = router();
     let mut write = attempt(OperationKind::Write);
     let decision = write.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -238,7 +238,7 @@ fn a_write_without_a_session_is_sent_again_only_while_nothing_can_have_come_of_i
 }
 
 #[test]
-fn an_expired_session_is_renewed_as_long_as_nothing_can_have_come_of_the_write() {
+fn an_expired_session_is_renewed_only_if_the_write_had_no_effect() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
     let expired = Error::not_applied(ErrorKind::SessionExpired, "unknown session");
@@ -279,7 +279,7 @@ fn an_uncertain_write_is_sent_as_sync() {
 }
 
 #[test]
-fn the_outcome_is_not_applied_only_if_every_sending_was() {
+fn the_outcome_is_not_applied_only_if_no_attempt_may_have_applied() {
     for (kind, expected) in [
         (OperationKind::SessionWrite, Outcome::Unknown),
         (OperationKind::Read, Outcome::NotApplied),
@@ -308,7 +308,7 @@ fn an_answer_from_the_session_table_is_final() {
 }
 
 #[test]
-fn a_wait_that_a_node_asks_for_is_kept_or_its_error_is_returned() {
+fn a_requested_retry_delay_is_honoured_or_its_error_is_returned() {
     let mut router = router();
     let mut first = attempt(OperationKind::SessionWrite);
     let _ = first.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -324,7 +324,7 @@ fn a_wait_that_a_node_asks_for_is_kept_or_its_error_is_returned() {
 }
 
 #[test]
-fn a_cut_off_leader_does_not_hold_an_operation() {
+fn a_partitioned_leader_does_not_block_an_operation() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
     let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
@@ -419,7 +419,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn it_ends_before_the_deadline_and_keeps_the_outcome(
+    fn an_operation_finishes_by_its_deadline_with_the_correct_outcome(
         kind in prop::sample::select(vec![
             OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::Write, OperationKind::SessionWrite,
         ]),

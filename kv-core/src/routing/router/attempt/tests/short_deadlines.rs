@@ -22,7 +22,7 @@ fn first_node(router: &mut Router, at: Time) -> Option<NodeId> {
 
 #[test]
 #[ignore = "slow"]
-fn a_short_deadline_that_passes_costs_its_caller_only() {
+fn a_missed_short_deadline_affects_only_its_caller() {
     let late = Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was processed");
     let held = Error::overloaded("too much waits here", 20);
     for last in [
@@ -54,7 +54,7 @@ fn an_answer_that_comes_too_late_for_its_caller_shows_that_the_node_is_up() {
 }
 
 #[test]
-fn a_node_from_which_nothing_comes_is_passed_over_however_short_the_deadlines_are() {
+fn an_unresponsive_node_is_skipped_even_with_short_deadlines() {
     let mut router = router();
     let asked: Vec<_> =
         (0..=10).map(|round| failing_read(&mut router, LastResult::NoAnswer, Time(round * SECOND / 10))).collect();
@@ -63,7 +63,7 @@ fn a_node_from_which_nothing_comes_is_passed_over_however_short_the_deadlines_ar
 }
 
 #[test]
-fn a_trial_that_was_too_short_to_tell_leaves_it_to_the_next_caller() {
+fn an_inconclusive_trial_is_repeated_by_the_next_caller() {
     let mut router = router();
     router.node_failed(nodes()[0], Time(0), 0);
     let due = Time(super::super::super::NODE_BACKOFF_MICROS_MIN);

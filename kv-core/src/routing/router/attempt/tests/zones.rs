@@ -36,7 +36,7 @@ fn only_reads_at_any_replica_stay_in_the_zone() {
 }
 
 #[test]
-fn a_near_replica_that_has_failed_a_read_comes_last_for_a_while() {
+fn a_same_zone_replica_is_temporarily_tried_last_after_a_failed_read() {
     let mut router = router_in_b(["a", "b", "c"]);
     let near = nodes()[1];
     let mut read = attempt(OperationKind::ReadAnywhere);

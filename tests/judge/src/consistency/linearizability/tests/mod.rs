@@ -42,7 +42,7 @@ fn an_unknown_write_may_take_effect_late_or_never() {
 }
 
 #[test]
-fn an_unknown_write_explains_a_presence_that_nobody_named() {
+fn an_unknown_write_explains_a_key_that_exists_with_an_unobserved_value() {
     assert_good(
         "0 c1 1@1 put k a sync => never\n\
          1 c2 3@3 get k linearizable => 4@4 read absent age:0\n\
@@ -175,7 +175,7 @@ fn a_wrong_previous_entry_is_found() {
 }
 
 #[test]
-fn accepted_writes_are_open_until_wait_durable_has_spoken() {
+fn accepted_writes_are_indeterminate_until_wait_durable_responds() {
     let history = |response: &str| {
         format!(
             "0 c1 1@1 put k a async => 2@2 accepted 1/2/7\n\
@@ -194,7 +194,7 @@ fn accepted_writes_are_open_until_wait_durable_has_spoken() {
 }
 
 #[test]
-fn a_search_without_an_end_counts_as_a_violation() {
+fn hitting_the_step_limit_counts_as_a_violation() {
     let history: History = "0 c1 1@1 put k a sync => 2@2 written 5\n".parse().expect("a history");
     assert_eq!(judge(history.operations(), 1), Verdict::Undecided);
 }
@@ -210,7 +210,7 @@ fn random_histories_of_an_atomic_register_pass() {
 }
 
 #[test]
-fn verdicts_equal_those_of_trying_everything() {
+fn verdicts_match_a_brute_force_search() {
     let mut good = 0;
     let mut bad = 0;
     for seed in 0..6_000 {
@@ -293,7 +293,7 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
 
 #[test]
 #[ignore = "slow"]
-fn a_hundred_thousand_operations_are_judged_in_few_steps() {
+fn a_hundred_thousand_operations_are_checked_in_few_steps() {
     let mut rng = fastrand::Rng::with_seed(1);
     let params = HistoryParams { operations: 100_000, keys: 100, concurrency: 10, open_percent: 3 };
     let history = linearizable(&mut rng, params);

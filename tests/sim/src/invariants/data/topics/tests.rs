@@ -157,7 +157,7 @@ fn a_gap_in_offsets_is_refused() {
 }
 
 #[test]
-fn a_claim_or_a_subscriber_that_passes_a_message_is_refused() {
+fn a_claim_or_a_subscriber_that_skips_a_message_is_rejected() {
     assert_eq!(Fixture::new().forge(claim("a"), delivers(0, 1)), Ok(()));
     assert_eq!(Fixture::new().forge(claim("a"), delivers(1, 1)), Err(REACHES_ALL));
     assert_eq!(
@@ -183,7 +183,7 @@ fn only_a_limit_lets_a_command_delete_a_message_that_a_group_needs() {
 }
 
 #[test]
-fn an_uncounted_expiry_and_a_needless_refusal_are_refused() {
+fn an_uncounted_expiry_and_a_needless_rejection_are_violations() {
     let mut fixture = Fixture::new();
     fixture.change(EventKind::Expired, partition().message(0), Value::default());
     assert_eq!(fixture.run(TopicAction::Sweep), Err(COUNTED));
@@ -216,7 +216,7 @@ fn a_late_ack_that_commits_is_refused() {
 }
 
 #[test]
-fn a_message_is_owed_to_each_group_until_that_has_settled_it() {
+fn a_message_stays_pending_for_each_group_until_that_group_settles_it() {
     let mut fixture = Fixture::new();
     for offset in 0..2 {
         let token = fixture.claim("a");
@@ -255,7 +255,7 @@ fn a_retry_that_takes_the_turn_of_a_new_message_is_refused() {
 }
 
 #[test]
-fn a_timer_that_fires_early_or_in_vain_is_refused() {
+fn a_timer_that_fires_early_or_without_effect_is_rejected() {
     let fire = |micros, forge: fn(&mut Vec<PlannedWrite>)| {
         let mut fixture = Fixture::new();
         fixture.run(publish("later", Some(Ttl::clamped(1_000)), None)).unwrap();
@@ -279,7 +279,7 @@ fn a_repeated_id_that_counts_as_new_is_refused() {
 }
 
 #[test]
-fn a_clock_that_stops_while_a_delivery_runs_is_refused() {
+fn a_clock_that_stops_during_a_delivery_is_rejected() {
     let expire_clock = |forge: fn(&mut Vec<PlannedWrite>)| {
         let mut fixture = Fixture::new();
         fixture.claim("a");
@@ -299,7 +299,7 @@ fn a_key_of_level_4_is_refused_at_level_3() {
 /// Level 4 parks the message of the 129th retry, removing it from the partition's list. Checks that this is reported as
 /// a violation for a shard at level 5.
 #[test]
-fn a_stored_message_that_leaves_the_list_is_found() {
+fn a_stored_message_that_leaves_the_list_is_detected() {
     let postpone_by_rules_of = |level| {
         let mut fixture = Fixture::new();
         fixture.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() }))?;

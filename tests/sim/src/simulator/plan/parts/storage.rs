@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_draw_every_size_of_blocks_unless_the_plan_is_older_than_compression() {
+    fn starts_use_every_block_size_unless_the_plan_predates_compression() {
         assert_eq!(block_sizes(Storage::MIXED), [0, 128, 512, 2_048, COMPRESSED_BLOCK_BYTES]);
         assert_eq!(block_sizes(Storage::default()), [0]);
     }

@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn a_run_that_lacks_a_part_is_refused() {
+    fn a_run_missing_a_part_is_rejected() {
         let recording = Recording::record(Kind::Growth, 1).unwrap();
         for part in &recording.parts {
             assert!(parts(&recording.moments[..part.steps.end]).unwrap_err().ends_with(part.name));

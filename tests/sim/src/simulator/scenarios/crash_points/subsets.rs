@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_things_are_taken_in_all_ways_and_many_in_the_telling_ones() {
+    fn few_changes_get_every_subset_and_many_get_a_selection() {
         let mut rng = Rng::with_seed(1);
         let (all, complete) = subsets(4, 16, &mut rng);
         assert!(complete);

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_clock_showed_is_found_again_through_rates_and_jumps() {
+    fn a_reading_maps_back_to_simulated_time_across_rate_changes_and_jumps() {
         let mut clock = Clock::new(1_000, 0);
         clock.run_at(1_000_000, RATE_PPM_MAX);
         assert_eq!(clock.at(2_000_000), Time(3_001_000));

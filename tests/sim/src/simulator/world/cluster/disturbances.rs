@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calm_weather_draws_nothing_and_a_burst_does_what_it_says() {
+    fn no_disturbance_uses_no_randomness_and_each_burst_has_its_effect() {
         let mut rng = Rng::with_seed(1);
         let before = rng.clone();
         assert_eq!(

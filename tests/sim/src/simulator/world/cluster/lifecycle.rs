@@ -171,7 +171,7 @@ mod tests {
     };
 
     #[test]
-    fn a_node_that_stops_for_nothing_is_noticed() {
+    fn a_node_that_stops_without_a_valid_reason_fails_the_run() {
         for (message, fails) in [
             ("the log's disk failed: log/1: the sync failed", false),
             ("the log rejected a batch, which is a bug in kv: out of order", true),

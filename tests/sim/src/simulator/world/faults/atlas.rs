@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_of_logs_may_be_damaged_and_again() {
+    fn a_minority_of_wals_may_be_corrupted_repeatedly() {
         let mut atlas = atlas(3, 3);
         assert!(atlas.admits_log(1));
         assert!(atlas.admits_log(1));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_shard_is_counted_by_itself() {
+    fn each_shard_is_counted_separately() {
         let mut atlas = atlas(3, 3);
         assert!(atlas.admits_files(0, ShardId(1), 1));
         assert!(atlas.admits_files(1, ShardId(2), 1));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_on_its_way_keeps_a_majority_before_and_after() {
+    fn a_moving_shard_keeps_a_quorum_of_its_old_and_new_voters() {
         let mut atlas = atlas(5, 3);
         let group = |voters: &[&[usize]]| {
             let voters: Vec<BTreeSet<usize>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn two_of_five_logs_may_be_damaged_where_no_shard_has_both() {
+    fn two_of_five_wals_may_be_corrupted_if_no_shard_uses_both() {
         let mut found = false;
         for other in 1..5 {
             let mut atlas = atlas(5, 3);

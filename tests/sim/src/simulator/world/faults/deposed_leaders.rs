@@ -460,7 +460,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn leaders_are_deposed_without_hearing_of_it_and_no_read_is_old() {
+    fn deposed_leaders_that_do_not_know_it_serve_no_stale_read() {
         let mut plan = Plan::draw(1, Options { sim_secs: Some(20), light: true });
         plan.unaware.often = 60.0;
         let (report, _) = run(plan, Trace::new(None));
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn leases_give_no_old_read_while_clocks_keep_their_bound() {
+    fn leases_serve_no_stale_read_while_clock_drift_is_within_bounds() {
         let reports: Vec<Report> = (1..=6).map(|seed| with_leases(seed, 0.0)).collect();
         for report in &reports {
             assert!(report.failure.is_none(), "seed {}: {:?}", report.plan.seed, report.failure);
@@ -494,7 +494,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn leases_give_old_reads_where_one_clock_runs_four_times_as_fast_as_another() {
+    fn leases_serve_stale_reads_if_one_clock_runs_four_times_as_fast_as_another() {
         let failure = (1..=40).find_map(|seed| with_leases(seed, 120.0).failure).expect("a judge finds it");
         assert!(failure.to_string().contains("revisions does not hold"), "{failure}");
     }

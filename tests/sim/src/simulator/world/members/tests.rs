@@ -46,7 +46,7 @@ fn machines_join_and_replicas_move_among_all() {
 
 #[test]
 #[ignore = "slow"]
-fn nodes_are_drained_removed_and_taken_back() {
+fn nodes_are_drained_removed_and_reactivated() {
     let members = Members { joins: 3, stands: 30.0, ..Members::default() };
     let counts: Vec<_> = (1..=4).map(|seed| counts_of(seed, members.clone())).collect();
     for (name, count) in [
@@ -59,7 +59,7 @@ fn nodes_are_drained_removed_and_taken_back() {
 }
 
 #[test]
-fn no_node_goes_back_in_a_plan_without_older_builds() {
+fn no_node_is_downgraded_in_a_plan_without_older_builds() {
     let plan = plan(Members { older: 0, upgrades: 600.0, back_percent: 100, ..Members::default() });
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(2_000_000);
@@ -67,14 +67,14 @@ fn no_node_goes_back_in_a_plan_without_older_builds() {
 }
 
 #[test]
-fn nodes_get_a_new_build_one_by_one_and_some_go_back() {
+fn nodes_are_upgraded_one_by_one_and_some_are_downgraded() {
     let counts = counts(Members { older: 3, upgrades: 40.0, back_percent: 40, ..Members::default() });
     assert!(counts.upgraded >= 3, "{counts:?}");
     assert!(counts.downgraded > 0, "{counts:?}");
 }
 
 #[test]
-fn a_node_that_goes_back_too_late_is_refused_by_its_directory() {
+fn a_node_downgraded_too_late_is_rejected_by_its_data_directory() {
     let mut world = World::new(plan(Members::default()), Trace::new(None));
     world.run_until(10_000_000);
     assert_eq!(world.membership.map.members.level, Level::NEWEST);
@@ -88,7 +88,7 @@ fn a_node_that_goes_back_too_late_is_refused_by_its_directory() {
 }
 
 #[test]
-fn a_message_that_an_older_build_cannot_read_is_found() {
+fn a_message_that_an_older_build_cannot_read_is_detected() {
     let plan = plan(Members { older: 1, ..Members::default() });
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(5_000_000);
@@ -104,7 +104,7 @@ fn a_message_that_an_older_build_cannot_read_is_found() {
 }
 
 #[test]
-fn a_piece_of_a_file_that_an_older_build_cannot_read_is_found() {
+fn a_file_chunk_that_an_older_build_cannot_read_is_detected() {
     let mut world = World::new(plan(Members { older: 1, third: 1, ..Members::default() }), Trace::new(None));
     let piece = |head: &'static str| PeerMessage::SnapshotChunk {
         shard: ShardId(1),

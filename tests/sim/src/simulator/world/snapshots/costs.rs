@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hold_may_begin_only_after_nineteen_times_the_last_one() {
+    fn the_gap_after_a_write_pause_is_at_least_nineteen_times_its_length() {
         for (second_ends, is_allowed) in [(2_100, true), (2_099, false)] {
             let mut holds = Holds::default();
             holds.turn(Time(100));

@@ -367,7 +367,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
 /// Tests that a read on a lagging follower waits until the follower learns of the commit, and that another node can't
 /// answer the follower's ReadIndex request in place of the leader.
 #[test]
-fn a_follower_that_is_behind_waits_for_what_it_must_show() {
+fn a_lagging_follower_waits_for_committed_writes_before_a_read() {
     for lie in [false, true] {
         let (mut cluster, spared) = SparedShard::begin(12);
         let shard = spared.unwrap().shard;

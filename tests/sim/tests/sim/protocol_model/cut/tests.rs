@@ -119,7 +119,7 @@ fn a_direct_backup_is_one_moment_without_older_nodes() {
 
 #[test]
 #[ignore = "slow"]
-fn a_backup_beside_an_older_node_tears_no_transaction() {
+fn a_backup_with_an_older_node_tears_no_transaction() {
     let newer_primary = Scenario { modes: [DirectBackup, OlderBackup, OlderBackup], ..TRANSACTION };
     check(
         Scenario { deposes_a_leader: true, ..newer_primary },

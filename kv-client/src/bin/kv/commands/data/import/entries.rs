@@ -142,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn blank_lines_count_and_skipped_lines_are_not_judged() {
+    fn blank_lines_count_and_skipped_lines_are_not_validated() {
         let text = format!("wrong\n \t\n{GOOD}\r\n\r\n {GOOD} ");
         assert_eq!([lines(&text, 2), lines(&text, 4), lines(&text, 6)], [Ok(vec![3, 5]), Ok(vec![5]), Ok(vec![])]);
         assert!(lines(&text, 7).unwrap_err().cause.contains("before --from-line 7"));
     }
 
     #[test]
-    fn a_skipped_line_that_was_cut_short_hides_no_entry() {
+    fn a_truncated_skipped_line_hides_no_entry() {
         for cut in 1..GOOD.len() {
             let read = lines(&format!("{}\n{GOOD}\n{GOOD}", &GOOD[..cut]), 2);
             let is_open_for_a_value = GOOD[..cut].ends_with(':');
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_may_stand_in_arrays_and_over_lines_and_an_import_can_go_on_behind_each() {
+    fn objects_may_be_in_arrays_or_span_lines_and_an_import_can_resume_after_each() {
         let spread = "{\n \"key\": \"}\\\"\",\n \"value\": [{},\n{}]\n}";
         for (text, begins, resume) in [
             (format!("\u{feff}[{GOOD},{GOOD}]"), [1, 1], [1, 2]),
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_no_string_is_stored_as_it_is_written() {
+    fn a_non_string_value_is_stored_verbatim() {
         for (written, stored) in [
             ("1.10", "1.10"),
             ("123456789012345678901234567890", "123456789012345678901234567890"),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_gets_its_line_and_its_cause() {
+    fn an_error_reports_its_line_and_cause() {
         for (wrong, cause) in [
             ("a,1", "not a JSON object"),
             ("[1]", "not a JSON object"),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_input_is_read_up_to_the_line_that_it_names() {
+    fn corrupt_input_is_read_up_to_the_reported_line() {
         let others =
             [r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}"#, r#"{"key_hex":"00ff","value64":"","revision":7}"#];
         let text = [GOOD, others[0], others[1], GOOD].join("\n");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_and_mistakes_are_the_same_wherever_a_read_ends() {
+    fn entries_and_errors_do_not_depend_on_read_boundaries() {
         let escapes = r#"{"key":"\\","value":"ü\"}🏔\\\"{"}"#;
         let spread = "{\n \"key\": \"b\",\n \"value\": [{}, \"]\"]\n}";
         for (text, entries, mistake) in [
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_is_the_same_wherever_a_read_ends_and_refused_wherever_it_is_cut() {
+    fn a_dump_parses_across_any_read_boundary_and_is_rejected_if_truncated() {
         let whole = outcome(DUMP.as_bytes(), 1);
         assert_eq!(whole.0.iter().map(|entry| &entry.key).collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(whole.1, Ok(()));
@@ -351,13 +351,13 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_a_dump_are_given_out_before_its_end() {
+    fn the_keys_of_a_dump_are_yielded_before_its_end() {
         let open = DUMP.strip_suffix('}').unwrap();
         assert_eq!(outcome(open.as_bytes().chain(Stalled), 1).0.len(), 2);
     }
 
     #[test]
-    fn keys_without_values_are_not_held_without_end() {
+    fn buffering_of_keys_without_values_is_bounded() {
         let keys = format!(r#"{{"key":"{}"}},"#, "YWFh".repeat(1_300)).repeat(2_200);
         let (entries, end) = outcome(br#"{"kvs":["#.chain(keys.as_bytes()).chain(Stalled), 1);
         assert_eq!(entries, []);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_line_is_given_out_before_the_next_read() {
+    fn a_complete_line_is_yielded_before_the_next_read() {
         for file in all_encodings(&format!("{GOOD}\n{GOOD}\n")) {
             let (entries, end) = outcome(file.as_slice().chain(Stalled), 1);
             assert_eq!(entries.len(), 2, "{}", file.escape_ascii());

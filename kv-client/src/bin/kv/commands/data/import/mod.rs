@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_import_goes_on_at_the_line_that_failed() {
+    async fn an_import_resumes_at_the_line_that_failed() {
         let kv = MemoryKv::new();
         let client = kv.client();
         let keys = ["a", "b", "c", "a", "d", "c"];
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_reader_gets_capacity_for_many_entries_at_once_and_they_keep_their_order() {
+    async fn the_reader_gets_capacity_in_batches_and_entries_keep_their_order() {
         let (sender, mut channel) = mpsc::channel(READ_AHEAD);
         for number in 0..READ_AHEAD {
             sender.try_send(number).unwrap();

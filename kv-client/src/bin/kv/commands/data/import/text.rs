@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ways_to_save_a_text_give_the_same_lines() {
+    fn all_encodings_and_line_endings_give_the_same_lines() {
         // In UTF-16, U+0A0D and U+010A contain the same bytes as line endings.
         let lines = ["{ü}", "", "\u{a0d}\u{100}\u{10a}🏔", "z"];
         for end in ["\n", "\r\n", "\r"] {

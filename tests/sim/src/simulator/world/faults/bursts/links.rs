@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_are_what_they_are_called() {
+    fn partition_shapes_cut_the_expected_links() {
         let order = [3, 1, 4, 0, 2];
         let ring = ring(&order);
         assert!((0..5).all(|node| joined(&ring, 5, node) == 3), "in a ring everybody has a majority, each another");

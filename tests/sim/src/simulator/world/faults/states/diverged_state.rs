@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn a_state_that_differs_is_found_at_the_next_mark_and_replaced_by_the_majoritys() {
+    fn a_diverged_state_is_detected_at_the_next_mark_and_replaced_from_the_quorum() {
         for follower in [false, true] {
             let mut world = fault_free_world();
             let node = (leader(&world) + usize::from(follower)) % 3;
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn a_record_of_the_key_index_that_rots_unread_is_found_by_the_scrub() {
+    fn the_scrub_detects_an_unread_corrupt_record_in_the_key_index() {
         let mut world = fault_free_world();
         let node = (leader(&world) + 1) % 3;
         assert!(world.alter_tree(node, SHARD));
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn without_a_majority_the_shard_stops_and_says_so_until_there_is_one() {
+    fn without_an_agreeing_quorum_the_shard_stops_and_reports_a_dispute() {
         let mut world = fault_free_world();
         let wrong = leader(&world);
         let right = (wrong + 1) % 3;
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     #[ignore = "slow"]
-    fn a_wrong_leader_with_a_lagging_follower_never_spreads_its_state() {
+    fn a_diverged_leader_with_a_lagging_follower_never_spreads_its_state() {
         let mut world = fault_free_world();
         let wrong = leader(&world);
         let away = (wrong + 1) % 3;

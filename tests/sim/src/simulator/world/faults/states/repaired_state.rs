@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_applied_again_after_a_load_counts_once() {
+    fn an_entry_reapplied_after_a_load_counts_once() {
         let mut repaired = RepairedStates::default();
         [(5, 0), (6, 0), (7, 0), (6, 1)].into_iter().for_each(|(index, hash)| repaired.keep(0, applied(index, hash)));
         let kept: Vec<_> = repaired.take(0, SHARD).iter().map(|kept| (kept.entry.index.0, kept.entry.hash)).collect();
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_checkpoint_counts_until_a_start_does_not_find_it() {
+    fn a_bad_checkpoint_is_tracked_until_a_restart_no_longer_finds_it() {
         let (wrong, right) = ((LogIndex(7), Digest(1)), (LogIndex(9), Digest(2)));
         let mut repaired = RepairedStates::default();
         repaired.record_bad_checkpoint(0, SHARD, wrong.0, wrong.1);
