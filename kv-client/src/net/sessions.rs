@@ -31,8 +31,8 @@ use tokio::{
 
 use crate::model::{error::Result, poison::lock};
 
-/// How long callers wait for a session that is being opened on another runtime, which may have stopped running. After
-/// that, a caller starts its own attempt.
+/// How long a caller waits for a task on another Tokio runtime to open a session. That runtime may have stalled, so
+/// after this time the caller tries to open the session itself.
 const FOREIGN_OPENING_WAIT: Duration = Duration::from_secs(1);
 
 /// A client's write sessions, indexed by shard.
@@ -47,8 +47,8 @@ impl Sessions {
         lock(&self.shards).entry(shard).or_default().clone()
     }
 
-    /// Takes the next stamp from the shard's [current](ShardSession::current) session. Returns `None` if there is no
-    /// such session or its window is full.
+    /// Takes the next stamp (write sequence number) from the shard's [current](ShardSession::current) session. Returns
+    /// `None` if there is no current session, or if it already has the maximum number of writes in flight.
     pub(crate) fn try_stamp(&self, shard: ShardId, restores: u64) -> Option<Stamp> {
         let window = lock(&self.shards).get(&shard)?.current(restores)?;
         let sequence = lock(&window.sequences).take()?;
@@ -78,7 +78,8 @@ pub(crate) struct Opening {
     pub(crate) deadline: Instant,
     /// Resolves to the result of opening the session, or to `None` if the task was cancelled or panicked.
     pub(crate) window: Shared<BoxFuture<'static, Option<Result<Arc<Window>>>>>,
-    /// Why the session is not open yet, for the error of a caller whose deadline expires first.
+    /// The latest reason why the session could not be opened. A caller that times out while waiting includes it in its
+    /// error.
     pub(crate) last_error: LastError,
     task: AbortHandle,
     runtime: runtime::Id,
@@ -119,8 +120,8 @@ impl Opening {
         }
     }
 
-    /// Returns a handle with which the current caller can wait for this attempt, or `None` if the attempt has finished
-    /// or timed out.
+    /// Returns a handle for waiting on this attempt to open a session, or `None` if the attempt has already finished or
+    /// timed out.
     fn join(&self) -> Option<Self> {
         let is_foreign = self.runtime != Handle::current().id();
         let deadline = if is_foreign { self.deadline.min(self.began + FOREIGN_OPENING_WAIT) } else { self.deadline };
@@ -129,8 +130,8 @@ impl Opening {
 }
 
 impl ShardSession {
-    /// Returns the current session, unless the client detected a restore since it was opened. `restores` is the number
-    /// of restores detected so far.
+    /// Returns the shard's current session, unless the session predates a cluster restore. `restores` is the number of
+    /// cluster restores that the client has detected so far.
     pub(crate) fn current(&self, restores: u64) -> Option<Arc<Window>> {
         lock(&self.current).clone().filter(|window| window.restores >= restores)
     }
@@ -211,8 +212,8 @@ impl Window {
     }
 }
 
-/// A write's sequence number within its session, which serves as its idempotency key. Dropping the stamp releases the
-/// sequence number.
+/// A write's sequence number within its session. The number serves as the write's idempotency key, and is released when
+/// the stamp is dropped.
 #[derive(Debug)]
 pub(crate) struct Stamp {
     window: Arc<Window>,
@@ -225,13 +226,14 @@ impl Stamp {
         self.window.session
     }
 
-    /// Returns whether the stamp's session predates the latest restore, given the number of restores detected so far.
+    /// Returns whether this write's session was opened before the latest cluster restore. `restores` is the number of
+    /// restores that the client has detected so far.
     pub(crate) fn is_before(&self, restores: u64) -> bool {
         self.window.restores < restores
     }
 
-    /// Converts the stamp into its wire message. It carries the session's current floor (lowest unanswered sequence
-    /// number), which may have advanced since the last attempt.
+    /// Converts the stamp into its wire message. Besides the session id and sequence number, the message carries the
+    /// session's lowest unanswered sequence number, which may have advanced since the write's last attempt.
     pub(crate) fn to_wire(&self) -> v1::SessionStamp {
         let floor = self.window.floor.load(Ordering::Acquire);
         v1::SessionStamp { session: self.window.session, sequence: self.sequence.0, floor }

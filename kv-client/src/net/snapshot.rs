@@ -33,8 +33,8 @@ use crate::model::{
 
 /// Interval between snapshot renewals. Several renewals in a row can fail before the snapshot expires.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
-/// Interval between snapshot renewals while a read is waiting. The renewal response reveals whether the coordinator has
-/// given up on the node that the read is waiting for.
+/// Interval between snapshot renewals while a read from the snapshot is pending. Renewing more often lets the client
+/// learn quickly if the snapshot's coordinator has given up on the node that serves the read.
 const FAST_RENEWAL_PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for renewing or closing a snapshot at its coordinator.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);

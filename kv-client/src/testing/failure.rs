@@ -80,7 +80,7 @@ impl Target<'_> {
         }
     }
 
-    /// Returns the most specific filter that matches this call.
+    /// Returns the most specific failure injection filter that matches this call, such as `Puts` rather than `Writes`.
     fn narrowest_filter(self) -> OperationFilter {
         match self {
             Self::Operation(Operation::Get { .. }) => OperationFilter::Gets,
@@ -164,8 +164,8 @@ impl Failure {
         self.only(OperationFilter::Increments)
     }
 
-    /// Restricts the failure to transactions. This includes commits of interactive transactions, and publishes, claims
-    /// and acknowledgements on topics.
+    /// Restricts the failure to transactions. This includes the commit of an interactive transaction, as well as
+    /// publishing, claiming and acknowledging topic messages.
     pub fn transactions(self) -> Self {
         self.only(OperationFilter::Transactions)
     }
@@ -215,8 +215,8 @@ impl Failure {
         self
     }
 
-    /// Checks whether this rule applies to `target`. If so, counts the failure and returns the error, along with
-    /// whether the operation should still take effect.
+    /// Checks whether this failure injection rule applies to the call `target`. If so, uses up one of the rule's
+    /// failures, and returns the error to inject and whether the operation should still take effect.
     pub(super) fn trigger(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
         let fits = match self.filter {
             OperationFilter::All => true,

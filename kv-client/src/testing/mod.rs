@@ -212,8 +212,8 @@ impl LocalStore for MemoryKv {
         }
     }
 
-    /// Waits until messages are available. Failures are never injected here, because this call is not visible to the
-    /// application.
+    /// Waits until a topic partition has messages available. Failures are never injected here, because the client makes
+    /// this call internally and the application never sees it.
     fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>> {
         Box::pin(async move {
             let changed = self.lock().store.changed.clone();

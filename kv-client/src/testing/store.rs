@@ -30,8 +30,8 @@ use crate::model::{
     types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
 };
 
-/// Maximum size of the change history kept for watches, counting [`CHANGE_BYTES`] of overhead per change. Beyond this,
-/// the oldest changes are evicted.
+/// Maximum size in bytes of the change history kept for watches, including an overhead of [`CHANGE_BYTES`] per change.
+/// When the history grows larger, the oldest changes are evicted.
 const HISTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 const CHANGE_BYTES: usize = 128;
 
@@ -41,8 +41,8 @@ pub(super) struct Store {
     pub(super) cluster: ClusterId,
     entries: BTreeMap<bytes::Bytes, StoredEntry>,
     pub(super) revision: Revision,
-    /// The origin of the store's clock, which reads the time since `created_at` plus `advanced`. `None` in a snapshot's
-    /// copy, whose clock is frozen.
+    /// When the store was created. The store's clock is the time elapsed since then, plus the manual offset `advanced`.
+    /// `None` in a copy made for a snapshot, where the clock is frozen.
     created_at: Option<Instant>,
     pub(super) advanced: Duration,
     deadlines: BTreeSet<(Duration, Key)>,
@@ -118,8 +118,8 @@ impl Store {
         writes.into_iter().for_each(|write| self.write_planned(write));
     }
 
-    /// Returns how long a wait for messages may sleep before it must recheck, even if the store doesn't change. Returns
-    /// `None` if messages are available now.
+    /// Returns how long a long poll for topic messages may sleep before it must check again, even if no write wakes it.
+    /// Returns `None` if messages are available now.
     pub(super) fn time_to_wait(&mut self, wait: &Wait) -> Option<Duration> {
         let next_expiry = self.expire().unwrap_or(Duration::MAX);
         let moment = self.moment();
@@ -147,8 +147,8 @@ impl Store {
         Self { entries, revision: self.revision, created_at: None, advanced: now, ..Self::default() }
     }
 
-    /// Returns one page of a scan. Count requests get entries too, which the client totals just as it does for an older
-    /// node.
+    /// Returns one page of a scan. A count request also gets plain entries instead of totals. The client then counts
+    /// the entries itself, as it does with nodes that run an older version.
     pub(super) fn page(&self, request: &PageRequest) -> Page {
         let scan = &request.scan;
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };

@@ -23,7 +23,7 @@ struct Watcher {
     keys_only: bool,
     /// The revision up to which all changes have been delivered.
     after: Revision,
-    /// The first key that the initial listing hasn't delivered yet, or `None` if no listing is in progress.
+    /// The key at which the watch's initial listing of existing keys resumes, or `None` if no listing is in progress.
     unlisted: Option<Bytes>,
 }
 

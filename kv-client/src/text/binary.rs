@@ -1,11 +1,12 @@
 //! Distinguishes binary lines from text. It only inspects bytes that have already arrived, so a slow pipe never delays
 //! a line.
 
-/// Monitors an input stream and detects its first binary line, before any byte of that line is returned to the reader.
+/// Detects the first line of an input stream that contains binary data rather than text. The line is detected before
+/// any of its bytes are returned to the reader.
 #[derive(Debug, Default)]
 pub(super) struct BinaryDetector {
     has_found: bool,
-    /// Number of upcoming bytes that are already known to be text.
+    /// Number of upcoming input bytes that were already checked and found to be text rather than binary data.
     text_bytes: usize,
     /// Whether the most recently inspected bytes ended in the middle of a line, without an LF.
     is_within_line: bool,
@@ -16,8 +17,8 @@ impl BinaryDetector {
         self.has_found
     }
 
-    /// Advances the detector by one byte, the first byte of `arrived`. Looks ahead as far as the next LF to check for
-    /// binary data.
+    /// Consumes the first byte of `arrived`, the input buffered so far. If that byte has not been checked yet, checks
+    /// everything up to the next LF for binary data.
     pub(super) fn pass_first(&mut self, arrived: &[u8]) {
         if self.has_found {
             return;
@@ -40,8 +41,8 @@ impl BinaryDetector {
     }
 }
 
-/// Returns whether the first line of an input is UTF-16 text without a byte-order mark, as opposed to binary data that
-/// happens to have a zero in its first two bytes.
+/// Returns whether `first`, the start of an input without a byte-order mark, is UTF-16 text. A zero in the first two
+/// bytes suggests UTF-16 but can also occur in binary data, so this checks the whole first line.
 pub(super) fn is_unmarked_utf16(first: &[u8], unit: fn([u8; 2]) -> u16) -> bool {
     let (pairs, odd) = first.as_chunks();
     let units: Vec<_> = pairs.iter().copied().map(unit).collect();

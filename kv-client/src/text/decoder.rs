@@ -11,7 +11,8 @@ use super::binary::{BinaryDetector, is_unmarked_utf16};
 const INVALID_BYTE: u8 = 0xff;
 /// Size of the read buffer for text input.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum number of UTF-16 input bytes consumed to produce one output byte: the LF after a CR, plus a surrogate pair.
+/// Maximum number of UTF-16 input bytes that the decoder consumes to produce one output byte. In the worst case, it
+/// skips the LF of a CR LF (2 bytes) and then reads a surrogate pair (4 bytes).
 const UTF16_STEP_BYTES_MAX: usize = 6;
 
 /// A function that assembles a UTF-16 code unit from two bytes, in either little-endian or big-endian order.
@@ -24,7 +25,7 @@ pub struct Decoder<R> {
     input: BufReader<Chain<Cursor<Vec<u8>>, R>>,
     /// The input's byte order if it is UTF-16, otherwise `None`.
     unit: Option<ByteOrder>,
-    /// Detects binary lines in the input, or `None` if the input is always treated as text.
+    /// The detector for lines that contain binary data, or `None` if the input is always treated as text.
     detector: Option<BinaryDetector>,
     /// A code unit that was read ahead while looking for the second half of a surrogate pair.
     ahead: Option<Unit>,
@@ -45,8 +46,9 @@ pub(super) enum Unit {
 }
 
 impl<R: Read> Decoder<Take<R>> {
-    /// Creates a decoder for input whose lines may be binary. Starting with the first [binary](Self::is_binary) line,
-    /// all bytes are passed through unchanged. This constructor doesn't wait for any input beyond the first line.
+    /// Creates a decoder for input that may contain binary data as well as text. From the first
+    /// [binary](Self::is_binary) line onwards, all bytes are passed through unchanged. The constructor only blocks
+    /// until the first line has arrived.
     ///
     /// # Errors
     /// Fails if reading the input fails.
@@ -78,8 +80,8 @@ impl<R: Read> Decoder<Take<R>> {
 }
 
 impl<R: Read> Decoder<R> {
-    /// Creates a decoder for text input, detecting the encoding from `first`. These are bytes that the caller already
-    /// read from the input, and there must be at least two unless the input is shorter.
+    /// Creates a decoder for text that consists of the already read bytes `first`, followed by `rest`. The encoding is
+    /// detected from `first`, which must hold at least two bytes unless the whole input is shorter.
     pub fn new(first: Vec<u8>, rest: R) -> Self {
         let unit = byte_order(&first);
         Self::of(BufReader::with_capacity(BUFFER_BYTES, Cursor::new(first).chain(rest)), unit, None)

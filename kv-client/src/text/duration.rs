@@ -32,8 +32,8 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     parse(text, &[])
 }
 
-/// Parses a duration like [`duration`], but also accepts forms that are more often typos: months (`1M`), years, and
-/// spaces within a number. Use it for options that accepted these forms in released versions.
+/// Parses a duration like [`duration`], but also accepts months (`1M`), years, and spaces within a number. These forms
+/// are usually typos, so use this only for options that accepted them in earlier releases.
 ///
 /// # Errors
 /// Returns a human-readable message if `text` is not a valid duration.
@@ -121,8 +121,8 @@ fn unit_nanos(unit: &str, more_units: &[Unit]) -> Result<u128, String> {
     })
 }
 
-/// Multiplies a decimal number by `unit`, rounding up. Returns `None` if the number is a lone decimal point or has more
-/// than one.
+/// Parses `number` as a decimal and multiplies it by `unit`, rounding up. Returns `None` if `number` is just `.`, or
+/// has more than one decimal point.
 fn times(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if fraction.contains('.') || number == "." {

@@ -32,8 +32,8 @@ pub fn word(typed: &str) -> String {
     text(typed).to_ascii_lowercase().replace('_', "-")
 }
 
-/// Strips surrounding whitespace and quotes from a path, unless the path exists exactly as given, since a node may
-/// already store its data there.
+/// Strips surrounding whitespace and quotes from a path. A path that exists exactly as given is left unchanged, since a
+/// node may already be using it as its data directory.
 #[must_use]
 pub fn path(typed: PathBuf) -> PathBuf {
     match typed.to_str().map(bare) {

@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 
 /// The key prefix under which all tickets are stored.
 pub const TICKETS: &str = "tickets/";
-/// Maximum size of a ticket's permissions, encoded as JSON. A WebSocket server holds the permissions of every open
-/// socket.
+/// Maximum size in bytes of a WebSocket ticket's permissions, encoded as JSON. The limit bounds memory usage, because
+/// the server keeps the permissions of every open socket.
 pub const RIGHTS_BYTES_MAX: usize = 8 * 1024;
 /// The allowed length of a ticket in bytes. The minimum, 43, is the length of 256 bits in base64.
 const TICKET_BYTES: RangeInclusive<usize> = 43..=128;
 const USER_BYTES: RangeInclusive<usize> = 1..=128;
 
-/// The permissions that a ticket grants. An omitted field grants nothing.
+/// The permissions granted by a WebSocket authentication ticket. A field that is omitted from the JSON grants nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rights {
@@ -117,8 +117,8 @@ fn matches(patterns: &[String], topic: &str) -> bool {
     patterns.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == topic, |start| topic.starts_with(start)))
 }
 
-/// Returns whether `prefix` overlaps the keys that store topics or tickets. Raw access to those keys would bypass the
-/// other permissions.
+/// Returns whether `prefix` overlaps the key ranges in which topics or WebSocket tickets are stored. Direct access to
+/// those keys would let a ticket holder bypass the ticket's other restrictions.
 fn is_reserved(prefix: &str) -> bool {
     [TOPICS, TICKETS].iter().any(|reserved| reserved.starts_with(prefix) || prefix.starts_with(reserved))
 }

@@ -20,13 +20,13 @@ pub(crate) struct NodeAddresses {
 #[derive(Debug, Default)]
 struct Addresses {
     answered: Option<String>,
-    /// The last address at which the node was unreachable. Cleared when a working address is adopted.
+    /// The last address at which the node was unreachable. Cleared when a new working address is recorded for the node.
     failed: Option<String>,
 }
 
 impl NodeAddresses {
-    /// Records that `node` responded at `address`. Returns whether the address was adopted, which doesn't happen if the
-    /// node already has a working address.
+    /// Records `address` as the working address of `node`, which just responded there. Returns `false` and changes
+    /// nothing if the node already has a working address.
     pub(crate) fn record_success(&mut self, node: NodeId, address: &str) -> bool {
         let known = self.nodes.entry(node).or_default();
         if known.answered.is_some() && known.answered != known.failed {

@@ -29,8 +29,8 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for the remaining seed addresses after the first one responds.
 const GRACE: Duration = Duration::from_millis(20);
-/// How long to wait for the remaining seed addresses if they differ from the addresses that the nodes advertise. In
-/// that case, only their responses reveal where the other nodes can be reached.
+/// How long to wait for the remaining seed addresses if the nodes advertise addresses that differ from the seeds, for
+/// example behind NAT. The client can then only learn how to reach each node from the seeds' responses.
 const GRACE_ELSEWHERE: Duration = Duration::from_millis(500);
 
 type Answer<'a> = (&'a str, std::result::Result<MapResponse, NotConnected>);
@@ -101,19 +101,21 @@ pub(crate) async fn discover(
     }
 }
 
-/// The state of discovery after the first seed address has responded, while the others are still pending.
+/// The state of cluster discovery after the first seed address has responded, while other seed addresses are still
+/// pending.
 struct PendingEndpoints<'a> {
     first: &'a str,
     awaited: BTreeSet<&'a str>,
-    /// Whether the first node to respond advertises a different address from the one at which it responded.
+    /// Whether the first node to respond advertises an address other than the seed address at which the client reached
+    /// it.
     is_elsewhere: bool,
     /// Whether the application specified the expected cluster id.
     is_expected: bool,
 }
 
 impl<'a> PendingEndpoints<'a> {
-    /// Waits for responses from the remaining seed addresses for as long as they are useful, but for at most half of
-    /// the time until the deadline.
+    /// After the first seed address has responded, waits for the remaining ones in order to confirm the cluster's
+    /// identity and learn the nodes' addresses. Uses at most half of the time left until `deadline`.
     async fn collect_responses(
         mut self,
         routing: Routing,
@@ -198,9 +200,11 @@ fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given
     Error::not_applied(ErrorKind::Unavailable, message)
 }
 
-/// Records that `node` responded at a seed address, and returns whether it advertises a different address. If it does,
-/// the other nodes may not be reachable at their advertised addresses either, so this also triggers a map refresh,
-/// which finds out where each node responds.
+/// Records that `node` responded at the seed address `endpoint`, and returns whether the node advertises a different
+/// address.
+///
+/// A mismatch suggests that the other nodes may be unreachable at their advertised addresses. It therefore triggers a
+/// shard map refresh, which discovers a working address for each node.
 fn node_answered(routing: &Routing, node: NodeId, endpoint: &str) -> bool {
     routing.node_answered_at(node, endpoint);
     let elsewhere = routing.announces_another_address(node);

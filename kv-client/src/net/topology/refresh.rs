@@ -23,14 +23,14 @@ use crate::net::{
 
 /// Minimum interval between shard map fetches.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Number of consecutive fetches made at the minimum interval while a node disagrees with the client's shard map. It is
-/// limited because a partitioned node may keep disagreeing for a long time.
+/// Maximum number of consecutive shard map fetches at the minimum interval while some node reports a conflicting map.
+/// The client then slows down, because a partitioned node may keep reporting a conflicting map for a long time.
 const FAST_REFRESH_ROUNDS: u32 = 10;
-/// Maximum delay between fetches while a node disagrees with the client's shard map, and between retries of a failed
-/// map subscription.
+/// Maximum delay between shard map fetches while some node reports a conflicting map. Also the maximum backoff before
+/// retrying a failed subscription to map changes.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// How long a client waits without an open stream before it subscribes to shard map changes. This is also the minimum
-/// interval between maps received through the subscription.
+/// How long a client that has no open request stream to any node waits before it subscribes to shard map changes. Also
+/// the minimum interval between map updates received through that subscription.
 const SUBSCRIPTION_DELAY: Duration = Duration::from_secs(1);
 
 /// A node's response to a request for its shard map.
@@ -95,8 +95,9 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     }
 }
 
-/// Subscribes to shard map changes whenever the client has no open stream. Without this, an idle client would only
-/// request a map after a failure, by which time all the nodes that it knows may be gone.
+/// Subscribes to shard map changes whenever the client has no open request stream over which nodes could push them.
+/// Without this, an idle client would only refresh its map after a failure, and by then every node in the old map may
+/// be gone.
 async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
     let has_stream = async || {
         while !routing.streams.is_any_open() {

@@ -30,8 +30,8 @@ pub(crate) struct Routing {
     addresses: Mutex<NodeAddresses>,
     /// Incremented whenever a node's address may have changed.
     addresses_version: AtomicU64,
-    /// Whether the next fetch must request the full shard map, because an incremental update didn't apply or the
-    /// current map may predate a restore.
+    /// Whether the next fetch must request the full shard map. Set if an incremental update could not be applied, or if
+    /// the cluster may have been restored since the current map was fetched.
     needs_whole_map: AtomicBool,
     /// The open streams of the client's links.
     pub(crate) streams: Streams,
@@ -105,8 +105,8 @@ impl Routing {
         }
     }
 
-    /// Returns whether `node` advertises an address other than the one at which it responded. Returns false if it
-    /// advertises none.
+    /// Returns whether the address that `node` advertises differs from the address at which the client reached it.
+    /// Returns `false` if the node advertises no address.
     pub(crate) fn announces_another_address(&self, node: NodeId) -> bool {
         let announced = self.announced(node);
         !announced.is_empty() && !self.addresses().has_answered_at(node, &announced)
@@ -149,8 +149,8 @@ impl Routing {
         self.restores.load(Ordering::Acquire)
     }
 
-    /// Returns a counter that increases whenever the cluster was or may have been restored: on each detected restore,
-    /// and each time the client reconnects after losing all of its streams.
+    /// Returns a counter that callers can compare to detect a possible cluster restore. It is incremented on each
+    /// detected restore, and each time the client reconnects after losing its streams to all nodes.
     pub(crate) fn gaps(&self) -> u64 {
         self.gaps.load(Ordering::Acquire) + self.restores()
     }
@@ -160,30 +160,31 @@ impl Routing {
         self.want_whole_map();
     }
 
-    /// Requests a refresh that fetches the full shard map from all nodes. Incremental changes can't reveal that the
-    /// current map is wrong.
+    /// Requests a refresh that fetches the full shard map from all nodes. Use this when the client's map may be
+    /// invalid, which an incremental update wouldn't reveal.
     pub(crate) fn want_whole_map(&self) {
         self.needs_whole_map.store(true, Ordering::Relaxed);
         self.map_wanted.notify_one();
     }
 
-    /// Returns whether any node reports a shard map that conflicts with the client's.
+    /// Returns whether any node reports a shard map that conflicts with the client's map, which may mean that the
+    /// cluster was restored.
     pub(crate) fn is_map_disputed(&self) -> bool {
         self.router().has_conflicting_map(self.time(Instant::now()))
     }
 
-    /// Returns the map version from which the next fetch should request incremental changes, or 0 if it needs full
-    /// maps. Clears any pending request for a full map.
+    /// Returns the shard map version from which the next fetch should request incremental changes, or 0 to request the
+    /// full map. Clears the flag that forces a full fetch.
     pub(crate) fn take_changes_since(&self) -> u64 {
         let needs_full_map = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.is_map_disputed();
         if needs_full_map { 0 } else { self.router().map_version().0 }
     }
 
-    /// Processes a node's response to a shard map request. Even an older map is taken into account, since it may
-    /// indicate a restore.
+    /// Processes a node's response to a shard map request. A map older than the client's is not ignored, since it may
+    /// mean that the cluster was restored.
     ///
     /// # Errors
-    /// Fails like [`apply_map`](Self::apply_map).
+    /// Fails if the map is invalid, like [`take`](Self::take).
     pub(crate) fn handle_map_response(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
         if let Some(base) = &map.base {
             // The node's map is older than the client's. The node is either lagging or was restored, and only full maps

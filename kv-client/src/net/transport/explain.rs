@@ -2,8 +2,8 @@
 
 use rustls::{AlertDescription, CertificateError, Error, pki_types::UnixTime};
 
-/// Returns an actionable explanation of a TLS error. For a certificate error, `certificate` becomes the subject of the
-/// sentence, for example "its certificate".
+/// Returns an actionable explanation of a TLS error. `certificate` is the phrase used to refer to the peer's
+/// certificate in the message, for example "its certificate".
 #[must_use]
 pub fn explain(certificate: &str, error: &Error) -> String {
     match error {

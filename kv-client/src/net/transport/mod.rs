@@ -40,8 +40,9 @@ pub trait Dial: Send + Sync + 'static {
     /// Connects to `node` at its client address.
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>>;
 
-    /// Connects like `dial`, for a connection that will carry a single stream. If the connection accepts large HTTP/2
-    /// frames, it must call `on_data` while they are arriving.
+    /// Connects like `dial`, for a connection that will carry a single stream. An implementation that enables large
+    /// HTTP/2 frames must call `on_data` as bytes arrive, so that the caller can see progress before a frame is
+    /// complete.
     fn dial_observed<'a>(
         &'a self,
         node: NodeId,

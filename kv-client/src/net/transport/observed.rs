@@ -10,8 +10,8 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Minimum size of a read that counts as incoming data. Smaller reads may be pings or window updates, which a node
-/// sends even when it isn't serving any requests.
+/// Minimum size in bytes of a socket read that counts as progress on a response. Smaller reads may be just HTTP/2 pings
+/// or window updates, which a node sends even when it isn't serving any requests.
 const DATA_BYTES_MIN: usize = 256;
 
 /// A callback that is invoked whenever a connection reads data from its socket.

@@ -33,11 +33,11 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 /// on.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The glibc and musl error messages which mean that a name has no address. The standard library exposes only the
-/// message, not the error code.
+/// The glibc and musl error messages for a host name that has no address. They are matched as text because the standard
+/// library doesn't expose the error code.
 ///
-/// macOS uses the same message for a missing name and a missing network, so there a name keeps its cached addresses
-/// until a lookup returns new ones.
+/// macOS is not covered, because it uses the same message for an unknown name and for a network outage. On macOS,
+/// cached addresses are therefore kept until a lookup returns new ones.
 const NO_SUCH_NAME: [&str; 4] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -48,11 +48,12 @@ const NO_SUCH_NAME: [&str; 4] = [
 /// The resolver of the first process that needed one. The resolvers of forked child processes are chained from it.
 static FIRST: OnceBox<ProcessResolver> = OnceBox::new();
 
-/// One process's resolver, in a linked list that leads from the first process through its forks to the current process.
+/// The DNS resolver of one process. These form a linked list from the original process, through each fork, to the
+/// current process.
 ///
 /// A forked child inherits its parent's memory but not its threads, so an inherited lookup would never finish and an
-/// inherited mutex could stay locked forever. Each process therefore has its own resolver, which it finds without
-/// taking a lock.
+/// inherited mutex could stay locked forever. Each process therefore has its own resolver, which it finds by walking
+/// the list without taking a lock.
 struct ProcessResolver {
     process_id: u32,
     resolver: Resolver,

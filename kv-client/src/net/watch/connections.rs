@@ -26,21 +26,21 @@ use crate::{
     net::{cluster::Cluster, transport::NotConnected},
 };
 
-/// Maximum number of watches per connection, which is half the number of streams that a node allows. Additional watches
-/// open another connection.
+/// Maximum number of watches per connection. This is half of a node's limit on concurrent HTTP/2 streams. The client
+/// opens another connection for additional watches.
 const WATCHES_MAX: usize = 128;
-/// Number of nodes in the client's own zone that may fail to serve a watch before other zones are tried.
+/// Number of nodes in the client's own zone that a watch tries before it falls back to other zones.
 const SAME_ZONE_ATTEMPTS_MAX: usize = 2;
 /// HTTP/2 flow control window for one watch: the number of bytes a node may send before it has to wait for the
 /// application to read them.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// HTTP/2 flow control window for a watch connection, sized so that it is never exhausted. h2 closes a connection if
-/// its unread frames, counted at 256 bytes each, would fill half of this window, so it includes headroom for streams
-/// that are full of the smallest possible responses.
+/// HTTP/2 flow control window for a watch connection, large enough that it is never exhausted.
+///
+/// The `h2` crate counts each unread frame as 256 bytes, and closes the connection if they add up to half of the
+/// window. The window is therefore sized for the worst case, in which every stream is full of tiny responses.
 const CONNECTION_WINDOW_BYTES: u32 = 16 * WATCHES_MAX as u32 * STREAM_WINDOW_BYTES;
 
-/// A pool of watch connections. It holds those in use, plus at most one that was idle when the most recent watch
-/// started.
+/// A pool of connections for watches. Whenever a watch starts, all idle connections but one are closed.
 #[derive(Debug, Default)]
 pub(crate) struct Connections(Mutex<Vec<Arc<Connection>>>);
 
@@ -63,8 +63,8 @@ impl Connection {
 }
 
 impl Connections {
-    /// Returns a connection with capacity for another watch, opening one if necessary. It goes to a node that is not in
-    /// `tried`, preferably in the client's zone. Returns `None` if there is no such node.
+    /// Returns a connection with capacity for another watch, opening one if necessary. Only nodes that are not in
+    /// `tried` are considered, and those in the client's zone are preferred. Returns `None` if no node is left to try.
     pub(super) fn take(&self, cluster: &Cluster, tried: &BTreeSet<NodeId>) -> Option<Arc<Connection>> {
         let members = cluster.routing.members();
         let mut open = lock(&self.0);

@@ -28,17 +28,19 @@ use crate::{
     net::{cluster::Cluster, convert, transport::NotConnected},
 };
 
-/// Initial timeout for a node to start a watch. It doubles with each round over the nodes, up to [`SILENCE_MAX`].
+/// Initial timeout for a node to start a watch. The timeout doubles each time all nodes have been tried, up to
+/// [`SILENCE_MAX`].
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a watch call may receive no response before it is considered broken. Nodes send a response about every 5
 /// seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Interval at which an error is reported to the application while a watch keeps failing.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// Time within which a node cancels a watch that one of its shards isn't serving, even if other shards deliver events
-/// in the meantime.
+/// Maximum time that a node takes to cancel a watch when one of the watched shards is unavailable. The other shards may
+/// keep delivering events until then.
 const SERVER_CANCEL_TIMEOUT: Duration = Duration::from_secs(25);
-/// Maximum backoff after the first round over the nodes. It doubles with each round, up to 32 times this value.
+/// Upper bound of the first randomized backoff, which a watch takes after all nodes have failed once. The bound doubles
+/// with each round of failures, up to 32 times this value.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Starts a watch. Returns its initial token and the stream of updates that follow it.
@@ -87,8 +89,8 @@ fn is_fatal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied)
 }
 
-/// Returns an error that summarizes repeated failures. It has the kind of the `last` failure, unless that kind would
-/// terminate the watch, in which case it is `Unavailable`.
+/// Returns an error that summarizes a watch's repeated failures. The error has the same kind as the `last` failure,
+/// except that kinds which would terminate the watch are replaced by `Unavailable`.
 fn summary_error(message: &str, last: &Error) -> Error {
     let kind = if is_fatal(last) { ErrorKind::Unavailable } else { last.kind() };
     Error::not_applied(kind, format!("{message} ({})", last.message()))
@@ -113,20 +115,21 @@ struct Call {
 /// Tracks the failures of a watch since it last worked.
 #[derive(Default)]
 struct FailureState {
-    /// When the first failure that hasn't been reported to the application occurred.
+    /// The time of the watch's earliest failure that has not been reported to the application yet.
     since: Option<Instant>,
     last: Option<Error>,
-    /// The nodes that failed in the current round of attempts.
+    /// The nodes on which the watch has failed in the current pass over the cluster's nodes.
     tried: BTreeSet<NodeId>,
     rounds: u32,
     denials: u32,
-    /// The nodes with which the TLS handshake was denied. They are tracked individually, because one node's certificate
-    /// may have expired while the others still work.
+    /// The nodes with which the TLS handshake failed because a certificate was rejected. Failures are tracked per node,
+    /// because one node's certificate may have expired while the other nodes still work.
     failed_handshakes: BTreeSet<NodeId>,
-    /// Whether any failure came from a node that supports watches, or might support them.
+    /// Whether the cluster may support watches: at least one attempt failed for a reason other than the node not
+    /// supporting them.
     is_supported: bool,
-    /// Whether a node cancelled the watch. If so, updates on a recently started call don't yet show that all shards are
-    /// serving it.
+    /// Whether a node cancelled the watch since it last worked. If so, the resumed watch only counts as healthy once it
+    /// has run for `SERVER_CANCEL_TIMEOUT`, since events may arrive even while one of its shards is still unavailable.
     was_cancelled_by_server: bool,
 }
 
@@ -226,7 +229,8 @@ impl Follower {
         Ok((news, token))
     }
 
-    /// Reads one response from the call. On success the call is stored for the next read, and on error it is dropped.
+    /// Reads one response from the streaming `Watch` call. On success, stores `call` for the next read. On error, drops
+    /// it.
     async fn read(&mut self, mut call: Call) -> Result<(News, WatchToken)> {
         let response = call.responses.message().await.map_err(|status| status_error(&call.connection, &status))?;
         let response =

@@ -22,7 +22,7 @@ use crate::{
     model::types::{Entry, Revision},
 };
 
-/// The syntax of each statement, as shown to users.
+/// The syntax of each transaction statement, as shown to users.
 pub const FORMS: [&str; 6] = [
     "require KEY REVISION",
     "require-absent KEY",
@@ -198,8 +198,8 @@ pub struct Done<'a> {
     pub name: &'static str,
     /// The key that the statement operated on.
     pub key: &'a [u8],
-    /// The revision that was read or written, or 0 if the key was absent. `None` for a read whose result the shard no
-    /// longer has cached.
+    /// The revision that was read or written, or 0 if the key was absent. `None` for a read in a retried transaction,
+    /// if the shard no longer has the original result cached.
     pub revision: Option<Revision>,
     /// The value that a `get` read, if the key was present.
     pub value: Option<&'a [u8]>,

@@ -21,8 +21,8 @@ pub struct Create {
     /// Delete each message once all groups have acknowledged or discarded it
     #[arg(long)]
     pub queue: bool,
-    /// Consumer groups to create with the topic; a group that joins a queue later misses messages that the other groups
-    /// already settled
+    /// Consumer groups to create with the topic; a group added to a queue later misses the messages that the other
+    /// groups have already acknowledged or discarded
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub group: Vec<String>,
     /// Deliver each partition's messages to a group one at a time, in order; a failing message blocks those behind it
@@ -132,8 +132,8 @@ pub fn received_line(received: &Received) -> String {
     }
 }
 
-/// Formats each option that `kv topic change` can set as its name and value. The five limits come first, followed by
-/// the backoff and the deduplication window.
+/// Formats the topic options that `kv topic change` can set, each as its name followed by its value. The order is
+/// `max-messages`, `max-bytes`, `max-age`, `max-attempts`, `when-full`, `backoff` and `dedup-window`.
 #[must_use]
 pub fn changeable_options(options: &TopicOptions) -> [String; 7] {
     let limit = |limit: Option<String>| limit.unwrap_or_else(|| "none".to_owned());

@@ -21,21 +21,23 @@ pub struct Word {
     pub bytes: Vec<u8>,
     /// Whether the word was quoted. A quoted word is never treated as an option.
     pub is_quoted: bool,
-    /// Whether the word is unquoted and followed by a comment that could have been meant as part of its text.
+    /// Whether the word is unquoted and followed by a `#` that could either start a comment or continue the text, as in
+    /// `Issue #12`.
     may_continue: bool,
 }
 
 impl Word {
-    /// Returns the word's text, or `None` if it was quoted.
+    /// Returns the word as a string, or `None` if it was quoted or is not valid UTF-8.
     #[must_use]
     pub fn bare(&self) -> Option<&str> {
         std::str::from_utf8(&self.bytes).ok().filter(|_| !self.is_quoted)
     }
 
-    /// Checks that this word, used as a key or value, is not followed by an ambiguous comment.
+    /// Checks that this word, used as a key or value, is not followed by an ambiguous `#`. For example, in
+    /// `put title Issue #12`, the `#12` could be a comment or part of the value.
     ///
     /// # Errors
-    /// Fails if the comment that follows could have been meant as part of the key or value.
+    /// Fails if the word is unquoted and is followed by a comment that has no space after its `#`.
     pub fn check_end(&self) -> Result<(), String> {
         if !self.may_continue {
             return Ok(());

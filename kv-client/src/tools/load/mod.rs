@@ -111,8 +111,8 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Returns a sample value of `value_bytes` random bytes. A running load uses different random bytes for each key,
-    /// so that no layer can compress the values.
+    /// Returns a sample value of `value_bytes` random bytes. The load generator itself uses a different random value
+    /// for each key, so that the store can't compress the values.
     #[must_use]
     pub fn value(&self) -> Bytes {
         let mut random = fastrand::Rng::with_seed(self.seed);

@@ -4,8 +4,9 @@
 
 use bytes::Bytes;
 
-/// Number of bits in a value's start offset within the random buffer. With 2^18 possible offsets, the values that a
-/// store compresses together rarely overlap.
+/// Each generated value is a slice of a shared random buffer, and this is the number of bits in the slice's start
+/// offset. With 2^18 possible offsets, the values of neighbouring keys rarely overlap, so a store can't compress them
+/// together.
 const OFFSET_BITS: u32 = 18;
 /// 2^64 divided by the golden ratio. Multiplying by it spreads consecutive numbers evenly (Fibonacci hashing).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
