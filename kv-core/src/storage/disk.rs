@@ -86,8 +86,8 @@ pub trait LogDisk {
     /// Fails if the segment can't be renamed or the directory can't be synced.
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError>;
 
-    /// Removes a WAL segment and syncs the directory. The space may be freed later, but in time for a
-    /// [`LogDisk::create`].
+    /// Removes a WAL segment and syncs the directory. The disk space may be freed later, but must be available when a
+    /// call to [`LogDisk::create`] needs it.
     ///
     /// # Errors
     /// Fails if the segment can't be removed or the directory can't be synced.
@@ -133,9 +133,9 @@ pub trait FileDisk: FileSource {
 
     /// Creates a directory and any missing parents, and syncs their directory entries.
     ///
-    /// The entries of existing directories are also synced the first time this handle encounters them. An earlier
-    /// process may have stopped before syncing them, in which case a power failure would lose everything written into
-    /// them since.
+    /// The entry of a directory that already exists is also synced, the first time this handle encounters it. An
+    /// earlier process may have stopped before syncing that entry, in which case a power failure would lose the whole
+    /// directory.
     ///
     /// # Errors
     /// Fails if a directory can't be created or synced.
@@ -165,9 +165,9 @@ pub trait FileDisk: FileSource {
         Ok(())
     }
 
-    /// Ensures that a sequential reader gets the `bytes` bytes at `offset` from the device rather than the page cache,
-    /// while leaving most of the rest of the file cached. The caller must read the file from its start, and call this
-    /// before each read.
+    /// Makes the next read of `bytes` bytes at `offset` go to the device rather than the page cache. Most of the rest
+    /// of the file stays cached. The caller must read the file sequentially from its start, and call this before each
+    /// read.
     ///
     /// # Errors
     /// Fails if the file can't be opened.

@@ -28,11 +28,12 @@ use crate::model::{
 const HEADER_FORMAT: u8 = 1;
 /// Format byte of a state header whose feature level is above `Level::FIRST`. The level follows this byte.
 const HEADER_FORMAT_WITH_LEVEL: u8 = 2;
-/// Format byte of a state header that has both a feature level and a nonzero shard time. The shard time is stored after
-/// `strays_since`, followed by the time of each pending split.
+/// Format byte of a state header that has both a feature level and a nonzero shard clock. In this format, the
+/// `strays_since` field is followed by the clock's value, and then by the time of each pending shard split.
 const HEADER_FORMAT_WITH_TIME: u8 = 3;
-/// Flag that can be combined with header formats 2 and 3, from feature level 3 on. It indicates that the header ends
-/// with the shard's backup and restore status, followed by the restore status of each pending split.
+/// Flag in a state header's format byte, which indicates that the header ends with the shard's backup and restore
+/// status, followed by the restore status of each pending shard split. It can be combined with formats 2 and 3, from
+/// feature level 3 on.
 const HEADER_WITH_NOTES: u8 = 0x80;
 
 /// Returns the record key under which a user key's entry is stored.
@@ -92,16 +93,16 @@ pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
     Some((LogTime(u64::from_be_bytes(*deadline)), name))
 }
 
-/// Returns the key of the record that puts `lock` on the commit list of the primary shard that owns ring position
-/// `primary`.
+/// Returns the record key for an entry in the commit list, where a transaction's primary shard records that `lock`,
+/// held in another shard, is committed. `primary` is the hash ring position of the transaction's primary key.
 #[must_use]
 pub fn commit_list_key(primary: Position, lock: LockId) -> RecordKey {
     let numbers = [primary.0, lock.position.0, lock.revision.0];
     [SPACE_COMMIT_LIST].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
 }
 
-/// Parses a record key built by `commit_list_key` into the primary shard's ring position and the lock id. Returns
-/// `None` for any other kind of record key.
+/// Parses a record key built by `commit_list_key`, and returns the hash ring position of the transaction's primary key
+/// and the lock id. Returns `None` for any other kind of record key.
 #[must_use]
 pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
     let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_COMMIT_LIST])?.as_chunks() else { return None };
@@ -109,7 +110,7 @@ pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
     Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
 }
 
-/// Returns the record key under which a parent shard stores the copy of a session that it made for the split child
+/// Returns the record key under which a shard that is being split stores a copy of `session` for the new child shard
 /// `to`.
 pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
     let mut key = RecordKey::new();
@@ -124,7 +125,7 @@ pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
 pub struct StoredEntry {
     /// The key's value and revision.
     pub entry: Entry,
-    /// The shard time at which the key expires, or `None` if it never expires.
+    /// The time at which the key expires, on the shard's replicated clock, or `None` if it never expires.
     pub deadline: Option<LogTime>,
 }
 
@@ -149,12 +150,13 @@ pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
     [&record_head(revision, None)[..], value.as_bytes()].concat().into()
 }
 
-/// Encodes the prefix that precedes the user value in a record: a zero byte and the deadline, if there is one, and then
-/// the revision. This is unambiguous because an encoded revision never starts with a zero byte.
+/// Encodes the prefix that precedes the user value in a record. For a key with a deadline, this is a zero byte, the
+/// deadline and the revision. For any other key, it is just the revision. The two forms can't be confused, because an
+/// encoded revision never starts with a zero byte.
 #[inline]
 pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
-    /// A fixed-size buffer and its length. Every write goes through this code, and pushing single bytes onto a
-    /// `SmallVec` is slow.
+    /// A fixed-size buffer for a record's prefix, with the number of bytes used. It avoids pushing single bytes onto a
+    /// `SmallVec`, which is slow and would happen on every write.
     struct Head([u8; 24], usize);
     impl Extend<u8> for Head {
         #[inline]
@@ -375,7 +377,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     })
 }
 
-/// Decodes the shard's backup and restore status, and fills in the restore status of each split child.
+/// Decodes a shard's backup and restore status from its state header. Also fills in the restore status of each child
+/// shard in `split_children`.
 fn decode_notes(
     reader: &mut Reader,
     level: Level,
@@ -397,7 +400,8 @@ fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> 
     (0..count).map(|_| DroppedChild::decode(reader)).collect()
 }
 
-/// Decodes the shard's list of generations, and fills in the generation of each split child.
+/// Decodes a shard's list of generations (random ids that reveal a rollback to a disk copy) from its state header. Also
+/// fills in the generation of each child shard in `split_children`.
 fn decode_generations(
     reader: &mut Reader,
     split_children: &mut [SplitChild],
@@ -417,7 +421,8 @@ fn decode_generations(
     Ok(generations)
 }
 
-/// Decodes the shard time, and fills in the split time of each split child.
+/// Decodes the value of a shard's replicated clock from its state header. Also fills in the time at which each child
+/// shard in `split_children` was split off.
 fn decode_times(reader: &mut Reader, split_children: &mut [SplitChild]) -> Result<LogTime, CodecError> {
     let time = LogTime(reader.varint()?);
     for split_child in split_children {

@@ -46,7 +46,7 @@ impl RecordSum {
         Self { sum: digest.0.wrapping_sub(header_hash(header)), buffer: Vec::new() }
     }
 
-    /// Subtracts the hashes of all records that belong to the given dropped split children.
+    /// Subtracts the hashes of all records that splits have moved from this shard to the given child shards.
     pub(crate) fn subtract_dropped(&mut self, children: &[DroppedChild]) {
         self.sum = children.iter().fold(self.sum, |sum, child| sum.wrapping_sub(child.sum));
     }
@@ -79,7 +79,7 @@ impl RecordSum {
         Digest(self.sum.wrapping_add(header_hash(header)))
     }
 
-    /// Computes the hash that a record contributes to the sum.
+    /// Computes the hash that a record contributes to the shard's state digest.
     pub(crate) fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
         self.buffer.clear();
         put_bytes(&mut self.buffer, key);

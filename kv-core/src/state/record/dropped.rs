@@ -25,27 +25,29 @@ use super::{header::StateHeader, keys::SPACE_CHILD_SESSIONS, split_child::positi
 use crate::model::{level::Level, shard_map::DroppedChild, types::Position};
 
 impl StateHeader {
-    /// Returns whether the record with this key belongs to a dropped split child, and is therefore no longer part of
-    /// the state.
+    /// Returns whether the record with this key was moved to a child shard by a completed split, and was dropped from
+    /// this shard's state.
     #[inline]
     #[must_use]
     pub fn is_dropped(&self, key: &[u8]) -> bool {
         is_of_any(&self.dropped, key)
     }
 
-    /// Returns the split children that were dropped since `earlier`, an older header of the same shard.
+    /// Returns the split-off child shards whose records this shard has dropped since `earlier`, an older header of the
+    /// same shard.
     pub(crate) fn dropped_since(&self, earlier: &Self) -> &[DroppedChild] {
         self.dropped.get(earlier.dropped.len()..).unwrap_or_default()
     }
 
-    /// Returns whether another split child can be dropped: the feature level must support it, and the list of dropped
-    /// children must not be full.
+    /// Returns whether this shard can drop the records of another split-off child shard. The feature level must support
+    /// that, and the list of dropped children must not be full.
     pub(crate) fn may_drop(&self) -> bool {
         self.level >= Level::DROPPED_CHILDREN && self.dropped.len() < DROPPED_MAX
     }
 
-    /// Completes a split by moving the child from the pending splits to the dropped children, which removes its records
-    /// from the state. Does nothing if the split is no longer pending, or if no more children can be dropped.
+    /// Completes a shard split by moving the child shard from the list of pending splits to the list of dropped
+    /// children. This removes the child's records from the parent shard's state. Does nothing if the split is no longer
+    /// pending, or if no more children can be dropped.
     pub(crate) fn drop_child(&mut self, child: &DroppedChild) {
         let at = self.offshoots.iter().position(|kept| (kept.shard(), kept.arc()) == (child.shard, child.arc));
         if let Some(at) = at.filter(|_| self.may_drop()) {
@@ -55,14 +57,14 @@ impl StateHeader {
         }
     }
 
-    /// Returns the last ring position to which a recovery may extend the shard's arc without overlapping a dropped
-    /// child.
+    /// Returns the last hash ring position to which a recovery from quorum loss may extend this shard's range. Any
+    /// further, the range would overlap a split-off child shard whose records were already dropped.
     pub(crate) fn last_not_dropped(&self) -> Position {
         Position(self.dropped.iter().map(|child| child.arc.first.0.saturating_sub(1)).min().unwrap_or(u64::MAX))
     }
 }
 
-/// Returns whether the parent shard's record with this key belongs to any of the given split children.
+/// Returns whether a split has assigned the record with this key to any of the given child shards.
 #[inline]
 pub(crate) fn is_of_any(children: &[DroppedChild], key: &[u8]) -> bool {
     if children.is_empty() {

@@ -17,8 +17,9 @@ use crate::model::{
     types::{Generation, Revision, SessionId},
 };
 
-/// Maximum number of generations that a shard's state retains. Only generations in which a key changed count. A watch
-/// whose position refers to an evicted generation has lost its history.
+/// Maximum number of generations (random ids that reveal a rollback to a disk copy) that a shard retains. Only
+/// generations in which a key changed are counted. A watch whose position refers to an evicted generation has lost its
+/// history.
 pub const GENERATIONS_MAX: usize = 64;
 
 /// Mask for the counter bits of a session id. The higher bits identify the shard.
@@ -27,26 +28,28 @@ const COUNTER_MASK: u64 = (1 << SESSION_BITS) - 1;
 /// Whether a replica's state contains all the changes that a watch has already delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// The state contains all changes up to the watch's position.
+    /// The replica has all the changes that the watch has delivered so far.
     Yes,
-    /// The state does not contain the watch's position so far. Either the replica is lagging, or those changes were
-    /// lost.
+    /// The replica doesn't have all the changes that the watch has delivered. Either the replica is lagging, or those
+    /// changes were lost.
     NotYet,
-    /// The state's history has diverged from the watch's, so it will never contain the watch's position.
+    /// The replica's history has diverged from the one that the watch has seen, so the replica will never have all the
+    /// changes that the watch has delivered.
     Never,
 }
 
 impl StateHeader {
-    /// Returns the generation in which `revision` was assigned, or `None` if the revision predates the oldest
-    /// generation that the state retains.
+    /// Returns the generation in which `revision` was assigned, or `None` if the revision predates the oldest one that
+    /// the shard retains. A generation is a period of the shard's history, with a random id that reveals a rollback to
+    /// a disk copy.
     #[must_use]
     pub fn generation_of(&self, revision: Revision) -> Option<Generation> {
         let assigned_in = self.generations.iter().rev().find(|(_, begins_after)| *begins_after < revision);
         assigned_in.map(|(generation, _)| *generation)
     }
 
-    /// Checks whether this state contains a watch's position, given as a generation and a revision that was assigned in
-    /// or before that generation.
+    /// Checks whether the replica has all the changes up to a watch's position. The position consists of a generation
+    /// (a period of the shard's history) and a revision that was assigned in or before that generation.
     #[must_use]
     pub fn fit(&self, generation: Option<Generation>, revision: Revision) -> Fit {
         let mut remaining = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
@@ -60,7 +63,8 @@ impl StateHeader {
         }
     }
 
-    /// Starts a new generation, and raises the state's feature level to `Level::GENERATIONS` if it is lower.
+    /// Starts a new generation: a period of the shard's history, with a random id that reveals a rollback to a disk
+    /// copy. Also raises the shard's feature level to at least `Level::GENERATIONS`.
     pub(crate) fn begin_generation(&mut self, generation: Generation) {
         self.level = self.level.max(Level::GENERATIONS);
         // A generation that assigned no revision can be removed, since no watch can refer to it.

@@ -12,8 +12,8 @@ use crate::{
     topics::Moment,
 };
 
-/// Number of low bits in a session id that hold the counter. The higher bits hold the id of the shard that issued the
-/// session, except that shards created at bootstrap simply count from 1.
+/// Number of low bits in a session id that hold a counter. The higher bits hold the id of the shard that issued the
+/// session. Shards that were created at bootstrap leave those bits zero, and count from 1.
 pub const SESSION_BITS: u32 = 40;
 
 /// The part of a shard's state that is not stored in records, as of one log index. It is persisted in the checkpoint
@@ -37,19 +37,19 @@ pub struct StateHeader {
     pub terms: Vec<(Term, LogIndex)>,
     /// The Raft configurations since the log's truncation point, each with the log index at which it took effect.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// The feature level, which determines the formats and commands that this state uses.
+    /// The shard's feature level, which determines the storage formats and commands that the shard uses.
     pub level: Level,
-    /// Split children that are not yet serving independently. This field and `strays_since` keep their names because
-    /// they have been public since release 0.1.1.
+    /// The child shards that were split off from this shard but are not yet serving independently. Like `strays_since`,
+    /// this field can't be renamed, because it has been public since release 0.1.1.
     pub offshoots: Vec<SplitChild>,
-    /// The log index of the last settled split or recovery, if this shard may still hold leftover records that belong
-    /// to another shard. Otherwise 0.
+    /// The log index of the last split or quorum loss recovery that may have left records in this shard which belong to
+    /// another shard. It is 0 if no such records remain.
     pub strays_since: LogIndex,
     /// The shard's replicated clock, against which keys expire.
     pub time: LogTime,
     /// The recent generations, oldest first, each with the last revision assigned before it started.
     pub generations: Vec<(Generation, Revision)>,
-    /// Split children whose records were [dropped](super::dropped) from this shard's state, oldest first.
+    /// The split-off child shards whose records were [dropped](super::dropped) from this shard's state, oldest first.
     pub dropped: Vec<DroppedChild>,
     /// The time of the last backup and the status of the last restore.
     pub notes: BackupNotes,
@@ -68,19 +68,21 @@ impl StateHeader {
         self.has_position(ring::position(key.as_bytes()))
     }
 
-    /// Returns whether the shard rejects client writes because a restore is in progress.
+    /// Returns whether the shard rejects client writes because a backup is being restored.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
         self.notes.restore.is_running()
     }
 
-    /// Returns whether key expiry is paused for a restore. A restore writes keys in any order and may repeat writes, so
-    /// a topic's timer could otherwise fire before its partition is complete, or fire twice.
+    /// Returns whether key expiry is paused while a backup is being restored. A restore writes keys in any order and
+    /// may repeat writes. Without the pause, a topic's timer could fire before its partition is fully restored, or fire
+    /// twice.
     pub(crate) fn pauses_expiry(&self) -> bool {
         self.level >= Level::RESTORES_WITHOUT_EXPIRY && self.is_closed()
     }
 
-    /// Returns the shard time, next revision and feature level with which a topic operation runs on this state.
+    /// Returns the context in which a topic command runs on this shard: the shard's current time, next revision and
+    /// feature level.
     pub(crate) fn moment(&self) -> Moment {
         Moment { time: self.time, revision: self.revision.next(), level: self.level }
     }
@@ -96,8 +98,9 @@ impl StateHeader {
 /// Maximum number of Raft terms whose first log index is kept in the state header.
 pub const TERMS_MAX: usize = 4096;
 
-/// Maximum number of dropped split children per shard. Each split permanently halves the shard's arc, so the 64-bit
-/// ring allows no more than this. The records of any additional child would be deleted with `Discard` commands instead.
+/// Maximum number of split-off child shards whose records a shard can drop. Each split permanently halves the shard's
+/// range of the 64-bit hash ring, so there can be no more splits than this. The records of any additional child would
+/// be deleted with `Discard` commands instead.
 pub const DROPPED_MAX: usize = 64;
 
 /// The footer of a checkpoint file, which holds the state header and the state digest.
@@ -114,7 +117,7 @@ pub struct Footer {
 pub struct SplitChild {
     /// The split command that created the child shard.
     pub split: Split,
-    /// The last ring position of the child shard's arc.
+    /// The last hash ring position that the child shard owns.
     pub last: Position,
     /// The index of the split entry in the parent's Raft log. The child's Raft log continues from this index.
     pub index: LogIndex,
@@ -124,11 +127,11 @@ pub struct SplitChild {
     pub revision: Revision,
     /// The feature level of the child shard's initial state.
     pub level: Level,
-    /// The parent's shard time at the split.
+    /// The time of the split, on the parent shard's replicated clock.
     pub time: LogTime,
-    /// The generation in which the last revision before the split was assigned. Watches carry it over to the child
-    /// shard.
+    /// The parent shard's generation (a random id that reveals a rollback to a disk copy) as of its last revision
+    /// before the split. The child shard inherits it, so that watches can continue there.
     pub generation: Option<Generation>,
-    /// The status of the parent's last restore at the time of the split.
+    /// The status of the parent shard's last restore from a backup, as of the split.
     pub restore: Restore,
 }

@@ -21,15 +21,16 @@ pub const SPACE_DEADLINES: u8 = b'd';
 pub const SPACE_ENTRIES: u8 = b'k';
 /// First byte of the record keys that store transaction locks.
 pub const SPACE_LOCKS: u8 = b'l';
-/// First byte of the record keys in the commit list, where a transaction's primary shard records the committed locks
-/// that other shards hold.
+/// First byte of the record keys in the commit list. In that list, a transaction's primary shard records which of the
+/// locks in other shards are committed.
 pub const SPACE_COMMIT_LIST: u8 = b'p';
 /// First byte of the record keys that store node descriptions.
 pub const SPACE_NODES: u8 = b'm';
 /// First byte of the record keys that store sessions.
 pub const SPACE_SESSIONS: u8 = b's';
-/// First byte of the record keys that store sessions copied for a split child. It sorts after `SPACE_SESSIONS`, so the
-/// child's records are still in order when these are renamed to ordinary sessions.
+/// First byte of the record keys that store the copies of sessions which a split makes for the child shard. This byte
+/// sorts after `SPACE_SESSIONS`, so the child's records are still in order when the copies are renamed to ordinary
+/// sessions.
 pub const SPACE_CHILD_SESSIONS: u8 = b't';
 
 /// Returns whether the record with this key is always kept in memory: a lock, a commit list entry or cluster metadata.

@@ -37,7 +37,8 @@ use crate::{
 };
 
 impl SplitChild {
-    /// Creates the child that `split` produces from a parent shard with the given header, whose arc ends at `last`.
+    /// Describes the child shard that `split` creates. `header` is the parent shard's header, and `last` is the end of
+    /// the parent's hash ring range before the split.
     #[must_use]
     pub fn of(split: &Split, last: Position, header: &StateHeader) -> Self {
         let StateHeader { index, term, revision, level, time, .. } = *header;
@@ -115,8 +116,8 @@ impl SplitChild {
     }
 }
 
-/// Returns the ring position that determines which shard owns a record: the position of its user key or, for a commit
-/// list entry, of the primary shard. Returns `None` for records that have no position.
+/// Returns the hash ring position that determines which shard owns a record, or `None` if the record has no position.
+/// This is the position of the record's user key or, for a commit list entry, of the transaction's primary key.
 pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
@@ -134,8 +135,8 @@ impl StateHeader {
         self.is_leftover(key)
     }
 
-    /// Returns whether the record with this key is left over from a split: it belongs to a child that now serves
-    /// independently, and is waiting to be deleted by a `Discard` command.
+    /// Returns whether the record with this key is left over from a shard split. Such a record belongs to a child shard
+    /// that now serves independently, and remains here until a `Discard` command deletes it.
     #[must_use]
     pub fn is_leftover(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
@@ -147,8 +148,8 @@ impl StateHeader {
             && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
     }
 
-    /// Applies a split, transferring the ring positions from `split.cut` onwards to a new child shard. `arc` is this
-    /// shard's current arc, and must contain the split point.
+    /// Applies a shard split, transferring the hash ring positions from `split.cut` onwards to a new child shard. `arc`
+    /// is the range that this shard currently owns, and must contain the split point.
     pub(crate) fn cut(&mut self, split: &Split, arc: Arc) {
         // Capture the child's header now, before the arc shrinks, so that every node builds the same initial state.
         let child = SplitChild::of(split, arc.last, self);
@@ -159,8 +160,8 @@ impl StateHeader {
         self.epoch = split.epoch;
     }
 
-    /// Records that the split child now serves independently, which turns its records in this shard into leftover
-    /// records.
+    /// Records that a split-off child shard now serves independently. The child's records that remain in this shard
+    /// become leftovers, to be deleted later.
     pub(crate) fn settle(&mut self, child: ShardId) {
         let before = self.offshoots.len();
         self.offshoots.retain(|split_child| split_child.shard() != child);
@@ -169,8 +170,8 @@ impl StateHeader {
         }
     }
 
-    /// Records that a scan has found and discarded all leftover records. `since` is the value that `strays_since` had
-    /// when the scan started.
+    /// Records that a scan has found and deleted all records that were left over from shard splits. `since` is the
+    /// value that `strays_since` had when the scan started.
     pub(crate) fn finish_sweep(&mut self, since: LogIndex) {
         // If another split was settled during the scan, the scan may have missed some of that split's records.
         if self.strays_since <= since {

@@ -14,8 +14,9 @@ use crate::{
     state::record::{StateHeader, TERMS_MAX},
 };
 
-/// Number of low bits in a token's term that hold the actual Raft term. The restore tag takes the next 20 bits, so that
-/// a tagged term is still exact as a JSON number.
+/// Number of low bits that hold the actual Raft term in the `term` field of an async write's token. The next 20 bits
+/// hold a tag that identifies the shard's last restore from a backup. The result is still small enough to be exact as a
+/// JSON number.
 const TERM_BITS: u32 = 32;
 const TAGS: u64 = (1 << 20) - 1;
 
@@ -28,8 +29,8 @@ pub enum TokenState {
     Lost,
     /// The replica cannot determine yet whether the write will commit.
     Undecided,
-    /// The outcome is no longer known, because the token predates the oldest term that the replica retains, or does not
-    /// belong to the shard's last restore.
+    /// The write's outcome is no longer known. Its token either predates the oldest term that the replica retains, or
+    /// was not issued under the shard's most recent restore from a backup.
     Forgotten,
 }
 
@@ -46,8 +47,8 @@ pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
     }
 }
 
-/// Adds this shard's restore tag to a token's term, or removes it if it is already there (XOR). Returns the token
-/// unchanged if the shard was never restored.
+/// XORs the term in an async write's token with a tag that identifies the shard's last restore from a backup. This adds
+/// the tag, or removes it if it is already there. Returns the token unchanged if the shard was never restored.
 #[inline]
 pub(crate) fn toggle_restore_tag(header: &StateHeader, cluster: ClusterId, token: Token) -> Token {
     let tag = match header.notes.restore.number {
@@ -57,7 +58,8 @@ pub(crate) fn toggle_restore_tag(header: &StateHeader, cluster: ClusterId, token
     Token { term: Term(token.term.0 ^ (tag << TERM_BITS)), ..token }
 }
 
-/// Returns the status of the write identified by a client's token, which may carry a restore tag.
+/// Returns the status of the async write that a client's token identifies. The token may carry a tag that identifies a
+/// restore from a backup.
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
     let has_tag = token.term.0 >> TERM_BITS != 0;
     let token = toggle_restore_tag(header, cluster, token);

@@ -48,8 +48,8 @@ pub const SESSION_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum encoded size of one cached write outcome, in bytes. A larger outcome is cached without the key's previous
 /// value.
 pub const OUTCOME_BYTES_MAX: usize = 4 * 1024;
-/// Approximate memory overhead of a session on top of its encoded size, in bytes. It determines which sessions a
-/// `TrimSessions` command evicts, so it is part of the data format.
+/// Approximate memory overhead of a session on top of its encoded size, in bytes. This value affects which sessions a
+/// `TrimSessions` command evicts, so changing it would change the data format.
 pub const SESSION_OVERHEAD_BYTES: usize = 256;
 
 /// Limits on a shard's sessions. They determine what is evicted, so they must be identical on all replicas of a shard
@@ -111,15 +111,17 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
 
 /// The session table of a shard.
 ///
-/// Two maps order the sessions for LRU eviction. They are updated lazily, because sessions are used far more often than
-/// they are evicted, so a map key may be older than the session's last use. The search for the least recently used
-/// session refreshes stale keys at the front of the map as it goes.
+/// Two maps, keyed by time of last use, order the sessions for LRU eviction. The maps are updated lazily, because
+/// sessions are used far more often than they are evicted, so their keys may be out of date. The search for the least
+/// recently used session refreshes any stale keys that it finds at the front of a map.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<SessionId, SessionSlot>,
-    /// All sessions in LRU order. A key may be older than the session's actual last use.
+    /// All sessions in LRU order, keyed by time of last use. The map is updated lazily, so a session may have been used
+    /// more recently than its key says.
     by_use: BTreeMap<LastApplied, SessionId>,
-    /// The sessions that cache previous values, in LRU order. May also contain sessions that no longer cache any.
+    /// The sessions whose cached write outcomes include a key's previous value, in LRU order. May also contain sessions
+    /// that no longer hold any such value.
     with_entries: BTreeMap<LastApplied, SessionId>,
     bytes: usize,
     bounds: SessionBounds,
@@ -251,9 +253,9 @@ impl Sessions {
         self.enforce_bounds();
     }
 
-    /// Caches the outcome of a cross-shard transaction even if the session is full, because the transaction's locks
-    /// cannot be released until it is decided. A session that has reached twice its limit of open writes is evicted
-    /// instead, which also decides the transaction.
+    /// Caches the outcome of a cross-shard transaction in its session, even if the session is full, because the
+    /// transaction's locks cannot be released until it is decided. If the session already has twice the allowed number
+    /// of unacknowledged writes, the session is evicted instead, which also decides the transaction.
     pub(crate) fn force_cache_outcome(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
         let slot = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
 
@@ -308,8 +310,8 @@ impl Sessions {
         }
     }
 
-    /// Frees space by dropping the cached previous values of one session, or by evicting a whole session if none has
-    /// any.
+    /// Frees space by dropping the keys' previous values from one session's cached write outcomes. If no session holds
+    /// such values, a whole session is evicted instead.
     fn reclaim_bytes(&mut self) {
         let Some(id) = self.least_recently_used_with_entries() else { return self.evict() };
         point!(SessionShrunk);
@@ -329,8 +331,8 @@ impl Sessions {
 
     /// Returns the least recently used session.
     ///
-    /// A key in `by_use` is never later than the session's last use. The first entry whose key is up to date is
-    /// therefore the oldest, whatever the actual times of the others are.
+    /// The timestamps in `by_use` may be stale, but are never later than a session's actual last use. Stale entries at
+    /// the front are refreshed, and the first one that is already up to date must be the oldest.
     fn least_recently_used(&mut self) -> SessionId {
         loop {
             let (at, id) = self.by_use.pop_first().expect("there is a session if the bound is exceeded");
@@ -343,7 +345,8 @@ impl Sessions {
         }
     }
 
-    /// Returns the least recently used session that caches previous values, if there is one.
+    /// Returns the least recently used session whose cached write outcomes include a key's previous value, if there is
+    /// such a session.
     fn least_recently_used_with_entries(&mut self) -> Option<SessionId> {
         loop {
             let (at, id) = self.with_entries.pop_first()?;

@@ -33,7 +33,8 @@ const TAG_COMMITTED: u8 = 11;
 const TAG_COMMITTED_WITH_READS: u8 = 12;
 const TAG_ABORTED: u8 = 13;
 const TAG_REFUSED: u8 = 14;
-/// Flag set in the tag of a committed transaction's outcome if the encoding ends with the result of a topic command.
+/// Flag in the tag byte of a committed transaction's cached outcome. It indicates that the encoded outcome ends with
+/// the result of a topic command.
 const FLAG_TOPIC: u8 = 128;
 
 /// The outcome of a write, as cached in its session to answer retries.
@@ -48,8 +49,8 @@ pub enum CachedOutcome {
     },
     /// The write was not executed because its condition failed.
     ///
-    /// Invariant: the conflicting entry is neither cached nor covered by the digest, so that replicas running different
-    /// builds agree. It is read from the state when the response is built.
+    /// Invariant: the key's conflicting entry is neither cached in the session nor included in the session's digest, so
+    /// that replicas running different builds agree. The entry is read from the shard when the response is built.
     Conflict {
         /// The key's revision when the condition was checked.
         current: Revision,
@@ -63,7 +64,7 @@ pub enum CachedOutcome {
     },
     /// The increment failed and left the key unchanged.
     NotCounted(IncrementError),
-    /// The outcome of a transaction. Its read results can be dropped to save space, like a write's previous value.
+    /// The outcome of a transaction. Its read results may be dropped from the cache to save space.
     Transacted(Box<Transacted>),
     /// The transaction was rejected because its reads would have exceeded the size limit.
     TooLarge,

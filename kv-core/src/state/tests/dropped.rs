@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// A dropped split child whose arc covers every key used in these tests.
+/// A split-off child shard whose hash ring range covers every key used in these tests.
 const CHILD: DroppedChild = DroppedChild {
     shard: ShardId(2),
     arc: Arc { first: Position(9), ..WHOLE },

@@ -14,8 +14,8 @@ use crate::{
     },
 };
 
-/// Number of distinct keys in the randomized test. It is large enough to produce more long tombstone gaps than a
-/// replica caches.
+/// Number of distinct keys in the randomized test. It is large enough to produce more long runs of tombstones than a
+/// replica can cache for its scans to skip.
 const KEYS: usize = 1_200;
 
 /// A deterministic pseudorandom number generator.
@@ -71,8 +71,8 @@ impl ModelledReplica {
         self.replica.apply(Term(1), &commands);
     }
 
-    /// Reads pages of a scan until they hold at least `limit` entries or the scan ends. Returns the pages and their
-    /// total cost.
+    /// Reads pages of a scan until they hold at least `limit` entries or the scan ends. Returns the pages and the total
+    /// work done, in bytes.
     fn pages(&mut self, scan: Scan, totals: Option<Grouping>, limit: usize) -> (Vec<Page>, usize) {
         assert!(self.replica.state.order(&mut (1 << 30)));
         let tree = Tree::new(&self.replica.store, REPLICA);
@@ -109,7 +109,8 @@ impl ModelledReplica {
         within.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// Scans the first `limit` entries of a range and asserts that they match the model. Returns the cost of the scan.
+    /// Scans the first `limit` entries of a range and asserts that they match the model. Returns the work that the scan
+    /// did, in bytes.
     fn check_entries(&mut self, range: KeyRange, reverse: bool, limit: usize) -> usize {
         let mut expected = self.expected(&range);
         if reverse {

@@ -38,7 +38,8 @@ use crate::{
 pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Fixed overhead in bytes that each lock counts towards `LOCK_BYTES_MAX`, in addition to its key and value.
 pub const LOCK_BYTES: usize = 256;
-/// Maximum number of locks on a primary shard's commit list. The shard aborts new transactions while the list is full.
+/// Maximum number of committed locks in other shards that a shard tracks in its commit list, as the primary shard of
+/// their transactions. The shard aborts new transactions while the list is full.
 pub const COMMIT_LIST_LOCKS_MAX: usize = 65_536;
 
 /// A cross-shard transaction's lock on a single key. The key does not have to exist.
@@ -61,7 +62,7 @@ pub enum Intent {
     Keep,
     /// Deletes the key.
     Delete,
-    /// Sets the key to this value. A time to live counts from the log entry that releases the lock.
+    /// Sets the key to this value. If the value has a time to live, it starts when the lock is released.
     Put(Value, Lifetime),
 }
 
@@ -196,9 +197,9 @@ impl Locks {
         key.starts_with(prefix).then_some(lock)
     }
 
-    /// Returns whether a key's expiry must be deferred because of a lock. A transaction may depend on the key itself,
-    /// or on another key in the same topic partition that the expiry would write. The key stays in the expiry index, so
-    /// its expiry is retried later.
+    /// Returns whether a key's expiry must be deferred because a transaction holds a lock. The lock may be on the key
+    /// itself or, for a topic key, on another key in the partition that the expiry would write. A deferred key stays in
+    /// the expiry index, so its expiry is retried later.
     pub(crate) fn must_defer_expiry(&self, key: &Key, partition: Option<&Partition>, level: Level) -> bool {
         match partition {
             Some(partition) if level >= Level::TOPIC_TIMERS => self.in_partition(partition).is_some(),
@@ -232,8 +233,8 @@ impl Locks {
         self.bytes + bytes <= LOCK_BYTES_MAX
     }
 
-    /// Returns the commit list: the committed locks in other shards, each with the ring position of its transaction's
-    /// primary key.
+    /// Returns the commit list: the locks that other shards hold for transactions which this shard committed as their
+    /// primary. Each lock comes with the hash ring position of its transaction's primary key.
     pub(crate) fn commit_list(&self) -> &BTreeSet<(Position, LockId)> {
         &self.commit_list
     }
@@ -258,14 +259,16 @@ impl Locks {
         Some(lock)
     }
 
-    /// Adds a lock to the commit list and writes its record, unless it is already listed.
+    /// Adds a lock to the commit list (this shard's record of the committed locks in other shards), and writes the new
+    /// list entry to the memtable. Does nothing if the lock is already listed.
     pub(super) fn add_to_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
         if self.commit_list.insert((primary, lock)) {
             records.set(&commit_list_key(primary, lock), Some(&[]));
         }
     }
 
-    /// Removes a lock from the commit list and deletes its record, if it is listed.
+    /// Removes a lock from the commit list (this shard's record of the committed locks in other shards), and deletes
+    /// the list entry's record. Does nothing if the lock is not listed.
     pub(super) fn remove_from_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
         if self.commit_list.remove(&(primary, lock)) {
             records.set(&commit_list_key(primary, lock), None);

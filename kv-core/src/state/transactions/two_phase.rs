@@ -208,8 +208,9 @@ impl Participant<'_> {
         Ok(decision)
     }
 
-    /// Applies a `Resolve` step: returns the transaction's decision, aborting it first if it is still undecided. This
-    /// ignores the primary shard's locks, and does not count as a use of the session for LRU eviction.
+    /// Applies the `Resolve` step of two-phase commit, and returns the transaction's decision. An undecided transaction
+    /// is aborted first. This step ignores the primary shard's locks, and does not count as a use of the session for
+    /// LRU eviction.
     fn resolve(&mut self, resolve: &Resolve) -> Decision {
         decision_on(self.sessions, &resolve.owner).unwrap_or_else(|| {
             // Record the abort in the session, so that a late `Decide` finds it and does not commit.
@@ -218,8 +219,8 @@ impl Participant<'_> {
         })
     }
 
-    /// Builds the response to a `Decide` or `Resolve` step: the decision, and the subset of `locks` that is on the
-    /// commit list.
+    /// Builds the response to a `Decide` or `Resolve` step of two-phase commit. It contains the decision, and those of
+    /// `locks` that this shard has recorded as committed.
     fn answer(&self, decision: Decision, primary: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
         // Even if the session has discarded the outcome, the commit list still shows which locks were committed.
         let listed: Vec<_> = locks.filter(|lock| self.locks.commit_list().contains(&(primary, *lock))).collect();
@@ -253,8 +254,9 @@ pub(crate) fn decision_on(sessions: &Sessions, owner: &TransactionId) -> Option<
     }
 }
 
-/// Converts the outcome stored in a session into a transaction decision. If a different kind of write used the same
-/// sequence number, the transaction can no longer commit, and the result is `Decision::Forgotten`.
+/// Converts the write outcome cached in a session into a transaction decision. Returns `Decision::Forgotten` if the
+/// outcome belongs to another kind of write: that write used up the sequence number, so the transaction can no longer
+/// commit.
 fn decision_of(outcome: CommandOutcome) -> Decision {
     match outcome {
         CommandOutcome::Transacted(transacted) => (*transacted).into(),

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::{FileTree, OpenFile};
 use crate::storage::span::StoreError;
 
-/// Memory budget of a batched lookup, in bytes of values found and sections to read. Once it is reached, the remaining
-/// keys are left to the next batch, except that the first key always completes.
+/// Memory budget of a batched lookup in bytes, covering the values found and the file sections to be read. Once the
+/// budget is used up, the remaining keys are left to the next batch. The first key's lookup always completes.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl<F: OpenFile> FileTree<F> {

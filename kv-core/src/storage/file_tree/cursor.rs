@@ -14,7 +14,7 @@ use super::{
 use crate::storage::span::{Span, StoreError};
 
 /// Number of bytes that a cursor must read before it starts read-ahead, so that short scans don't read unneeded data.
-/// From then on, it requests as many bytes as it has read so far.
+/// After that, the size of each read-ahead request is based on the amount that the cursor has read so far.
 const READ_AHEAD_BYTES_MIN: usize = 8 * 1024;
 /// Maximum size of a single read-ahead request, in bytes.
 const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;

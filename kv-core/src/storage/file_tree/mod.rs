@@ -46,18 +46,18 @@ pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The operations with which the checkpoint thread maintains a key index that consists of [`FileTree`]s.
 ///
-/// File indexes are *stored* under the hash of their file, so that the next start can reuse them. The store may
-/// silently lose or alter them, so those operations don't report errors.
+/// Each file's index is persisted under the file's hash, so that it can be reused after a restart. Persisted indexes
+/// may be silently lost or altered, so the methods that access them don't report errors.
 pub trait FileTrees: StateStore {
     /// Returns the memory budget and parameters for indexing new files with a total size of `file_bytes`.
     fn plan(&self, file_bytes: u64) -> IndexPlan;
 
-    /// Opens the file at `path` on the [`FileDisk`](crate::storage::disk::FileDisk) and adds it to a replica's tree, as
-    /// [`FileTree::with`] does. The change is atomic for readers.
+    /// Opens the checkpoint file at `path` on the [`FileDisk`](crate::storage::disk::FileDisk) and adds it to a
+    /// replica's tree, as [`FileTree::with`] does. The change is atomic for readers.
     ///
     /// # Errors
-    /// Fails if the tree does not exist, the file can't be opened, or the file does not fit into the tree's chain of
-    /// files.
+    /// Fails if the tree does not exist, if the file can't be opened, or if the tree's files would no longer each build
+    /// on the previous one.
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError>;
 
     /// Verifies the in-memory indexes of a replica's files with [`FileTree::check_indexes`].
@@ -69,8 +69,8 @@ pub trait FileTrees: StateStore {
     /// Keeps one of a replica's files open, so that it stays readable after its path is replaced or removed.
     fn keep_open(&self, tree: ReplicaId, path: &str);
 
-    /// Persists the encoded index of the file with the given hash. The stored index survives a reset or removal of the
-    /// tree.
+    /// Persists the encoded index of the checkpoint file with the given hash. The stored index survives a reset or
+    /// removal of the replica's tree.
     fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]);
 
     /// Returns the persisted index of the file with the given hash, if there is one.
@@ -79,8 +79,8 @@ pub trait FileTrees: StateStore {
     /// Deletes a replica's persisted file indexes, except those whose file hash satisfies `keep`.
     fn retain_indexes(&self, tree: ReplicaId, keep: &dyn Fn(u128) -> bool);
 
-    /// Returns whether all persisted file indexes fit in the current memory budget. They may have been built for a
-    /// larger one.
+    /// Returns whether all persisted file indexes fit in the current memory budget. They may have been built when the
+    /// budget was larger.
     fn stored_indexes_fit(&self) -> bool;
 }
 
@@ -96,7 +96,7 @@ enum LookupPurpose {
     /// A client's get. Only these lookups fill the row cache. There is no point in caching the record that a write
     /// reads, because the write is about to replace it.
     Get,
-    /// A prefetch. The event loop will repeat the lookup, and count it in the metrics then.
+    /// A background prefetch. It is not counted in the metrics, because the event loop repeats the lookup afterwards.
     Fetch,
     Other,
 }

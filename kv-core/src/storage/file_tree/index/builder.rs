@@ -27,7 +27,7 @@ const SHARED_SECTION_BYTES: usize = 64 * 1024;
 pub(crate) struct IndexBuilder {
     index: FileIndex,
     section_bytes: usize,
-    /// The memory budget for the section entries of the whole file, in bytes.
+    /// The memory budget in bytes for the index's sparse keys and section locations, for the whole file.
     sections_bytes_max: u64,
     /// The last key of the most recently added section.
     last_key: Vec<u8>,
@@ -151,14 +151,15 @@ impl IndexBuilder {
         }
     }
 
-    /// Returns whether two more sections with bounds of `key_bytes` bytes would fit in the memory budget, prorated to
-    /// the part of the file before `offset`.
+    /// Returns whether the index has enough memory for two more file sections, each with a lower-bound key of
+    /// `key_bytes` bytes. The memory budget is prorated to the part of the file before `offset`.
     fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
         let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>()) as u64;
         needed <= mul_div(self.sections_bytes_max, offset, self.index.file_bytes)
     }
 
-    /// Returns the lower bound to store for the next section, given its first and last keys.
+    /// Returns the key that the index stores as the lower bound of the next file section, given that section's first
+    /// and last keys.
     fn bound<'a>(&self, first: &'a [u8], last: &[u8]) -> &'a [u8] {
         // The shortest bound above the previous key is the shared prefix plus one byte. A single-record section keeps
         // its full key, so that lookups and scans can get the key without a read.

@@ -44,7 +44,7 @@ pub struct IndexPlan {
 pub struct FileIndex {
     /// The log index of the state that this delta file builds on, or `None` for a base file.
     pub(super) based_on: Option<LogIndex>,
-    /// The log index of the state that results from applying this file.
+    /// The Raft log index up to which this checkpoint file brings the shard's state.
     pub(super) state: LogIndex,
     file_bytes: u64,
     seed: u64,
