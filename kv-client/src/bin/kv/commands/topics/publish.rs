@@ -28,7 +28,7 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-/// Size of the input buffer of `kv publish`, in bytes. Each published batch contains the next line and any further
+/// Size of the input buffer of `kv publish`, in bytes. Each published batch contains the next line and any other
 /// complete lines already in this buffer, so publishing never waits for a batch to fill up.
 const BUFFER_BYTES: usize = 512 * 1024;
 /// The UTF-8 byte order mark. It can appear at the start of any line if several files were concatenated.

@@ -92,7 +92,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Appends the received item `first` to the output buffer, followed by any further items that the subscription can
+    /// Appends the received item `first` to the output buffer, followed by any other items that the subscription can
     /// return without waiting.
     fn gather(&mut self, first: &Received) -> kv_client::Result<()> {
         self.add(first);
