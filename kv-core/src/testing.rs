@@ -56,8 +56,8 @@ pub trait Hooks {
     /// Observes each job for the checkpoint thread before it runs.
     fn observe_job(&mut self, job: &CheckpointJob);
 
-    /// Handles a node's request to prefetch data from disk. This only happens with a key index that can report cache
-    /// misses, so the default implementation panics.
+    /// Handles a node's request to prefetch data from disk. The default implementation panics, because nodes only make
+    /// such requests if their key index can report cache misses.
     fn fetch(&mut self, fetch: Fetch) {
         unreachable!("nobody gives {fetch:?} back");
     }

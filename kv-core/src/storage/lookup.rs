@@ -9,8 +9,8 @@ use super::span::{Span, StoreError};
 pub enum NotRead {
     /// The lookup needs data that is not in memory, and would have to wait for a disk read.
     Cold {
-        /// The size in bytes of the record that has to be read, if the index knows it, as it does for large records.
-        /// Otherwise 0.
+        /// The size in bytes of the record that has to be read, or 0 if it is unknown. The key index knows the sizes of
+        /// large records.
         record_bytes: usize,
     },
     /// The key index returned an error.

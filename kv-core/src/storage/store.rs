@@ -14,7 +14,7 @@ pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 /// Number of records to look up per batch when their sizes are unknown. Each value can be up to 1 MiB.
 const LOOKUP_RECORDS_MAX: usize = 16;
 
-/// The resources held by obsolete checkpoint files, which compactions have replaced and only pinned trees keep open.
+/// The resources held by obsolete checkpoint files, which compactions have replaced but read snapshots still keep open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Replaced {
     /// Memory used by the obsolete files' indexes, in bytes.
@@ -125,7 +125,8 @@ pub trait StateStore {
     }
 
     /// Inserts (`Some`) and deletes (`None`) records in the given order. The changes are not atomic. A running node
-    /// never calls this on the trees that it reads from, which are updated by attaching whole files instead.
+    /// never calls this on the trees that it serves reads from. It updates those by attaching whole checkpoint files
+    /// instead.
     ///
     /// # Errors
     /// Fails if the tree does not exist or can't be written.
@@ -145,13 +146,13 @@ pub trait StateStore {
         Err(StoreError("this store has no pins".to_owned()))
     }
 
-    /// Returns the resources held by the obsolete files that the given pins keep open, counting each file once. The
-    /// event loop calls this on every tick while there are pins.
+    /// Returns the resources held by the obsolete checkpoint files that the given pinned snapshots keep open, counting
+    /// each file once. The event loop calls this on every tick while any snapshot is pinned.
     fn replaced(&self, _pins: &[ReplicaId]) -> Replaced {
         Replaced::default()
     }
 
-    /// Returns the maximum number of obsolete files that all pins together may keep open.
+    /// Returns the maximum number of obsolete checkpoint files that all pinned snapshots together may keep open.
     fn replaced_files_max(&self) -> u64 {
         u64::MAX
     }

@@ -9,15 +9,15 @@ use crate::model::{
 /// How many messages are available to a long poll, and when more become due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Availability {
-    /// Number of messages that are available now, or `u64::MAX` if all waiters should be woken.
+    /// Number of messages that are available now, or `u64::MAX` to wake all waiting long polls.
     pub ready: u64,
     /// The earliest future time at which a pending delivery becomes due, if any.
     pub next_due: Option<LogTime>,
 }
 
 impl Awaited {
-    /// Checks how many of the awaited messages are available in the partition. If a command on the partition would be
-    /// rejected, all waiters are woken, so that their clients receive the error.
+    /// Checks how many of the messages that a long poll is waiting for are available in the topic partition. If the
+    /// partition would reject commands, the result wakes all waiting polls, so that their clients receive the error.
     pub fn availability(
         &self,
         partition: &Partition,

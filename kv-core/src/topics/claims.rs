@@ -24,8 +24,8 @@ use crate::model::{
 struct GroupChange<'a> {
     name: &'a Name,
     group: Group,
-    /// The offsets that the command removed from the group's record, because they were acknowledged or moved to retry
-    /// timers.
+    /// The offsets of the messages that the command removed from the consumer group's pending deliveries, because they
+    /// were acknowledged or moved to retry timers.
     settled: Vec<u64>,
 }
 
@@ -76,8 +76,9 @@ impl Draft<'_> {
         (1..=pending.attempts).contains(&self.head.limits.attempts_max)
     }
 
-    /// Returns the pending deliveries that are due, in the order in which a claim should take them. From level 4 on
-    /// they are sorted by due time, because in offset order a few messages that always fail would starve the rest.
+    /// Returns the pending deliveries that are due, in the order in which consumers should receive them. From feature
+    /// level 4 on they are sorted by due time, because in offset order a few messages that always fail would starve the
+    /// rest.
     fn due_in_order(&self, group: &Group) -> VecDeque<PendingDelivery> {
         let mut due: Vec<_> =
             group.pending.iter().copied().filter(|pending| pending.due <= self.context.time).collect();
@@ -146,8 +147,8 @@ impl Draft<'_> {
         group.pending.len() < PENDING_MAX || (self.context.has_timers() && can_evict())
     }
 
-    /// Frees a slot among the group's pending deliveries, and returns the offset that was removed. Of the deliveries
-    /// that no consumer holds, the one that is due last is moved to a retry timer.
+    /// Frees a slot among the consumer group's pending deliveries by moving one of them to a retry timer, and returns
+    /// that delivery's offset. Of the deliveries that are not in flight, it picks the one that is due last.
     fn evict(&mut self, change: &mut GroupChange<'_>) -> PlanResult<u64> {
         let idle =
             change.group.pending.iter().enumerate().filter(|(_, pending)| !pending.is_running(self.context.time));
@@ -185,9 +186,9 @@ impl Draft<'_> {
             + if returns > 0 { returns.min(return_capacity(group, now) as u64) } else { 0 }
     }
 
-    /// Applies a consumer's settlements, each of which completes, retries, extends or releases a delivery. Returns the
-    /// number of settlements. A delivery can still be settled after its visibility timeout, until another claim takes
-    /// the offset.
+    /// Applies a consumer's acknowledgements, each of which completes, retries, extends or releases a delivery. Returns
+    /// the number applied. A delivery can still be acknowledged after its visibility timeout, as long as its message
+    /// was not claimed again.
     pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> PlanResult<usize> {
         let mut change = self.change(name)?;
         for &Settlement { offset, token, verdict } in settlements {
@@ -236,9 +237,9 @@ impl Draft<'_> {
         Ok(deliveries.len())
     }
 
-    /// Handles the acknowledgement of a delivery that started before a rewind. Returns `false` if `token` does not
-    /// belong to such a delivery. Whatever the delivery's result, the group resumes at the offset that it was rewound
-    /// to.
+    /// Handles the acknowledgement of a delivery that started before its consumer group was rewound. Returns `false` if
+    /// `token` does not belong to such a delivery. Whatever the delivery's result, the group resumes at the offset that
+    /// it was rewound to.
     fn settle_placeholder(&self, change: &mut GroupChange<'_>, token: u64, disposition: Verdict) -> bool {
         let group = &mut change.group;
         let Some(at) = self.find_placeholder(group).filter(|at| group.pending[*at].token == token) else {
@@ -301,8 +302,9 @@ impl Draft<'_> {
         Ok(GroupChange { name, group: self.group(name)?, settled: Vec::new() })
     }
 
-    /// Finishes a command's changes to a group: frees settled messages, moves due retries back into the group's record,
-    /// and returns the updated group. `count` is the number of messages that the command named or requested.
+    /// Finishes a command's changes to a consumer group, and returns the updated group. This frees the messages that no
+    /// group still needs, and moves due retries back among the group's pending deliveries. `count` is the number of
+    /// messages that the command listed or requested.
     fn finish_group_change(&mut self, change: GroupChange<'_>, count: usize) -> PlanResult<Group> {
         let GroupChange { name, mut group, settled } = change;
         self.free_settled(name, &settled)?;

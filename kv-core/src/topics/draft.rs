@@ -17,12 +17,12 @@ use crate::model::{
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
-/// Minimum time to live of a partition's `clock` key, in milliseconds, so that a busy partition rarely has to rewrite
-/// it.
+/// Minimum time to live in milliseconds of a topic partition's `clock` key, whose deadline keeps the shard's clock
+/// running. The minimum saves a busy partition from rewriting the key often.
 const CLOCK_MILLIS_MIN: u64 = 60_000;
 
-/// Number of pending deliveries above which a consumer group discards those whose messages no longer exist, even if
-/// they are in flight. A single command cannot fill the slots that remain above this threshold.
+/// Number of pending deliveries above which a consumer group discards deliveries of deleted messages, even if they are
+/// in flight. The threshold leaves more free slots than a single command can fill.
 pub const PENDING_PRUNE_THRESHOLD: usize = PENDING_MAX - 2 * OFFSETS_MAX;
 
 /// A callback that reads a key's entry from the shard's state.
@@ -33,7 +33,7 @@ pub(super) type PlanResult<T> = Result<T, Refusal>;
 /// The context in which a topic command runs: the shard's time, next revision and feature level.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
-    /// The current shard time.
+    /// The current time on the shard's replicated clock.
     pub time: LogTime,
     /// The revision that the command's first write will get.
     pub revision: Revision,
@@ -42,12 +42,13 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// Returns whether the shard's level supports topic timers (level 4 or higher).
+    /// Returns whether the shard supports topic timers, which requires feature level 4 or higher.
     pub(super) fn has_timers(self) -> bool {
         self.level >= Level::TOPIC_TIMERS
     }
 
-    /// Returns whether messages stay listed in their partition while waiting for a retry (level 5 or higher).
+    /// Returns whether a message stays in its partition's list of stored offsets while it waits for a retry. This is
+    /// the case from feature level 5 on.
     pub(super) fn lists_retries(self) -> bool {
         self.level >= Level::LISTED_RETRIES
     }
@@ -67,8 +68,8 @@ impl Moment {
 pub enum PlannedWrite {
     /// Sets a key to a value, with an optional time to live.
     Put(Key, Value, Option<Ttl>),
-    /// Sets a consumer group's record. Watches receive the change without the value, which is large and would evict
-    /// other changes from the watch history.
+    /// Writes a consumer group's record. Watches are notified of the change but don't receive the value, because it is
+    /// large and would evict other changes from the watch history.
     PutGroup(Key, Value),
     /// Deletes a key if it exists.
     Delete(Key),
@@ -82,17 +83,20 @@ pub(super) struct Draft<'a> {
     pub(super) head: Head,
     pub(super) is_head_changed: bool,
     pub(super) extra: Extra,
-    /// The partition's `extra` record as it is stored, before this command's changes.
+    /// The partition's `extra` record (the options and counters that are not in its head record), as it was before this
+    /// command's changes.
     old_extra: Extra,
     pub(super) pages: Pages,
-    /// The offsets whose retries this command dropped, and which [`Self::free_unpinned`] has not processed yet.
+    /// The offsets of the messages whose retries this command discarded. [`Self::free_unpinned`] has yet to check
+    /// whether these messages can be deleted.
     pub(super) unpinned: Vec<u64>,
-    /// The consumer groups that this command has modified. `pins` likewise holds the modified pins.
+    /// The consumer groups that this command has modified.
     groups: Vec<(Name, Group)>,
     pins: BTreeMap<u64, Pin>,
-    /// The writes collected so far for keys that the draft does not track in other fields.
+    /// The writes collected so far. Writes of the partition's metadata and consumer group records are only added when
+    /// the command finishes.
     pub(super) writes: Vec<PlannedWrite>,
-    /// Number of old messages that this command may still delete, which bounds its work.
+    /// Number of old messages that this command may still delete. The limit bounds the work that a single command does.
     pub(super) deletions_left: usize,
 }
 
@@ -115,7 +119,8 @@ impl<'a> Draft<'a> {
         Ok(draft)
     }
 
-    /// Returns a copy of the draft with a different `extra` record, for a dry run that reveals which keys a step reads.
+    /// Returns a copy of the partition's working state that uses the given options and counters (`extra`). The copy is
+    /// for a dry run, which reveals the keys that an operation would read.
     pub(super) fn dry_run(&mut self, extra: Extra) -> Draft<'_> {
         let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.context, self.lookup);
         trial.pages = self.pages.clone();
@@ -152,10 +157,11 @@ impl<'a> Draft<'a> {
         self.writes.push(PlannedWrite::Put(key, record.to_value(self.head.topic_id), ttl));
     }
 
-    /// Loads a consumer group, removing the offsets of messages that the partition has dropped. An in-flight delivery
-    /// is kept so that its consumer can still acknowledge it, unless other messages may need its slot.
+    /// Loads a consumer group, and removes its references to messages that the partition has dropped. An in-flight
+    /// delivery of such a message is kept so that it can still be acknowledged, unless the group is running out of
+    /// slots for pending deliveries.
     ///
-    /// If the caller modifies the group, it must store it with [`Self::put_group`].
+    /// A caller that modifies the group must store it with [`Self::put_group`].
     pub(super) fn group(&mut self, name: &Name) -> PlanResult<Group> {
         if let Some(at) = self.groups.iter().position(|(changed, _)| changed == name) {
             return Ok(self.groups.remove(at).1);
@@ -182,8 +188,8 @@ impl<'a> Draft<'a> {
         self.groups.push((name.clone(), group));
     }
 
-    /// Loads all consumer groups except `own`. From level 5 on, they include the changes made with [`Self::put_group`].
-    /// Below that level, they are returned as stored.
+    /// Loads all consumer groups except `own`. From feature level 5 on, the result includes the changes made with
+    /// [`Self::put_group`]. At lower levels, the groups are returned as stored.
     pub(super) fn groups_except(&mut self, own: Option<&Name>) -> PlanResult<Vec<Group>> {
         let mut groups = Vec::new();
         for name in self.head.groups.iter().filter(|name| Some(*name) != own) {
@@ -195,8 +201,8 @@ impl<'a> Draft<'a> {
         Ok(groups)
     }
 
-    /// Returns the pin that counts the waiting retries of the message at `offset`. Most partitions have no retries
-    /// outside their group records, and so need no lookup.
+    /// Returns the `Pin` of the message at `offset`: the count of waiting retries that keep the message from being
+    /// deleted. Most partitions have no retries in timers or return queues, and then no lookup is needed.
     pub(super) fn pin(&mut self, offset: u64) -> PlanResult<Pin> {
         match self.pins.get(&offset) {
             Some(pin) => Ok(*pin),
@@ -209,8 +215,8 @@ impl<'a> Draft<'a> {
         self.pins.insert(offset, pin);
     }
 
-    /// If the topic is a queue, frees the messages that group `name` has just settled and that no other group still
-    /// needs.
+    /// If the topic is a queue, frees the messages that consumer group `name` has just finished with, unless another
+    /// group still needs them.
     pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> PlanResult<()> {
         settled.iter().for_each(|offset| self.record_scattered(*offset));
         if self.head.limits.is_queue && !settled.is_empty() {
@@ -222,8 +228,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// If the topic is a queue, frees the messages whose retries were dropped and that no group still needs. Returns
-    /// the number of messages deleted.
+    /// If the topic is a queue, frees the messages whose retries this command discarded, unless a consumer group still
+    /// needs them. Returns the number of messages deleted.
     pub(super) fn free_unpinned(&mut self) -> PlanResult<usize> {
         let unpinned = std::mem::take(&mut self.unpinned);
         if unpinned.is_empty() || !self.head.limits.is_queue || self.head.groups.is_empty() {
@@ -242,7 +248,7 @@ impl<'a> Draft<'a> {
         Ok(before.saturating_sub(self.count_listed()) as usize)
     }
 
-    /// Deletes a message that all groups have settled, unless a retry is still waiting for it.
+    /// Deletes a message that all consumer groups have finished with, unless a retry of the message is still waiting.
     pub(super) fn free(&mut self, offset: u64) -> PlanResult<()> {
         self.record_scattered(offset);
         let pin = self.pin(offset)?;
@@ -254,7 +260,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Unlists a message and deletes its key. Any of its waiting retries will later find that the message is gone.
+    /// Removes a message from the partition's list of stored offsets, and deletes its key. Any waiting retries of the
+    /// message will later find that it is gone.
     pub(super) fn delete(&mut self, offset: u64) {
         let key = self.partition.message(offset);
         let bytes = self.bytes_of(&key);
@@ -267,8 +274,9 @@ impl<'a> Draft<'a> {
         (self.lookup)(key).map(|entry| entry.value.as_bytes().len() as u64)
     }
 
-    /// Removes an offset from the partition's list of stored messages, and returns whether it was listed. If `bytes` is
-    /// `None` because the key no longer exists, the average message size is subtracted instead.
+    /// Removes an offset from the partition's list of stored messages, and subtracts `bytes` from the partition's size.
+    /// If `bytes` is `None` because the message's key no longer exists, the average message size is subtracted instead.
+    /// Returns whether the offset was in the list.
     pub(super) fn unlist_message(&mut self, offset: u64, bytes: Option<u64>) -> bool {
         if !self.unlist(offset) {
             return false;
@@ -282,9 +290,9 @@ impl<'a> Draft<'a> {
         true
     }
 
-    /// Returns a write that creates the partition's `clock` key, if one is needed to preserve the shard time across
-    /// restarts until these groups' deliveries are due. Replicas only record and exchange the shard time while some key
-    /// has a deadline.
+    /// Returns a write that creates the partition's `clock` key, if the key is needed to keep the shard's clock running
+    /// across restarts until these groups' deliveries are due. Replicas only persist and exchange the clock's value
+    /// while some key has a deadline.
     pub(super) fn clock_for<'g>(&mut self, groups: impl Iterator<Item = &'g Group>) -> Option<PlannedWrite> {
         let last = groups.flat_map(|group| &group.pending).map(|pending| pending.due).max()?;
         if last <= self.context.time {
@@ -298,7 +306,7 @@ impl<'a> Draft<'a> {
         (self.lookup)(&key).is_none().then(|| PlannedWrite::Put(key, Value::default(), Some(ttl)))
     }
 
-    /// Finishes the draft and returns all of its writes, in the order in which they must be applied.
+    /// Finishes planning the topic command, and returns all of its writes in the order in which they must be applied.
     pub(super) fn finish(mut self) -> PlanResult<Vec<PlannedWrite>> {
         self.free_unpinned()?;
         self.write_pages()?;
@@ -344,7 +352,7 @@ fn value_of(record: Vec<u8>) -> PlanResult<Value> {
 }
 
 /// Reads a consumer group's record. A missing record means that the group has had no deliveries yet. A group whose
-/// position is past the head's is treated as corrupt, because it would skip future messages.
+/// position is past the end of the partition is treated as corrupt, because it would skip future messages.
 fn read_group(partition: &Partition, head: &Head, name: &Name, lookup: Lookup<'_>) -> PlanResult<Group> {
     let group = lookup(&partition.group(name)).map_or(Ok(Group::default()), Group::decode);
     group.ok().filter(|group| group.next <= head.next).ok_or(Refusal::Damaged)

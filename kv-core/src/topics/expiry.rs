@@ -11,7 +11,7 @@ use crate::model::{
     types::{Entry, Key, Ttl},
 };
 
-/// Delay in milliseconds before a timer fires again when its partition can't process it yet.
+/// Delay in milliseconds before a topic timer fires again, if its partition was not ready to process it.
 const RENEWAL_MILLIS: u64 = 60_000;
 
 /// A topic partition's key that has expired and was already deleted.
@@ -26,7 +26,7 @@ pub enum ExpiredKey {
     },
     /// A timer for a delayed message or a retry, with the entry that its key held.
     Timer(Slot, Entry),
-    /// The partition's `clock` key, whose deadline keeps the shard time running.
+    /// The partition's `clock` key, which only exists so that its deadline keeps the shard's replicated clock running.
     Clock,
 }
 
@@ -63,7 +63,8 @@ impl ExpiredKey {
     }
 }
 
-/// Returns the follow-up writes for the keys of one partition that a single log entry expired.
+/// Returns the writes that update a topic partition after some of its keys expired. `expired` holds all of the
+/// partition's keys that one log entry expired.
 pub fn after_expiry(
     partition: &Partition,
     expired: &[ExpiredKey],

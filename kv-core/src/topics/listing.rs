@@ -15,27 +15,29 @@ use crate::model::{
     topic::{Index, Offsets, PAGES_MAX, Page},
 };
 
-/// Number of offset ranges in a partition's head above which some are spilled into pages.
+/// Number of offset ranges in a topic partition's head record above which some ranges are moved to overflow pages.
 pub(super) const HEAD_RANGES_MAX: usize = 256;
 
-/// The working state of a partition's offset pages while a command is being planned.
+/// The working state of a topic partition's overflow pages while a command is being planned. These pages hold the
+/// message offsets that don't fit in the partition's head record.
 #[derive(Clone, Default)]
 pub(super) struct Pages {
     pub(super) index: Index,
-    /// The page index as it is stored, before this command's changes.
+    /// The index of the partition's overflow pages, as it was before this command's changes.
     old_index: Index,
     loaded: BTreeMap<u64, Offsets>,
     changed: BTreeSet<u64>,
-    /// The numbers of the pages that cover offsets at which this command may have fragmented the head's list. The head
-    /// may spill ranges into these pages.
+    /// The overflow pages, by number, that cover offsets at which this command may have split a range in the head
+    /// record's offset list. Only these pages may receive ranges from the head record.
     scattered: BTreeSet<u64>,
-    /// Whether a page was missing or unreadable. Such a page is treated as empty, and the command is rejected when it
-    /// finishes.
+    /// Whether an overflow page of message offsets was missing or unreadable. Such a page is treated as empty, and the
+    /// command is rejected when it finishes.
     is_corrupt: bool,
 }
 
 impl Draft<'_> {
-    /// Loads the partition's page index, unless the partition cannot have one.
+    /// Loads the index of the partition's overflow pages of message offsets. Does nothing if the partition's feature
+    /// level or metadata rules out such an index.
     pub(super) fn open_pages(&mut self) -> PlanResult<()> {
         if !self.context.lists_retries() || (self.extra.parked.count == 0 && !self.head.needs_sweep) {
             return Ok(());
@@ -50,19 +52,19 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Returns the number of message offsets that the partition lists, counting those in its head record and in its
-    /// pages.
+    /// Returns the number of offsets in the partition's list of stored messages, including both the head record and the
+    /// overflow pages.
     pub(super) fn count_listed(&self) -> u64 {
         self.head.stored.count() + self.pages.index.count()
     }
 
-    /// Returns the number of listed offsets at or above `offset`.
+    /// Returns the number of offsets at or above `offset` in the partition's list of stored messages.
     pub(super) fn count_listed_from(&mut self, offset: u64) -> u64 {
         let in_page = self.page_of(offset).map_or(0, |page| page.count_from(offset));
         self.head.stored.count_from(offset) + in_page + self.pages.index.count_after(offset)
     }
 
-    /// Returns the lowest listed offset at or above `offset`.
+    /// Returns the lowest offset at or above `offset` in the partition's list of stored messages.
     pub(super) fn next_listed(&mut self, offset: u64) -> Option<u64> {
         let in_head = self.head.stored.from(offset).next();
         let mut in_page = self.page_of(offset).and_then(|page| page.from(offset).next());
@@ -74,14 +76,14 @@ impl Draft<'_> {
         in_head.into_iter().chain(in_page).min()
     }
 
-    /// Removes a message offset from the partition's list, whether it is in the head record or in a page. Returns
-    /// whether the offset was listed.
+    /// Removes an offset from the partition's list of stored messages, whether it is in the head record or in an
+    /// overflow page. Returns whether the offset was in the list.
     pub(super) fn unlist(&mut self, offset: u64) -> bool {
         self.head.stored.remove(offset) || self.take_from_page(offset)
     }
 
-    /// Ensures that an offset is stored in the head rather than in a page, before a group starts referring to it.
-    /// Returns `false` if the offset is not listed.
+    /// Ensures that a message offset is stored in the partition's head record rather than in an overflow page. This
+    /// must be done before a consumer group refers to the offset. Returns `false` if the offset is in neither.
     pub(super) fn move_into_head(&mut self, offset: u64) -> bool {
         if self.head.stored.contains(offset) {
             return true;
@@ -94,8 +96,8 @@ impl Draft<'_> {
         true
     }
 
-    /// Records that the head may have gained a range at `offset`, which makes that offset's page a candidate for
-    /// spilling.
+    /// Records that a range in the head record's offset list may have been split at `offset`. If the list grows too
+    /// long, ranges may then be moved to the overflow page that covers `offset`.
     pub(super) fn record_scattered(&mut self, offset: u64) {
         // Without retries, only pending and dead-lettered messages fragment the list, and those must stay in the head.
         if self.context.lists_retries() && (self.extra.retries > 0 || !self.pages.index.pages.is_empty()) {
@@ -123,7 +125,8 @@ impl Draft<'_> {
         Some(self.page(number))
     }
 
-    /// Returns the offsets in a page that the index lists, loading the page on first use.
+    /// Returns the message offsets in the given overflow page, loading the page on first use. The page must be in the
+    /// partition's page index.
     fn page(&mut self, number: u64) -> &mut Offsets {
         if !self.pages.loaded.contains_key(&number) {
             let Page(offsets) = self.read(&self.partition.page(number)).ok().flatten().unwrap_or_default();
@@ -136,7 +139,8 @@ impl Draft<'_> {
         self.pages.loaded.entry(number).or_default()
     }
 
-    /// If the head has too many ranges, moves some of them into the pages whose offsets this command fragmented.
+    /// If the partition's head record has too many offset ranges, moves some of them to overflow pages. Only ranges
+    /// near the offsets that this command changed are moved.
     fn spill_head_to_pages(&mut self) {
         let scattered = std::mem::take(&mut self.pages.scattered);
         let has_capacity = self.pages.index.pages.len() + scattered.len() <= PAGES_MAX;
@@ -168,7 +172,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Adds the writes for the modified pages and the page index at the end of a command.
+    /// Adds the writes for the partition's modified overflow pages of message offsets, and for the index of those
+    /// pages. Called at the end of a command.
     pub(super) fn write_pages(&mut self) -> PlanResult<()> {
         self.spill_head_to_pages();
         let Pages { mut index, old_index, mut loaded, changed, is_corrupt, .. } = std::mem::take(&mut self.pages);

@@ -18,9 +18,9 @@ use crate::model::{
     types::{Entry, Key, Revision, Value},
 };
 
-/// Calls `lookup` for each key that one log entry may read in a partition, as far as this can be determined from the
-/// records that `lookup` returns. `actions` are the entry's commands on the partition, and `expired` are the
-/// partition's keys that the entry expires.
+/// Predicts which keys of a topic partition one log entry may read, and calls `lookup` for each of them. The prediction
+/// is based on the records that `lookup` returns. `actions` are the entry's commands on the partition, and `expired`
+/// are the partition's keys that the entry expires.
 pub fn prefetch_keys(
     partition: &Partition,
     actions: &[&TopicAction],
@@ -71,14 +71,15 @@ struct Lookups<'a> {
     draft: Draft<'a>,
     actions: &'a [&'a TopicAction],
     may_be_queue: bool,
-    /// The offsets of the messages that the log entry may settle, park or requeue.
+    /// The offsets of the messages that the log entry may acknowledge, set aside for a retry, or requeue.
     offsets: Vec<u64>,
-    /// Whether the partition has retries outside its group records, or may get some from this log entry.
+    /// Whether the partition has retries that wait in timers or return queues rather than in a consumer group's record,
+    /// or this log entry may create such retries.
     has_pins: bool,
 }
 
 impl Lookups<'_> {
-    /// Prefetches the keys that the commands refer to directly.
+    /// Prefetches the keys that the log entry's topic commands refer to directly.
     fn prefetch_actions(&mut self) {
         let partition = self.draft.partition;
         let has_timers = self.draft.context.has_timers();
@@ -118,7 +119,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// Prefetches the return queue entries that the commands may dequeue, and the deliveries that claims may evict.
+    /// Prefetches the due retries that the log entry's commands may take from their consumer groups' return queues, and
+    /// the pending deliveries that claims may evict from a full group.
     fn prefetch_groups(&mut self) {
         let actions = self.actions;
         let swept = OFFSETS_MAX * actions.len();
@@ -159,8 +161,8 @@ impl Lookups<'_> {
         retired.into_iter().for_each(|slot| self.prefetch_slot(slot));
     }
 
-    /// Collects for prefetching the deliveries that a group may evict if it fills up. `added` is an upper bound on the
-    /// number of deliveries that the log entry's commands add.
+    /// Marks for prefetching the pending deliveries that a consumer group may evict if it runs out of slots. `added` is
+    /// an upper bound on the number of deliveries that the log entry's commands add.
     fn prefetch_evicted(&mut self, name: &Name, added: usize) {
         let entry = (self.draft.lookup)(&self.draft.partition.group(name));
         let retries = self.draft.extra.group(name).map_or(0, |extra| extra.retries);
@@ -194,8 +196,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// Prefetches the messages and pins for [`Self::offsets`], and the groups that determine whether those messages can
-    /// be freed.
+    /// Prefetches the messages at [`Self::offsets`] with their counts of waiting retries, and the consumer groups that
+    /// determine whether those messages can be deleted.
     fn prefetch_offsets(&mut self, expired: usize) {
         let Draft { partition, lookup, head, context, pages, .. } = &mut self.draft;
         let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
@@ -215,7 +217,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// Returns the offsets from which the commands may start advancing their groups through the list of messages.
+    /// Returns the offsets from which the log entry's commands may start advancing consumer groups through the
+    /// partition's messages.
     fn start_offsets(&mut self) -> BTreeSet<u64> {
         let mut starts = BTreeSet::new();
         let mut names = BTreeSet::new();
@@ -238,7 +241,8 @@ impl Lookups<'_> {
         starts
     }
 
-    /// Prefetches the page index, and the pages through which consumer groups may advance.
+    /// Prefetches the partition's overflow pages of message offsets through which consumer groups may advance, and the
+    /// index of those pages.
     fn prefetch_pages(&mut self) {
         let partition = self.draft.partition;
         if self.actions.iter().any(|action| changes_settings(action)) {
@@ -263,8 +267,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// Prefetches the pins that a search for parked messages reads, and the messages that would be the oldest after
-    /// that search.
+    /// Prefetches the records that a search for parked messages (those hidden while they wait for a retry) would read,
+    /// and the messages that would be the oldest after that search.
     fn prefetch_search(&mut self, expired: usize) {
         if !self.draft.needs_search(0) {
             return;
@@ -295,7 +299,8 @@ impl Lookups<'_> {
         new
     }
 
-    /// Prefetches the oldest messages, which a sweep, a size limit or a purge may delete.
+    /// Prefetches the partition's oldest messages, which may be deleted by a purge, to meet a size limit, or because
+    /// all consumer groups have finished with them.
     fn prefetch_oldest(&mut self, expired: usize) {
         let actions = self.actions;
         let new = self.published();

@@ -9,13 +9,13 @@
 use super::draft::{Draft, PlanResult};
 use crate::model::topic::{MessageTotals, NUMBER_MAX, Pin};
 
-/// Maximum number of offsets that one command searches for parked messages. The next command that needs the result
-/// resumes the search.
+/// Maximum number of offsets that one command checks when it searches for parked messages (those hidden while they wait
+/// for a retry). The next command that needs the result resumes the search.
 const SEARCHED_OFFSETS_MAX: usize = 512;
 
 impl Draft<'_> {
-    /// Parks a message: removes it from the partition's list while a retry waits for it. The message's key is left
-    /// untouched, because subscribers' positions depend on its revision.
+    /// Parks a message: hides it while it waits for a retry, by removing it from the partition's list of stored
+    /// offsets. The message's key is left untouched, because subscribers' positions depend on the key's revision.
     pub(super) fn park(&mut self, offset: u64, pin: Pin) {
         // If the message's key no longer exists, it is still unlisted, but there is nothing to park.
         let bytes = self.bytes_of(&self.partition.message(offset));
@@ -27,8 +27,9 @@ impl Draft<'_> {
         }
     }
 
-    /// Clears a message's parked status. If it was parked, returns its size in bytes, and the caller must either list
-    /// or delete it.
+    /// Clears the flag that marks a message as parked (hidden while it waits for a retry). If the message was parked,
+    /// returns its size in bytes. The caller must then either delete the message or put it back in the partition's list
+    /// of stored offsets.
     pub(super) fn take_parked(&mut self, offset: u64) -> PlanResult<Option<u64>> {
         let pin = self.pin(offset)?;
         if let Some(bytes) = pin.parked_bytes {
@@ -38,7 +39,8 @@ impl Draft<'_> {
         Ok(pin.parked_bytes)
     }
 
-    /// Puts a parked message back on the partition's list. Does nothing if the message is not parked.
+    /// Puts a parked message (one that was hidden while it waited for a retry) back in the partition's list of stored
+    /// offsets. Does nothing if the message is not parked.
     pub(super) fn unpark(&mut self, offset: u64) -> PlanResult<()> {
         if let Some(bytes) = self.take_parked(offset)?
             && offset < self.head.next
@@ -52,14 +54,15 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Returns whether there may be parked messages (stored, but unlisted while their retries wait) at or above offset
-    /// `from` that the search has not found yet.
+    /// Returns whether the incremental search for parked messages (those hidden while they wait for a retry) still has
+    /// to check offsets at or above `from`.
     pub(super) fn needs_search(&self, from: u64) -> bool {
         self.next_to_search() >= Some(from)
     }
 
-    /// Continues the search for parked messages down to offset `from`, and lists those that it finds. Each call checks
-    /// a limited number of offsets.
+    /// Continues the search for parked messages (those hidden while they wait for a retry) down to offset `from`, and
+    /// puts any that it finds back in the partition's list of stored offsets. Each call checks a limited number of
+    /// offsets.
     pub(super) fn search_parked(&mut self, from: u64) -> PlanResult<()> {
         for _ in 0..SEARCHED_OFFSETS_MAX {
             let Some(offset) = self.next_to_search().filter(|offset| *offset >= from) else { break };

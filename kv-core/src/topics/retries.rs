@@ -18,25 +18,27 @@ use crate::model::{
     types::LogTime,
 };
 
-/// Maximum number of retries that wait in a consumer group's record. Additional retries wait in timers or, once they
-/// are due, in the group's return queue.
+/// Maximum number of retries that wait in a consumer group's own record. Additional retries wait in timers and, once
+/// they are due, in a separate queue (the group's return queue).
 pub const RETRIES_PENDING_MAX: usize = 128;
 
-/// Returns how many return queue entries a command processes, given the number of messages that it names or requests.
+/// Returns how many due retries a command may take from a consumer group's return queue, given the number of messages
+/// that the command lists or requests.
 ///
-/// This is enough to keep pace with claims, and it bounds the number of keys that a replica must read before applying
-/// the command.
+/// The result is high enough to keep pace with consumers, while bounding the number of keys that a replica must read
+/// before it applies the command.
 pub(super) fn returns_per_command(count: usize) -> usize {
     (count + 4).min(OFFSETS_MAX)
 }
 
-/// Returns the number of due retries that can be moved back into a consumer group's record now.
+/// Returns how many due retries a consumer group can currently take back among its pending deliveries.
 pub(super) fn return_capacity(group: &Group, now: LogTime) -> usize {
     RETRIES_PENDING_MAX.saturating_sub(group.count_due(now)).min(PENDING_MAX - group.pending.len())
 }
 
 impl Draft<'_> {
-    /// Creates the retry timer for a delivery that is being removed from its group's record, and pins its message.
+    /// Creates the retry timer for a delivery that is being removed from its consumer group's pending deliveries, and
+    /// protects the message from deletion while the retry waits.
     pub(super) fn start_retry_timer(&mut self, name: &Name, pending: &PendingDelivery) -> PlanResult<()> {
         let PendingDelivery { offset, due, attempts, .. } = *pending;
         // The message was dropped while it was being delivered, so there is nothing to retry.
@@ -56,8 +58,9 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Handles a retry whose timer fired, by moving it into its group's record or return queue. If its pin or group is
-    /// corrupt, this fails without changing anything.
+    /// Handles a retry whose timer fired. The retry rejoins its consumer group's pending deliveries, or is queued until
+    /// there is a free slot. If the group or the message's retry count is corrupt, this fails without changing
+    /// anything.
     pub(super) fn retry_is_due(&mut self, retry: Retry) -> PlanResult<()> {
         // This lookup only serves to detect a corrupt pin before anything is changed.
         self.pin(retry.offset)?;
@@ -83,11 +86,11 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Moves due retries from a group's return queue into its record, after a command that named or requested `count`
-    /// messages.
+    /// Moves due retries from a consumer group's return queue, where they wait for a free slot, into the group's
+    /// record. `count` is the number of messages that the current command listed or requested.
     ///
-    /// Claims could take them directly from the queue, but a level 3 client only reads the record, and would conclude
-    /// that the group is idle.
+    /// Claims could take the retries directly from the queue, but a client built for feature level 3 only reads the
+    /// record, and would conclude that the group is idle.
     pub(super) fn take_returns(&mut self, name: &Name, group: &mut Group, count: usize) -> PlanResult<()> {
         if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
             return Ok(());
@@ -101,7 +104,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Deletes entries from the return queues of removed groups, up to the command's remaining deletion budget.
+    /// Deletes the queued retries of consumer groups that were removed, up to the command's remaining deletion budget.
     pub(super) fn drain_retired(&mut self) -> PlanResult<()> {
         while self.deletions_left > 0
             && let Some(returns) = self.extra.retired.last_mut()
@@ -116,7 +119,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Deletes a return queue entry and returns its retry, or `None` if a purge already deleted the entry.
+    /// Removes a due retry from a consumer group's return queue and returns it. Returns `None` if a purge already
+    /// deleted that queue entry.
     fn take_entry(&mut self, slot: Slot) -> PlanResult<Option<Retry>> {
         let key = self.partition.slot(slot);
         let Some(Timer::Retry(retry)) = self.read(&key)? else { return Ok(None) };
@@ -161,7 +165,7 @@ impl Draft<'_> {
         Ok(gone + self.free_unpinned()?)
     }
 
-    /// Finishes a retry's wait by putting its message back among the group's pending deliveries.
+    /// Finishes a retry's wait by putting its message back among the consumer group's pending deliveries.
     fn requeue(&mut self, group: &mut Group, retry: Retry) -> PlanResult<()> {
         let Retry { offset, attempts, .. } = retry;
         self.unpark(offset)?;
@@ -174,8 +178,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Discards a retry that is no longer needed. Returns whether this deleted a parked message, which only happens at
-    /// level 4.
+    /// Discards a retry that is no longer needed. Returns whether this also deleted a message that was kept only for
+    /// the retry, which can only happen at feature level 4.
     fn drop_retry(&mut self, retry: Retry) -> PlanResult<bool> {
         if self.context.lists_retries() {
             self.unpark(retry.offset)?;
@@ -189,8 +193,8 @@ impl Draft<'_> {
         Ok(was_last)
     }
 
-    /// Decrements the retry counts of the partition, the group and the message's pin. Returns the number of retries
-    /// that still pin the message.
+    /// Decrements the number of waiting retries for the partition, the consumer group and the message. Returns how many
+    /// retries of the message are still waiting.
     fn unpin(&mut self, retry: Retry) -> PlanResult<u64> {
         self.extra.retries = self.extra.retries.saturating_sub(1);
         if let Some(extra) = self.extra.group_with_id(retry.group_id) {

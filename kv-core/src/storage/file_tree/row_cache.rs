@@ -27,15 +27,15 @@ const ROW_BYTES_MAX: usize = 64 * 1024;
 const ENTRY_BYTES: usize = 160;
 /// Number of hash tables over which each file's cached rows are spread.
 const TABLES_PER_FILE: u64 = 16;
-/// Sizes the admission filter: it tracks one recently read row per this many bytes of maximum cache capacity.
+/// The row cache's admission filter tracks one recently read row for every this many bytes of maximum cache capacity.
 const BYTES_PER_FIRST_READ: usize = 512;
 /// Maximum number of recently read rows that the admission filter tracks. Each takes two bytes.
 const FIRST_READS_MAX: usize = 1 << 20;
-/// A full cache admits only one in this many eligible rows. Hot keys still get in quickly, while uniformly distributed
-/// reads cause few copies.
+/// Once the row cache is full, it admits only one in this many eligible rows. Hot keys still get in quickly, while
+/// uniformly distributed reads cause little copying.
 const FULL_ADMISSION_PERIOD: u64 = 8;
-/// Maximum number of recently used rows that the CLOCK hand skips during one admission before the admission is
-/// abandoned.
+/// Maximum number of recently used rows that CLOCK eviction skips while it frees space for a new row. After that, the
+/// new row is not cached.
 const SPARED_ROWS_MAX: usize = 16;
 /// Maximum number of rows that one call to [`RowCache::shrink`] evicts.
 const SHRINK_ROWS_MAX: usize = 512;
@@ -271,7 +271,8 @@ impl CachedRow {
         self.buffer.get(..self.key_bytes.into()) == Some(key)
     }
 
-    /// Computes the row's CRC. It is seeded with the row's hash, so it also covers the file number.
+    /// Computes the cached row's CRC. The CRC is seeded with `hash`, the hash of the row's file number and key, so it
+    /// also covers the file number.
     fn checksum(&self, hash: u64) -> u32 {
         let mut hasher = crc32fast::Hasher::new_with_initial(hash as u32 ^ self.kind as u32);
         hasher.update(&self.buffer);

@@ -39,7 +39,7 @@ const FORMAT_VERSION_FIRST: u16 = 1;
 /// The label at the start of every WAL sector, which identifies the segment and block that the sector belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SectorStamp {
-    /// The number of the sector's segment, also called its epoch.
+    /// The number of the WAL segment that the sector belongs to. This number is also called the segment's epoch.
     pub(crate) epoch: SegmentNumber,
     /// The number of the sector's block within its segment, starting at 1.
     pub(crate) number: u32,
@@ -118,7 +118,8 @@ impl BlockBuffer {
         self.payload_bytes = 0;
     }
 
-    /// Appends bytes to the payload, leaving space for a stamp at the start of each sector.
+    /// Appends bytes to the block's payload, leaving space at the start of each sector for the stamp that identifies
+    /// its block.
     pub(crate) fn put(&mut self, mut bytes: &[u8]) {
         self.payload_bytes += bytes.len();
         while !bytes.is_empty() {
@@ -143,8 +144,8 @@ impl BlockBuffer {
         block_bytes(self.payload_bytes)
     }
 
-    /// Completes the block by stamping its sectors and filling in its header. Returns the bytes to write and the
-    /// block's CRC.
+    /// Completes the WAL block by filling in its header and writing `stamp` at the start of each sector. Returns the
+    /// bytes to write and the block's CRC.
     pub(crate) fn finish(
         &mut self,
         stamp: SectorStamp,
@@ -181,18 +182,19 @@ impl BlockBuffer {
 /// The result of reading a WAL block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockRead {
-    /// The block's CRCs are valid. Its sector stamps may still be corrupt.
+    /// The WAL block's CRCs are valid. They don't cover the identifying stamp at the start of each sector, so a stamp
+    /// may still be corrupt.
     Good {
         /// The block's decoded header.
         header: Header,
         /// The block's size on disk, in bytes.
         bytes: usize,
     },
-    /// There is no valid block here, and at least one sector doesn't have the expected stamp. The block was either
-    /// never written or only partially written.
+    /// There is no valid WAL block at this position, and at least one sector is not stamped with the expected segment
+    /// and block number. The block was either never written or only partially written.
     Torn,
-    /// The block's contents are corrupt, even though all its sectors have the expected stamp. The string describes the
-    /// corruption.
+    /// The WAL block is corrupt rather than torn: all its sectors are stamped with the expected segment and block
+    /// number, but its contents are invalid. The string describes the corruption.
     Corrupt(&'static str),
     /// The block has a format version that this build does not support.
     UnknownVersion(u16),
@@ -256,7 +258,8 @@ pub(crate) fn is_stamped(block: &[u8], stamp: SectorStamp) -> bool {
     block.chunks_exact(SECTOR_BYTES).all(|sector| sector.starts_with(&stamp))
 }
 
-/// Iterates over the valid stamps of all complete sectors in `bytes`, together with their byte offsets.
+/// Iterates over the complete WAL sectors in `bytes` that start with a valid stamp (a segment and block number), and
+/// yields each one's byte offset and stamp.
 pub(crate) fn stamps(bytes: &[u8]) -> impl Iterator<Item = (usize, SectorStamp)> {
     let sectors = bytes.chunks_exact(SECTOR_BYTES).enumerate();
     sectors.filter_map(|(position, sector)| Some((position * SECTOR_BYTES, SectorStamp::read(sector)?)))

@@ -101,13 +101,13 @@ impl Default for LogSettings {
 const SEGMENT_SECTORS_MIN: usize = 4;
 /// Space reserved at the end of each WAL segment for its closing block, in bytes.
 const CLOSE_BYTES: usize = SECTOR_BYTES;
-/// Number of in-use segments to which the WAL shrinks when the disk is full. With only one, every new segment would
-/// force checkpoints.
+/// Number of in-use segments to which the WAL shrinks when the disk is full. If this were 1, shards would have to
+/// checkpoint every time a new segment is started.
 const FULL_DISK_SEGMENTS: u64 = 2;
 
-/// Once the WAL has more segments than this, the meta shard is asked to checkpoint and release the oldest one. The meta
-/// shard writes too little to reach its own checkpoint thresholds. It would otherwise keep the WAL at its maximum size,
-/// and then free more segments at once than can be reused.
+/// Number of WAL segments above which the meta shard is asked to checkpoint, so that the oldest segment can be
+/// released. The meta shard writes too little to reach its own checkpoint thresholds. Without this limit, it would keep
+/// the WAL at its maximum size, and then free more segments in one go than can be reused.
 const META_SEGMENTS_MAX: u64 = 3;
 
 /// Maximum total size in bytes of the segments that one append recycles, although one segment is always allowed.
@@ -125,8 +125,8 @@ pub struct Log<D> {
     /// Preallocated segments that are ready for use, numbered consecutively after the current segment.
     spares: VecDeque<SegmentNumber>,
     block: BlockBuffer,
-    /// A second buffer for shard table blocks and closing blocks, which are written while `block` holds a pending
-    /// batch.
+    /// A separate buffer for the first and last block of each segment (the shard table and the closing block). They are
+    /// written while the main buffer, `block`, holds a pending batch.
     control_block: BlockBuffer,
     scratch: Vec<u8>,
     failed: bool,
@@ -280,7 +280,7 @@ impl<D: LogDisk> Log<D> {
         Ok(is_ready)
     }
 
-    /// Makes progress towards removing all segments up to `last` from the WAL, after their contents were destroyed
+    /// Works towards removing all segments up to `last` from the WAL. This is used when their contents were destroyed
     /// while the node was running.
     ///
     /// Returns the shards that still have live entries in those segments. The caller should checkpoint these shards and
@@ -389,14 +389,14 @@ impl<D: LogDisk> Log<D> {
         self.tail.write(&mut self.disk, &mut self.control_block, BlockKind::Table, oldest)
     }
 
-    /// Returns the oldest segment that has a live entry according to the synced blocks, or the current segment if there
-    /// is no older one.
+    /// Returns the oldest WAL segment that holds a live Raft log entry, going by the records that are already synced.
+    /// Returns the current segment if no older one does.
     fn oldest_needed(&self) -> SegmentNumber {
         self.table.oldest_live_segment().map_or(self.tail.segment, |held| held.min(self.tail.segment))
     }
 
-    /// Returns the oldest segment that will remain after the next append. An append recycles a limited number of
-    /// segments, and leaves any other free ones to later appends.
+    /// Returns the oldest WAL segment that will remain after the next append. Each append recycles only a limited
+    /// number of unneeded segments, and leaves the rest to later appends.
     fn oldest_kept(&self) -> SegmentNumber {
         let recycled_max = (RECYCLED_BYTES_MAX / self.settings.segment_bytes).max(1);
         self.oldest_needed().min(SegmentNumber(self.oldest.0 + recycled_max as u64))

@@ -43,7 +43,8 @@ pub struct LogReport {
     /// The disk space in bytes that the WAL retains after a burst of writes, unless the disk is full: one segment plus
     /// the maximum number of spares.
     pub usual_bytes: u64,
-    /// Whether appending another batch would shrink the WAL towards the minimum size that it uses on a full disk.
+    /// Whether the WAL is above the minimum size that it keeps on a full disk, and appending another batch would shrink
+    /// it.
     pub can_shrink: bool,
     /// The shards that still need the oldest WAL segment, and so prevent it from being recycled. Only filled in if the
     /// WAL exceeds half of its size limit, or has to shrink because the disk is full.
@@ -125,8 +126,8 @@ impl Record {
         }
     }
 
-    /// Returns the feature level that a build needs in order to read the record. For a snapshot install, the level
-    /// depends on the installed state instead, and is not reflected here.
+    /// Returns the feature level that a build needs in order to read the record. For a snapshot install, the result
+    /// does not include the level that the snapshot's contents need.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {

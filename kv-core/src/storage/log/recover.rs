@@ -64,7 +64,8 @@ pub(crate) struct Recovery {
     level_max: Level,
     /// The segment and byte offset of the last valid block.
     last_block: (SegmentNumber, usize),
-    /// A copy of the last valid block with its stamps corrected, which `repair` writes back to disk.
+    /// A copy of the last valid WAL block, with the identifying stamp in each sector corrected. `repair` writes this
+    /// copy back to disk.
     last_block_bytes: Vec<u8>,
     /// The preallocated segments after the end of the WAL that are ready for use.
     pub(crate) spares: VecDeque<SegmentNumber>,
@@ -80,8 +81,8 @@ pub(crate) struct Recovery {
 enum Pass {
     /// Only measures the sizes of the entries, without loading them.
     Measure(EntrySizes),
-    /// Loads the entries into memory. If an earlier pass provided the shard table as of the end of the WAL, entries
-    /// that are no longer live in it are skipped.
+    /// Loads the Raft log entries into memory. If an earlier pass provided the WAL's final shard table, entries that
+    /// the table shows to be no longer live are skipped.
     Load(Option<ShardTable>),
 }
 
