@@ -15,8 +15,8 @@ use crate::model::{
     types::LogTime,
 };
 
-/// The planned effect of a topic command: its writes and its result. A rejected command has no writes, unless it is
-/// rejected with `Refusal::Again`.
+/// The planned effect of a topic command: its writes and its result. A rejected command normally has no writes. The
+/// exception is `Refusal::Again`, which keeps the command's deletions so that a retry makes progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The writes to apply, in order.
@@ -73,8 +73,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Applies the part of an action that changes the partition's consumer groups or options, which the sweep depends
-    /// on.
+    /// Applies the part of an action that changes the partition's consumer groups or options. This must happen before
+    /// consumed messages are swept, because those settings determine which messages can be deleted.
     pub(super) fn change_settings(&mut self, action: &TopicAction) -> PlanResult<()> {
         match action {
             TopicAction::Claim { group, .. } if !self.head.groups.contains(group) => {
@@ -118,8 +118,8 @@ impl Draft<'_> {
         self.is_head_changed = true;
     }
 
-    /// Continues a pending sweep, which frees the messages that all groups had already settled when the settings
-    /// changed. A queue without groups keeps all its messages.
+    /// Continues a pending sweep: the incremental deletion of messages that all consumer groups had already finished
+    /// with when the partition's settings changed. A queue without groups keeps all its messages.
     pub(super) fn sweep(&mut self) -> PlanResult<()> {
         if !self.head.needs_sweep {
             return Ok(());
@@ -207,8 +207,8 @@ impl Draft<'_> {
         Ok(again.try_into().unwrap_or(usize::MAX))
     }
 
-    /// Advances a consumer group's position to `offset`. The result counts the messages that the group will no longer
-    /// receive. In a queue, subsequent commands sweep those messages.
+    /// Advances a consumer group's position to `offset`. The result counts the messages that the group skipped. If the
+    /// topic is a queue, later commands delete those that no other group needs.
     pub(super) fn skip(&mut self, name: &Name, offset: u64) -> PlanResult<TopicResult> {
         let mut group = self.group(name)?;
         let end = offset.clamp(group.next, self.head.next);
@@ -226,8 +226,9 @@ impl Draft<'_> {
         Ok(TopicResult::Done { count: skipped.try_into().unwrap_or(u32::MAX), needs_sweep: self.head.needs_sweep })
     }
 
-    /// Finishes a command that may have removed messages from a group's dead-letter list: prunes their failure reasons,
-    /// refills the group from its return queue, and stores it. `count` is the number of offsets that the command named.
+    /// Finishes a command that may have removed messages from a consumer group's dead-letter list. This deletes those
+    /// messages' failure reasons, moves due retries back among the group's pending deliveries, and stores the group.
+    /// `count` is the number of offsets that the command listed.
     fn finish_dead_letter_change(&mut self, name: &Name, mut group: Group, count: usize) -> PlanResult<()> {
         self.write_reasons(name, &group, DeadLetterReasons::default())?;
         self.take_returns(name, &mut group, count)?;

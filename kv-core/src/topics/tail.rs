@@ -19,7 +19,8 @@ pub(crate) struct Tail {
     pub(crate) messages: Vec<Entry>,
     /// Total size of the messages' values, in bytes.
     pub(crate) bytes: usize,
-    /// The cursor just after the message that precedes this tail, or `None` if there is no such message.
+    /// The cursor of a subscriber that has just read the message before the first of `messages`, or `None` if there is
+    /// no such message.
     start: Option<Cursor>,
 }
 
@@ -48,8 +49,8 @@ impl Tail {
         Some(Self { messages, bytes, start })
     }
 
-    /// Returns whether these messages may continue the history of a cursor with the given `last_hash`. See
-    /// [`Cursor::fits`].
+    /// Returns whether these messages can directly follow the last message that a subscriber read. `last_hash` is the
+    /// hash of that message, from the subscriber's cursor. See [`Cursor::fits`].
     pub(crate) fn follows(&self, last_hash: u64) -> bool {
         last_hash == 0 || self.start.is_none_or(|start| start.last_hash == last_hash)
     }

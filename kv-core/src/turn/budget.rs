@@ -84,7 +84,8 @@ impl TurnBudget {
         self.scan_bytes = self.scan_bytes.saturating_sub(bytes);
     }
 
-    /// Allows one more unit of scan work, even if other shards have used up the budget.
+    /// Allows one more unit of scan work in this event loop turn, even if other shards have used up the turn's scan
+    /// budget.
     pub(crate) fn allow_one_scan(&mut self) {
         self.scan_bytes = self.scan_bytes.max(1);
     }

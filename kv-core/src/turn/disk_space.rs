@@ -14,13 +14,13 @@ use std::cell::Cell;
 use super::{io::SavedHeadroom, settings::Settings};
 use crate::storage::log::record::LogReport;
 
-/// Divisor that gives the share of `disk_reserve_bytes` which deletes, and the sessions that they need, may use. Other
-/// writes are rejected once free space falls to the reserve, so that a store that has filled its disk can still be
-/// emptied.
+/// Deletes, and the sessions that they need, may use `disk_reserve_bytes` divided by this number. Other writes may not
+/// use the reserve at all, so that a store that has filled its disk can still be emptied.
 const RESERVE_PARTS_FOR_DELETES: u64 = 2;
 
-/// Percentage of the disk reserve that delayed messages may use when they become due. If they stopped at the same point
-/// as puts, a disk full of delayed messages would give consumers nothing to delete, and compactions nothing to free.
+/// Percentage of the disk reserve that may be used to append delayed topic messages when they become due. If these
+/// appends were blocked as early as puts are, a disk full of delayed messages could never drain: consumers would have
+/// nothing to delete, and compactions nothing to free.
 const TIMER_RESERVE_PERCENT: u64 = 25;
 
 /// Number of copies of a memtable's contents that are temporarily on disk: one in a delta file, and one in the output
@@ -42,8 +42,8 @@ enum CompactionHeadroom {
     /// The operator disabled the compaction headroom.
     #[default]
     Off,
-    /// The headroom is enabled, but is only enforced once the disk has had that much free space. This keeps an upgrade
-    /// from blocking puts on a nearly full node.
+    /// The compaction headroom is enabled but not yet enforced, because the disk has never had enough free space for
+    /// it. This keeps an upgrade from blocking puts on a nearly full node.
     Pending,
     Reserved,
 }
@@ -62,15 +62,17 @@ pub(crate) struct DiskSpace {
     headroom: CompactionHeadroom,
     /// Total size of the WAL's segments in bytes, including spares, or `None` before the WAL's first report.
     log_bytes: Option<u64>,
-    /// Bytes of disk space that the WAL released while the disk was full, and has not reclaimed since.
+    /// Bytes of disk space that the WAL released while the disk was full, minus the amount by which the WAL has grown
+    /// since.
     released_wal_bytes: u64,
     /// Number of bytes by which the WAL is smaller than its usual size, or `None` before the WAL's first report.
     unused_log_bytes: Option<u64>,
-    /// Whether puts must leave `unused_log_bytes` free. This applies if the operator chose the reserve (so that the
-    /// compaction headroom is off), once the disk has had that much free space.
+    /// Whether puts must leave enough disk space for the WAL to grow to its usual size (`unused_log_bytes`). This only
+    /// applies if the operator set the disk reserve explicitly, which disables the compaction headroom. It takes effect
+    /// once the disk has had that much free space.
     keeps_unused_log_bytes: bool,
-    /// Remaining bytes of delayed messages that leaders may append until the next free space report, or `None` before
-    /// the first report.
+    /// Number of bytes of delayed topic messages that this node's leaders may still append before free disk space is
+    /// next reported, or `None` before the first report.
     timer_bytes: Cell<Option<u64>>,
 }
 
@@ -96,8 +98,9 @@ impl DiskSpace {
         self.timer_bytes.get().unwrap_or(u64::MAX)
     }
 
-    /// Charges the delayed messages that an expiry appends against the remaining allowance. They are not throttled by
-    /// the network, so they could otherwise fill the disk between two free space reports.
+    /// Subtracts `bytes` from the disk space allowance for delayed topic messages that have become due. The network
+    /// doesn't throttle these appends, so without the allowance they could fill the disk between two free space
+    /// reports.
     pub(crate) fn take_for_timers(&self, bytes: u64) {
         self.timer_bytes.set(self.timer_bytes.get().map(|left| left.saturating_sub(bytes)));
     }
@@ -116,9 +119,9 @@ impl DiskSpace {
         compaction_bytes.min(self.released_wal_bytes).max(unused_log_bytes.unwrap_or(0))
     }
 
-    /// Returns the part of `unused_log_bytes` that a compaction needs, assuming that it also uses the reserve down to
-    /// the level at which deletes are rejected. For a small shard this is zero, which leaves the operator's threshold
-    /// unchanged.
+    /// Returns how much of the WAL's unused disk space (`unused_log_bytes`) a compaction needs, assuming that the
+    /// compaction also uses the disk reserve down to the point where deletes are rejected. For a small shard the result
+    /// is zero, so puts are only rejected at the reserve that the operator configured.
     fn needed_log_bytes(&self, settings: &Settings) -> Option<u64> {
         let beyond_reserve =
             self.compaction_bytes?.saturating_sub(settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES);
@@ -150,8 +153,8 @@ impl DiskSpace {
         }
     }
 
-    /// Restores the headroom state saved by the previous run, unless the operator has enabled or disabled the
-    /// compaction headroom since.
+    /// Restores the compaction headroom state that was saved before the node restarted. Does nothing if the operator
+    /// has enabled or disabled the headroom in the meantime.
     pub(crate) fn resume(&mut self, saved: SavedHeadroom, compaction_bytes: u64) {
         if saved.wants_compaction_headroom != self.saved_headroom().wants_compaction_headroom {
             return;

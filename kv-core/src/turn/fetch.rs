@@ -20,8 +20,8 @@ use crate::{
 };
 
 /// Maximum number of lookups per event loop turn that may block on the disk. Client reads are limited to half of them,
-/// so that they can't keep entries from being applied. Additional lookups are fetched in the background again. A scan
-/// page counts as one lookup.
+/// so that reads can't starve the application of log entries. A lookup over the limit goes back to a background thread
+/// instead. A scan page counts as one lookup.
 pub const TURN_WAITS_MAX: usize = 4;
 /// Maximum number of in-flight fetches for client reads on a node. Additional reads that miss the cache are rejected as
 /// overloaded.
@@ -29,11 +29,11 @@ const READ_FETCHES_MAX: usize = 8_192;
 /// Number of cache misses after which a point lookup may block on the disk. A second miss is normal if a compaction
 /// replaced the file in the meantime.
 pub(crate) const KEY_MISSES_MAX: u8 = 2;
-/// Number of cache misses after which a scan page or a search for expired keys may block on the disk. Either can read
-/// many spans in sequence, and miss once in each.
+/// Number of cache misses after which a scan page or a search for expired keys may block on the disk. Both operations
+/// can read many key ranges in sequence, and miss once in each range.
 pub(crate) const SPAN_MISSES_MAX: u8 = 16;
-/// Cost in bytes that is charged to the turn's work budget when a range read or a read from a pinned snapshot misses
-/// the cache.
+/// Cost in bytes that is charged to the event loop turn's work budget for each cache miss of a range read or a snapshot
+/// read.
 pub(crate) const MISS_COST_BYTES: usize = 64 * 1024;
 
 /// A request to load the data for a lookup into memory on another thread. Each fetch must be returned to the node
@@ -49,15 +49,15 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether the fetch is for a single client read. Other fetches block a whole shard, so they should not be
-    /// queued behind these.
+    /// Returns whether this background disk read is for a single client read. The other kinds block a whole shard until
+    /// they complete, so they should not be queued behind client reads.
     #[must_use]
     pub fn is_for_a_read(&self) -> bool {
         matches!(self.purpose, FetchPurpose::Read(_))
     }
 }
 
-/// The kind of work that is waiting for a fetch to complete.
+/// The kind of work that is waiting for a background disk read to complete.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FetchPurpose {
     Read(FetchNumber),
@@ -65,8 +65,8 @@ pub(crate) enum FetchPurpose {
     Expiry,
 }
 
-/// Identifies the fetch for a client read. The request id can't be used for this, because it may have been reused by
-/// the time the fetch completes.
+/// Identifies the background disk read that a client read is waiting for. The client request's id can't serve this
+/// purpose, because it may have been reused by the time the disk read completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FetchNumber(u64);
 
@@ -79,7 +79,7 @@ pub(crate) struct ReadFetches {
 }
 
 impl ReadFetches {
-    /// Registers a new fetch and returns its number, or `None` if too many fetches are in flight.
+    /// Registers a new background disk read and returns its number, or `None` if too many are already in flight.
     pub(crate) fn begin(&mut self) -> Option<FetchNumber> {
         (self.in_flight < READ_FETCHES_MAX).then(|| {
             self.in_flight += 1;
@@ -93,7 +93,7 @@ impl ReadFetches {
     }
 }
 
-/// Returns the overload error for a read that is rejected because too many fetches are in flight.
+/// Returns the overload error for a client read that is rejected because too many background disk reads are in flight.
 pub(crate) fn too_many_fetches() -> Error {
     Error::overloaded("too many reads are waiting for the node's disk", RETRY_SOON_MS)
 }

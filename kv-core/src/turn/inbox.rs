@@ -19,7 +19,8 @@ use std::collections::VecDeque;
 
 use crate::model::types::Time;
 
-/// Divisor that gives the share of an overloaded turn's capacity which peer messages must leave for client requests.
+/// When more inputs are queued than fit in one event loop turn, peer messages must leave `1 / PARTS_FOR_REQUESTS` of
+/// the turn's capacity for client requests.
 const PARTS_FOR_REQUESTS: usize = 4;
 
 /// Limits on the size of a node's input queue, and on how much one event loop turn takes from it.

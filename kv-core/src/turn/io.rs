@@ -74,13 +74,13 @@ pub enum Input {
         /// Number of free bytes available to this process.
         bytes: u64,
     },
-    /// Makes puts leave enough disk space for a compaction of the largest replica, in addition to the reserve.
-    /// Delivered once at startup, unless the operator set the reserve explicitly.
+    /// Makes the node reject puts early enough to keep disk space for a compaction of its largest replica, in addition
+    /// to the disk reserve. Delivered once at startup, unless the operator set the reserve explicitly.
     ReserveCompactionHeadroom,
-    /// Restores the disk headroom that the node maintained in its previous run. Delivered once at startup, after
-    /// [`Input::ReserveCompactionHeadroom`].
+    /// Restores the compaction headroom (the disk space that puts leave free) that the node maintained before it
+    /// restarted. Delivered once at startup, after [`Input::ReserveCompactionHeadroom`].
     RestoreHeadroom {
-        /// The headroom state that the previous run saved.
+        /// The state of the compaction headroom, as saved before the node restarted.
         saved: SavedHeadroom,
         /// The size of the largest replica's files, in bytes. It serves as the estimate of the space that a compaction
         /// needs until all replicas are loaded.
@@ -106,7 +106,8 @@ pub enum Input {
     /// expired certificate or lost files. While set, the node still votes and serves its open connections, but only
     /// leads shards that no other node will.
     DeclineLeadership(bool),
-    /// The WAL must [vacate segments](crate::log::Log::vacate) in which these shards still have entries.
+    /// Makes these shards checkpoint and truncate their Raft logs, because they still have entries in destroyed
+    /// segments that the WAL must [vacate](crate::log::Log::vacate).
     VacateLog(Vec<ShardId>),
     /// A node that is requesting to join the cluster asks to replace the existing member at its address.
     Claim(Box<JoiningNode>),
@@ -154,7 +155,8 @@ pub enum Output {
 /// A client request that the server has accepted. The key and value types guarantee that size limits are respected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The request's id, which is echoed in the response. It must be below [`RequestId::FIRST_OF_NODE`].
+    /// The request's id, which is echoed in the response. It must be below [`RequestId::FIRST_OF_NODE`], because higher
+    /// ids are reserved for a node's internal requests.
     pub id: RequestId,
     /// The target shard, according to the client's shard map.
     pub shard: ShardId,
@@ -206,8 +208,8 @@ pub enum Operation {
     AwaitMessages(Box<Wait>),
     /// Runs one two-phase commit step of a cross-shard transaction. Only nodes send this, never clients.
     Step(Box<Step>),
-    /// Opens a session on the shard for the given user. If a key is given, the session is only opened if writes to that
-    /// key can run in it.
+    /// Opens a session on the shard for the given user. If a key is given, the session is only opened if it can be used
+    /// to write that key, which may not be the case during a shard split.
     OpenSession(UserId, Option<Key>),
     /// Waits until an async write is durable, or reports that it was lost.
     WaitDurable {
@@ -235,10 +237,10 @@ pub enum Operation {
 pub enum SnapshotRequest {
     /// Opens a snapshot of a key range for the given user.
     Open(KeyRange, UserId),
-    /// Keeps a snapshot alive for another minute, and returns its table of pinned shard states.
+    /// Keeps a read snapshot alive for another minute, and returns the table of shard states that make up the snapshot.
     Renew(SnapshotId),
-    /// Renews the given user's snapshot like `Renew`, and marks it as evictable: it may be closed early if it is idle
-    /// and there is no capacity for the user's new snapshots.
+    /// Renews the given user's snapshot like `Renew`, and marks it as evictable. An evictable snapshot may be closed
+    /// early if it is idle and its user needs the capacity for a new snapshot.
     RenewEvictable(SnapshotId, UserId),
     /// Closes a snapshot that belongs to the given user.
     Close(SnapshotId, UserId),
@@ -428,8 +430,8 @@ pub enum Answer {
     Durable,
     /// The response to `WaitDurable` if the write did not take effect and never will.
     Lost,
-    /// The response to `WaitDurable` if the write's outcome can't be determined, because it predates the oldest term
-    /// that the shard retains, or its token does not belong to the shard's last restore.
+    /// The response to `WaitDurable` if the write's outcome can't be determined. Its token either predates the oldest
+    /// term that the shard retains, or was not issued under the shard's most recent restore from a backup.
     Forgotten,
     /// The response to a `Backup` request.
     Backup(Box<BackupAnswer>),
@@ -493,11 +495,12 @@ pub enum Notice {
         /// A description of why the state is unusable.
         reason: String,
     },
-    /// A replica skipped a checkpoint mark because it was still busy with another checkpoint.
+    /// A replica skipped a checkpoint mark (the log entry at which all replicas take the same checkpoint), because it
+    /// was still busy with another checkpoint.
     MarkSkipped {
-        /// The shard whose replica skipped the mark.
+        /// The shard whose replica skipped a checkpoint.
         shard: ShardId,
-        /// The log index of the skipped checkpoint mark.
+        /// The log index at which the skipped checkpoint should have been taken.
         index: crate::model::types::LogIndex,
     },
     /// A replica's state diverged from that of a majority. The state was discarded, and will be replaced with the
@@ -505,9 +508,9 @@ pub enum Notice {
     Diverged {
         /// The shard whose replica diverged.
         shard: ShardId,
-        /// The log index of the checkpoint mark at which the digests differed.
+        /// The log index of the checkpoint at which the replicas' state digests differed.
         index: crate::model::types::LogIndex,
-        /// This replica's state digest at the checkpoint mark.
+        /// This replica's state digest at the checkpoint where it diverged.
         own: crate::model::types::Digest,
         /// The state digest on which the majority of replicas agrees.
         majority: crate::model::types::Digest,
@@ -518,9 +521,9 @@ pub enum Notice {
     Disputed {
         /// The shard whose replicas disagree.
         shard: ShardId,
-        /// The log index of the checkpoint mark at which the digests differ.
+        /// The log index of the checkpoint at which the replicas' state digests differ.
         index: crate::model::types::LogIndex,
-        /// The known state digests at the checkpoint mark, by node.
+        /// The state digests that are known for the disputed checkpoint, by node.
         held: Vec<(NodeId, crate::model::types::Digest)>,
     },
     /// A disagreement between replicas was resolved: a majority now agrees with this replica's state.
@@ -550,7 +553,8 @@ pub enum Notice {
     WritesHeld {
         /// How long writes were paused, in microseconds.
         micros: u64,
-        /// Whether the pause was for a backup. Only pauses for read snapshots are limited to 5% of the time.
+        /// Whether writes were paused for a backup rather than for a read snapshot. Read snapshots may pause writes for
+        /// at most 5% of the time, while backups have no such limit.
         is_for_backup: bool,
     },
     /// A read snapshot that this node coordinates was lost before its user closed it.
@@ -582,7 +586,8 @@ pub struct SavedHeadroom {
     /// Whether puts must leave enough space for a full major compaction. Otherwise they only leave space for the WAL's
     /// usual size.
     pub wants_compaction_headroom: bool,
-    /// Whether the disk has ever had enough free space for the headroom. The headroom is only enforced after that.
+    /// Whether the disk has ever had enough free space for the compaction headroom. The headroom is not enforced until
+    /// it has.
     pub has_had_headroom: bool,
     /// Bytes of disk space that the WAL released while the disk was full.
     pub lent_bytes: u64,

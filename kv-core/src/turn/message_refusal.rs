@@ -182,8 +182,8 @@ message_refusals! {
 }
 
 impl MessageRefusal {
-    /// Returns whether a correctly working peer can also cause this rejection, while only one of the two nodes knows
-    /// about a replica move or a split.
+    /// Returns whether a correctly working peer can also cause this rejection. That happens when only one of the two
+    /// nodes knows about a recent replica move or shard split.
     #[must_use]
     pub const fn may_follow_a_change(self) -> bool {
         matches!(self, Self::ShardNotHere | Self::ReportAboutOthers | Self::SenderNotInGroup | Self::OtherReplica)

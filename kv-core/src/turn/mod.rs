@@ -107,8 +107,8 @@ impl Context<'_> {
     /// Returns how many bytes to charge against the replica move rate limit for transferring `bytes` bytes to a new
     /// replica.
     ///
-    /// A shard that lost a replica is at risk until the replacement is ready, so its bytes are discounted. If an
-    /// operator lowered the rate, there is no discount.
+    /// A shard that lost a replica is at risk until the replacement is ready, so its transfers are charged less than
+    /// their size and run faster. This does not apply if an operator has lowered the rate limit.
     pub(crate) fn paced_bytes(&self, shard: ShardId, bytes: u64) -> u64 {
         let members = &self.map.map().members;
         let is_lost = |node: NodeId| matches!(members.standing(node), Standing::Dead | Standing::Leaving);

@@ -8,11 +8,12 @@ use std::{cell::Cell, collections::BTreeMap};
 
 use crate::model::types::NodeId;
 
-/// Minimum number of bytes that each ping grants for delayed messages, even if its sender's disk is full. This amounts
-/// to about 27 KiB per second.
+/// Minimum disk space in bytes that each ping grants for delayed topic messages, even if the sender's disk is full.
+/// This amounts to about 27 KiB per second.
 const TRICKLE_BYTES: i64 = 4 * 1024;
-/// Number of election timeouts after which a peer's disk space grant expires. It is generous because a follower that is
-/// appending many messages may send its pings late.
+/// Number of election timeouts after which the disk space that a peer granted for delayed topic messages expires. The
+/// timeout is generous, because a follower that is appending many messages may be late with the pings that renew the
+/// grant.
 const GRANT_TIMEOUTS: u64 = 4;
 
 /// The disk space that each peer has granted for delayed messages in its pings. A peer without a grant imposes no
@@ -24,15 +25,17 @@ pub(crate) struct PeerSpace {
 
 #[derive(Debug, Default)]
 struct Grant {
-    /// The remaining bytes of the grant. Negative after appending a message that exceeded it.
+    /// Remaining bytes of the disk space that the peer granted for delayed topic messages. Negative if an appended
+    /// message was larger than what remained.
     bytes: Cell<i64>,
     is_full: bool,
-    /// Number of ticks since the peer last renewed the grant.
+    /// Number of ticks since the peer last renewed its grant of disk space.
     ticks: u64,
 }
 
 impl PeerSpace {
-    /// Records the disk space grant from a peer's ping. `bytes` is `None` for older builds, which make no grants.
+    /// Records the disk space that a peer's ping grants for delayed topic messages. `bytes` is `None` for older builds,
+    /// which make no grants.
     pub(crate) fn record_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
         let Some(bytes) = bytes else { return };
         let grant = self.grants.entry(peer).or_default();
@@ -43,8 +46,8 @@ impl PeerSpace {
         grant.bytes.set(debt + i64::try_from(bytes).unwrap_or(i64::MAX).max(TRICKLE_BYTES));
     }
 
-    /// Ages the grants by one tick, and removes those of peers that stopped sending pings, since they would never be
-    /// renewed.
+    /// Ages the peers' disk space grants by one tick. Removes the grants of peers that stopped sending pings, since
+    /// those grants would never be renewed.
     pub(super) fn tick(&mut self, election_ticks: u64) {
         self.grants.retain(|_, grant| {
             grant.ticks += 1;
@@ -56,12 +59,14 @@ impl PeerSpace {
         self.grants.get(&peer).is_some_and(|grant| grant.is_full)
     }
 
-    /// Returns the remaining bytes of a peer's grant, or `u64::MAX` if the peer has no grant and so imposes no limit.
+    /// Returns the remaining disk space in bytes that a peer has granted for delayed topic messages, or `u64::MAX` if
+    /// the peer has made no grant and so imposes no limit.
     pub(crate) fn bytes(&self, peer: NodeId) -> u64 {
         self.grants.get(&peer).map_or(u64::MAX, |grant| grant.bytes.get().try_into().unwrap_or(0))
     }
 
-    /// Charges the delayed messages that an expiry appends against a peer's grant.
+    /// Subtracts `bytes` from the disk space that a peer has granted for delayed topic messages. Called when such
+    /// messages become due and are appended.
     pub(crate) fn take(&self, peer: NodeId, bytes: u64) {
         if let Some(grant) = self.grants.get(&peer) {
             grant.bytes.set(grant.bytes.get().saturating_sub_unsigned(bytes));

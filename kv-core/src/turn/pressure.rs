@@ -31,14 +31,15 @@ pub(crate) struct WritePressure {
     log_full_ticks: u64,
     /// Whether a WAL sync has been pending for at least an election timeout.
     is_log_stalled: bool,
-    /// Whether the Raft log entries retained in memory have reached the node's limit, and can't be released until
-    /// checkpoints are confirmed. Other nodes retain the same entries, so a leadership transfer would not help.
+    /// Whether the Raft log entries retained in memory have reached the node's limit. They can't be released until a
+    /// majority of replicas confirms a checkpoint that covers them. Other nodes retain the same entries, so a
+    /// leadership transfer would not help.
     is_retained_log_full: bool,
-    /// Size in bytes of the log entries that no confirmed checkpoint covers, as of the last tick. It is zero unless
-    /// bulk writes are arriving.
+    /// Size in bytes of the Raft log entries that are not yet covered by a checkpoint that a majority has confirmed, as
+    /// of the last tick. It is zero unless a stream of large writes is arriving.
     unconfirmed_bytes: usize,
-    /// Number of bytes that this node's leaders have proposed since the retained log entries exceeded their limit, or
-    /// `None` while they are within it.
+    /// Number of bytes that this node's leaders have proposed since the Raft log entries retained in memory exceeded
+    /// the node's limit, or `None` if the limit is not exceeded.
     overdrawn_bytes: Cell<Option<usize>>,
     is_stopping: bool,
     /// Whether the node can't serve clients properly, for example due to an expired certificate or lost files. It then
@@ -49,10 +50,11 @@ pub(crate) struct WritePressure {
     is_slow: bool,
     /// Total size of all shards' memtables at the start of the turn, in bytes.
     tables_bytes: usize,
-    /// Memory in bytes that is only kept alive by snapshot pins. It is subtracted from the memtable budget.
+    /// Memory in bytes that is only kept alive by open read snapshots. It is subtracted from the memtable budget.
     pinned_bytes: usize,
     memtables: MemtableBudgetState,
-    /// Each replica's equal share of half the memtable budget (`tables_bytes_max`), in bytes.
+    /// Half of the node's memtable budget (`tables_bytes_max`) divided by the number of replicas, in bytes. Under
+    /// memory pressure, memtables of at least this size are checkpointed.
     table_share_bytes: usize,
     /// Total size of all shards' sessions as of the last tick, in bytes.
     sessions_bytes: usize,
@@ -76,8 +78,8 @@ pub(crate) enum WriteKind {
     Essential,
 }
 
-/// Classifies a write by whether it may use the last of the capacity below the node's memory limits. The node's pacer
-/// assigns the class.
+/// Classifies a write as ordinary or bulk. Only ordinary writes may fill the node's memory limits completely. The class
+/// is assigned by the node's pacer, which throttles writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteClass {
     Ordinary,
@@ -87,7 +89,7 @@ pub(crate) enum WriteClass {
 }
 
 impl WriteClass {
-    /// Returns how many bytes of the limit `bytes_max` writes of this class may use.
+    /// Returns how much of a memory limit of `bytes_max` bytes is available to writes of this class.
     #[inline]
     pub(crate) fn bound(self, bytes_max: usize) -> usize {
         match self {
@@ -102,7 +104,8 @@ impl WriteClass {
 pub(crate) struct ShardPressure {
     /// Whether the shard's checkpoints are failing to keep up with its Raft log.
     pub(crate) is_log_full: bool,
-    /// Whether too much of the shard's Raft log is not yet covered by a confirmed checkpoint.
+    /// Whether too much of the shard's Raft log is not yet covered by a checkpoint that a majority of replicas has
+    /// confirmed.
     pub(crate) is_unconfirmed_full: bool,
     /// Whether too many commands are queued, waiting for a leadership transfer or a backup's write pause to finish.
     pub(crate) is_queue_full: bool,
@@ -159,8 +162,8 @@ impl WritePressure {
         Ok(())
     }
 
-    /// Returns the number of bytes that writes may still add to the node's memory if that is [scarce](scarce_budget),
-    /// or `None` if there is plenty.
+    /// If the node's memory is [scarce](scarce_budget), returns the number of bytes that writes of this class may still
+    /// add. Returns `None` if there is plenty of memory.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.is_retained_log_full {
             return Some(0);
@@ -233,12 +236,12 @@ impl WritePressure {
         self.log_full_ticks = 0;
     }
 
-    /// Periodically queues an empty WAL block while the WAL exceeds its size limit, or could release space on a full
+    /// Periodically queues an empty WAL block if the WAL exceeds its size limit, or if it could release space on a full
     /// disk. Called on every tick.
     ///
-    /// The WAL only shrinks when it is written to: a segment is only recycled after a later block records that, and the
-    /// shards that still need the oldest segment are only reported after an append. While client writes are being
-    /// rejected, there may be nothing else to write.
+    /// The WAL only shrinks when it is written to, and there may be nothing else to write while client writes are being
+    /// rejected. A segment can't be recycled until a later block records that it is no longer needed. The WAL also only
+    /// reports which shards still need the oldest segment after an append.
     pub(crate) fn tick_full_log(&mut self, batcher: &mut Batcher) {
         self.log_full_ticks += u64::from(self.is_log_full || (self.can_log_shrink && self.is_disk_full()));
         if self.log_full_ticks >= LOG_FULL_TICKS && batcher.is_idle() {
@@ -248,11 +251,11 @@ impl WritePressure {
         }
     }
 
-    /// Records the total size of the log entries that all replicas retain in memory. While bulk writes are arriving,
-    /// `unconfirmed_bytes` gives the part that no confirmed checkpoint covers.
+    /// Records the total size of the Raft log entries that the node's replicas retain in memory. While bulk writes are
+    /// arriving, `unconfirmed_bytes` is the part that is not yet covered by a checkpoint that a majority has confirmed.
     ///
-    /// Bulk writes to leaders on other nodes can push this node past its limit, no matter what it rejects locally. Its
-    /// own small writes can then still use the capacity that was reserved for them.
+    /// Bulk writes to leaders on other nodes can push this node past its limit, even if it rejects all writes itself.
+    /// Small writes to this node's leaders can then still use the capacity that was reserved for them.
     pub(crate) fn record_retained_bytes(
         &mut self,
         bytes: usize,
@@ -268,8 +271,8 @@ impl WritePressure {
         self.is_retained_log_full = bytes > bytes_max && overdrawn >= reserve;
     }
 
-    /// Charges a newly proposed entry against the capacity reserved for small writes, if the retained log entries
-    /// exceed their limit.
+    /// Charges a newly proposed entry against the memory reserved for small writes. Does nothing unless the Raft log
+    /// entries retained in memory exceed the node's limit.
     #[inline]
     pub(crate) fn record_proposed(&self, bytes: usize) {
         self.overdrawn_bytes.set(self.overdrawn_bytes.get().map(|overdrawn| overdrawn.saturating_add(bytes)));
@@ -304,9 +307,9 @@ impl WritePressure {
         self.must_transfer_immediately() || self.declines_leadership || self.is_disk_full() || self.is_log_full
     }
 
-    /// Returns whether quiescent replicas may stay quiescent, because none of them has to transfer its leadership or
-    /// take a checkpoint. Being slow does not prevent this: a slow node has no CPU time to spare, so it only keeps its
-    /// leaders awake.
+    /// Returns whether idle replicas may stay quiescent, which is the case unless they have to transfer leadership or
+    /// take checkpoints. A node that is merely slow still allows quiescence, because it has no CPU time to spare. Only
+    /// its leaders are kept awake.
     pub(crate) fn allows_quiescence(&self) -> bool {
         !self.is_degraded() && !self.needs_checkpoints()
     }
@@ -361,8 +364,8 @@ impl WritePressure {
     }
 }
 
-/// Returns the bytes remaining below `bytes_max` if at most a quarter of it is left, in which case writes are
-/// throttled. Otherwise returns `None`.
+/// Returns `bytes_max - bytes` if that is at most a quarter of `bytes_max`, which means that writes must be throttled.
+/// Returns `None` if more is left.
 pub(crate) fn scarce_budget(bytes: usize, bytes_max: usize) -> Option<usize> {
     Some(bytes_max.saturating_sub(bytes)).filter(|remaining| *remaining <= bytes_max / 4)
 }

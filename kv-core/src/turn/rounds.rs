@@ -34,19 +34,19 @@ use crate::model::types::{NodeId, Time};
 /// Initial capacity of the list of leadership claims for one peer.
 const USUAL_CLAIMS: usize = 16;
 
-/// Collects the leadership claims that a node's shards need confirmed in one turn, and sends them to each peer as a
-/// single round of batched ReadIndex.
+/// Batches the leadership checks (ReadIndex) that a node's shards need during one event loop turn, and sends them to
+/// each peer as a single round.
 #[derive(Debug)]
 pub(crate) struct LeadershipRounds {
     run: u64,
-    /// The number of the last round that was sent.
+    /// The number of the last round of leadership checks that was sent.
     sent: u64,
     /// The leadership claims to send in the next round, grouped by peer.
     claims: BTreeMap<NodeId, Vec<ClaimedLeadership>>,
-    /// The time at which the node last resumed from a process pause, on its steady clock. Rounds that started earlier
-    /// grant no read lease.
+    /// The time at which the node last resumed from a process pause, on its steady (monotonic) clock. Leadership checks
+    /// that started before this time grant no read lease.
     awake_since: Time,
-    /// Number of reads and follower ReadIndex requests that were served under a lease, without a round.
+    /// Number of reads and follower ReadIndex requests that were served under a read lease, without a leadership check.
     leased: u64,
 }
 
@@ -55,7 +55,7 @@ impl LeadershipRounds {
         Self { run, sent: 0, claims: BTreeMap::new(), awake_since: Time(0), leased: 0 }
     }
 
-    /// Records that the node's process was paused until the given time on its steady clock.
+    /// Records that the node's process was paused until the given time on its steady (monotonic) clock.
     pub(crate) fn record_pause(&mut self, until: Time) {
         self.awake_since = until;
     }
@@ -72,13 +72,14 @@ impl LeadershipRounds {
         self.leased
     }
 
-    /// Returns the number of the round that will be sent at the end of this turn, if any replica needs one.
+    /// Returns the number of the next round of leadership checks. That round is sent at the end of the current event
+    /// loop turn, if any replica needs it.
     pub(crate) fn next(&self) -> u64 {
         self.sent + 1
     }
 
-    /// Adds a leadership claim for peer `of` to confirm in the next round. If a replica both retries a round and starts
-    /// a new one in the same turn, its claim is only sent once.
+    /// Adds a leadership claim for the peer `of` to confirm in the next round of leadership checks. If a replica both
+    /// retries a check and starts a new one in the same event loop turn, its claim is only sent once.
     pub(crate) fn add_claim(&mut self, of: NodeId, leadership: ClaimedLeadership) {
         let claims = self.claims.entry(of).or_insert_with(|| Vec::with_capacity(USUAL_CLAIMS));
         if claims.last() != Some(&leadership) {
@@ -86,12 +87,13 @@ impl LeadershipRounds {
         }
     }
 
-    /// Returns whether the round belongs to the node's current run, rather than to one before a restart.
+    /// Returns whether the given round of leadership checks was started since the node last restarted.
     pub(crate) fn is_from_this_run(&self, round: LeadershipRound) -> bool {
         round.run == self.run
     }
 
-    /// Returns whether the given round of the current run was already sent.
+    /// Returns whether the given round of leadership checks was already sent. The round must date from after the node's
+    /// last restart.
     pub(crate) fn was_sent(&self, round: LeadershipRound) -> bool {
         round.number <= self.sent
     }

@@ -32,12 +32,12 @@ pub struct Settings {
     /// threshold by up to a fifth.
     ///
     /// With a higher value, frequently overwritten keys are written to files and the key index less often. With a lower
-    /// value, WAL space and memory are freed sooner. Twelve evenly loaded shards should stay below
-    /// `kept_node_bytes_max` and half of `tables_bytes_max`, since exceeding those triggers checkpoints regardless of
-    /// this setting.
+    /// value, WAL space and memory are freed sooner. The value should be low enough that twelve evenly loaded shards
+    /// together stay below `kept_node_bytes_max` and below half of `tables_bytes_max`. Exceeding either limit triggers
+    /// checkpoints regardless of this setting.
     pub checkpoint_percent: usize,
-    /// Soft limit on the size of a shard's active memtable, in bytes. Above it, a checkpoint waits only a few ticks for
-    /// a checkpoint mark.
+    /// Soft limit on the size of a shard's active memtable, in bytes. A replica normally waits for a checkpoint mark,
+    /// the log entry at which all replicas take the same checkpoint. Above this limit, it waits only a few ticks.
     pub active_bytes_max: usize,
     /// Maximum total size of all shards' active and frozen memtables, in bytes. Above it, writes are rejected and
     /// appends are delayed.
@@ -62,9 +62,10 @@ pub struct Settings {
     pub async_commands_max: usize,
     /// Maximum total size of a shard's acknowledged but uncommitted async writes, in bytes.
     pub async_bytes_max: usize,
-    /// Maximum time for which acknowledged async writes may remain uncommitted, in microseconds on the node's clock. If
-    /// the clock steps back by less than the time since the last turn, the node can't detect it, and the window is
-    /// extended by that amount. `async_commands_max` and `async_bytes_max` hold regardless of the clock.
+    /// Maximum time for which acknowledged async writes may remain uncommitted, in microseconds on the node's clock. A
+    /// small backward step of that clock (less than the time since the last event loop turn) goes undetected, and
+    /// extends this time by the size of the step. The limits `async_commands_max` and `async_bytes_max` don't depend on
+    /// the clock.
     pub async_micros_max: u64,
     /// Maximum number of requests per shard that are waiting for a response. Additional requests are rejected.
     pub waiting_requests_max: usize,
@@ -81,11 +82,11 @@ pub struct Settings {
     pub disk_reserve_bytes: u64,
     /// Timeout in ticks after which an unfinished Raft snapshot transfer is aborted. See [`Settings::stream_ticks`].
     pub stream_ticks_max: u64,
-    /// Number of ticks for which all nodes must have been running a build that supports a new feature level before the
-    /// cluster's level is raised, if any of them ran an older build before. Until then, a node can be rolled back to
-    /// the older build.
+    /// Number of ticks to wait before raising the cluster's feature level after an upgrade. All nodes must have been
+    /// running a build that supports the new level for this long. Until then, a node can be rolled back to the older
+    /// build. There is no wait if no node ran an older build.
     pub raise_ticks: u64,
-    /// Length in ticks of one failure detection interval, nominally a minute, for which each node counts as either
+    /// Length in ticks of one failure detection interval, nominally a minute. In each interval, a node counts as either
     /// responsive or unresponsive. By default, a node's replicas are rebuilt on other nodes after ten unresponsive
     /// minutes within an hour.
     pub silence_ticks: u64,
@@ -93,8 +94,8 @@ pub struct Settings {
     /// to new replicas, and to the verification of files by each of its own new replicas. Catching up a lagging voter
     /// is never throttled.
     pub move_bytes_per_second: u64,
-    /// Size of a shard's keys and values, in bytes, above which the shard is split, or 0 to never split by size. The
-    /// value on the meta shard's leader is the one that applies, as with `shards_per_node` and `shards_max`.
+    /// Total size of a shard's keys and values, in bytes, above which the shard is split, or 0 to never split by size.
+    /// As with `shards_per_node` and `shards_max`, only the value on the node that leads the meta shard takes effect.
     pub split_bytes: u64,
     /// Target number of shards per node. A cluster that has grown since its bootstrap splits shards until it reaches
     /// this number.
@@ -116,9 +117,10 @@ const SHRUNK_BYTES_MIN: usize = 2 * 1024 * 1024;
 const SHARD_BYTES_DEFAULT: usize = 16 * 1024 * 1024;
 
 impl Settings {
-    /// Returns the size in bytes of a shard's log since its last checkpoint above which the next checkpoint waits only
-    /// a few ticks for a checkpoint mark. The threshold is higher if the memtable limit exceeds its default, since it
-    /// takes more log to fill a larger memtable.
+    /// Returns the soft limit on how much a shard's Raft log may grow between checkpoints, in bytes. Above it, a
+    /// replica waits only a few ticks for a checkpoint mark, the log entry at which all replicas take the same
+    /// checkpoint. The limit is higher if the memtable limit exceeds its default, since a larger memtable takes more
+    /// log entries to fill.
     pub(crate) fn checkpoint_log_bytes_max(&self) -> usize {
         self.kept_bytes_max.saturating_add(self.active_bytes_max.saturating_sub(SHARD_BYTES_DEFAULT))
     }
@@ -136,15 +138,16 @@ impl Settings {
         if self.read_lease { self.tick_micros.saturating_mul(self.election_ticks) / 2 } else { 0 }
     }
 
-    /// Returns how long a replica refuses to help elect another leader after confirming its current one, in
-    /// microseconds: 1.5 times the lease duration. This is shorter than an election timeout, so it does not delay the
-    /// election after a leader fails.
+    /// Returns how long a replica withholds its vote from other candidates after it confirms the current leader, in
+    /// microseconds. This is 1.5 times the read lease duration. It is shorter than an election timeout, so it does not
+    /// delay the election after a leader fails.
     #[must_use]
     pub fn promise_micros(&self) -> u64 {
         self.lease_micros() / 2 * 3
     }
 
-    /// Returns the duration in microseconds of the read lease that a peer's promise of `promise_micros` allows.
+    /// Returns the duration in microseconds of the read lease that a leader gets if a peer promises not to help elect
+    /// another leader for `promise_micros`.
     pub(crate) fn lease_micros_for(&self, promise_micros: u64) -> u64 {
         // The margin allows for a peer whose clock runs up to 1.5 times as fast as this node's.
         self.lease_micros().min(promise_micros / 3 * 2)

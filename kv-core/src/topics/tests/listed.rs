@@ -6,9 +6,11 @@ use super::{
 };
 use crate::topics::listing::HEAD_RANGES_MAX;
 
-/// The first offset of the queues built by `Shard::scattered`, chosen so that their messages span two pages.
+/// The first offset of the queues built by `Shard::scattered`, chosen so that their message offsets span two overflow
+/// pages.
 const FIRST: u64 = 7_000;
-/// The feature levels at which a test's retries are created. Level 5 has to handle retries from both.
+/// The feature levels at which the tests create retries. A shard at feature level 5 must handle retries that were
+/// created at either one.
 const ORIGINS: [Level; 2] = [Level::TOPIC_TIMERS, Level::LISTED_RETRIES];
 
 impl Shard {
@@ -16,8 +18,8 @@ impl Shard {
         Self { level: Level::LISTED_RETRIES, ..Self::new(limits) }
     }
 
-    /// Builds a queue in which group `old` acknowledged every other message and postponed the rest at level `origin`,
-    /// and then raises it to level 5. Returns the shard and the postponed offsets.
+    /// Builds a queue at feature level `origin`, in which consumer group `old` acknowledges every other message and
+    /// postpones the rest. Then raises the shard to feature level 5, and returns it with the postponed offsets.
     fn scattered(origin: Level, limits: Limits) -> (Self, Vec<u64>) {
         let mut shard = Self { level: origin, ..Self::new(limits) };
         shard.put(partition().head().clone(), Value::new(Head { next: FIRST, ..shard.head() }.encode()).unwrap());
@@ -42,8 +44,8 @@ impl Shard {
         count
     }
 
-    /// Returns the offsets of the stored message keys. Also asserts that the head stays small, and that the totals
-    /// which clients compute are correct.
+    /// Returns the offsets of the stored messages. Also asserts that the partition's head record stays small, and that
+    /// clients would compute the correct message count and size from the partition's metadata.
     fn stored(&self) -> Vec<u64> {
         let keys = self.entries.keys().filter_map(|key| Partition::of_message(key.as_bytes()));
         let stored: Vec<_> = keys.map(|(_, offset)| offset).collect();

@@ -62,7 +62,8 @@ impl Shard {
         self.run(TopicAction::Fail(name(group), deliveries, failure)).unwrap();
     }
 
-    /// Publishes `batches` full batches of messages, each of which `group` claims and postpones by an hour.
+    /// Publishes `batches` batches of 128 messages. The consumer group claims each batch and schedules it for a retry
+    /// in an hour.
     pub(super) fn postpone(&mut self, group: &str, batches: usize) {
         for _ in 0..batches {
             self.append(128, 1).unwrap();
@@ -88,7 +89,8 @@ impl Shard {
         Extra::of_topic(7, self.entries.get(&partition().extra()).cloned()).unwrap()
     }
 
-    /// Returns the number of per-message keys: messages, timers, return queue entries and pins.
+    /// Returns the number of keys that belong to individual messages: the messages themselves, their timers, their
+    /// queued retries and their retry counts.
     pub(super) fn message_keys(&self) -> usize {
         let kinds = self.entries.keys().map(|key| Partition::of_key(key.as_bytes()).unwrap().1);
         kinds.filter(|kind| matches!(kind, KeyKind::Message(_) | KeyKind::Slot(_) | KeyKind::Pin(_))).count()

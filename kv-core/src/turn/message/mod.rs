@@ -56,8 +56,8 @@ pub enum PeerMessage {
         shard: ShardId,
         /// The id of this ReadIndex request, which the sending node never reuses.
         probe: u64,
-        /// Whether watches are waiting on the sending replica, in which case the leader should notify it of each commit
-        /// immediately.
+        /// Whether any watches are waiting for changes on the sending replica. If so, the leader should notify that
+        /// replica of each commit immediately.
         is_watched: bool,
     },
     /// The leader's response to a ReadIndex request. The leader has confirmed its leadership in a round that started
@@ -120,8 +120,8 @@ pub enum PeerMessage {
         file: u32,
         /// The byte offset of the requested chunk within the file.
         offset: u64,
-        /// Number of additional chunks of the file that may be sent without being requested. Releases up to 0.1.1
-        /// neither allow nor send any.
+        /// Number of subsequent chunks of the file that the sender may send without waiting for a request. Releases up
+        /// to 0.1.1 never allow or send such chunks.
         ahead: u32,
     },
     /// A chunk of a file in a Raft snapshot transfer.
@@ -146,7 +146,7 @@ pub enum PeerMessage {
         /// Whether all of the snapshot's files were received and verified.
         complete: bool,
     },
-    /// A replica's state digests at recent checkpoint marks, sent to all other replicas of the shard for comparison.
+    /// A replica's state digests at its recent checkpoints, sent to all other replicas of the shard for comparison.
     Marks {
         /// The shard that the digests belong to.
         shard: ShardId,
@@ -233,7 +233,7 @@ pub struct LeadershipRound {
     /// The random id of the sending node's current run. It keeps responses to a check from before a restart from being
     /// accepted afterwards.
     pub run: u64,
-    /// The round's sequence number, which increases with each round within a run.
+    /// The sequence number of this round of leadership checks. It increases with each round until the node restarts.
     pub number: u64,
 }
 
@@ -261,9 +261,10 @@ pub struct MarkReport {
     pub number: u64,
     /// The replica's newest durable checkpoints, in ascending index order. At most [`REPORTED_MARKS_MAX`].
     pub checkpoints: Vec<MarkDigest>,
-    /// The log index of the last checkpoint mark that the replica skipped because it was busy, or 0 if there is none.
+    /// The log index of the last checkpoint that the replica skipped because it was busy, or 0 if there is none.
     pub skipped: LogIndex,
-    /// Whether the replica needs a new checkpoint mark, which only the leader can propose.
+    /// Whether the replica needs the leader to propose a new checkpoint mark: the log entry at which all replicas take
+    /// the same checkpoint.
     pub wants_mark: bool,
     /// Whether the sender asks the receiver to respond with its own report.
     pub wants_answer: bool,
@@ -272,7 +273,7 @@ pub struct MarkReport {
 /// A replica's estimate of its shard's clock. A delayed report is harmless: its time is merely lower than it could be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeReport {
-    /// The estimated shard time when the report was sent.
+    /// The sender's estimate of the shard's replicated clock when the report was sent.
     pub time: LogTime,
     /// The index of the last log entry that the sending replica had applied.
     pub applied: LogIndex,
@@ -280,12 +281,12 @@ pub struct TimeReport {
     pub wants_answer: bool,
 }
 
-/// The digest of a replica's state at a checkpoint mark.
+/// The digest of a replica's state at a checkpoint mark, the log entry at which all replicas take the same checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkDigest {
-    /// The log index of the checkpoint mark.
+    /// The log index at which the checkpoint was taken.
     pub index: LogIndex,
-    /// The digest of the replica's state as of the mark.
+    /// The digest of the replica's state at the checkpoint.
     pub digest: Digest,
 }
 
@@ -296,8 +297,9 @@ pub const REPORTED_MARKS_MAX: usize = 8;
 /// data.
 pub const KEEP_STREAM: u32 = u32::MAX;
 
-/// Maximum number of snapshot chunks that are sent ahead of the requested one. The receiver drops any beyond that. With
-/// 1 MiB in flight, a stream sustains the default replica move rate at round-trip times of up to 30 ms.
+/// Maximum number of Raft snapshot chunks that are sent ahead of the requested one. The receiver drops any additional
+/// chunks. This allows 1 MiB in flight, which sustains the default replica move rate at round-trip times of up to 30
+/// ms.
 pub const PIECES_AHEAD_MAX: u32 = 3;
 
 /// Maximum size in bytes of an append on the main connection. Larger appends use the bulk connection, so that they
@@ -309,8 +311,8 @@ pub const MAIN_LANE_BYTES_MAX: usize = 64 * 1024;
 pub enum Lane {
     /// The connection for heartbeats, votes, acknowledgements, small appends and all other small messages.
     Main,
-    /// The connection for large appends, two-phase commit steps and cut messages, and for small appends that must not
-    /// overtake large ones.
+    /// The connection for large messages: appends, two-phase commit steps, and messages of the consistent cut protocol.
+    /// It also carries small appends that must not overtake large ones.
     Bulk,
     /// The connection for Raft snapshot transfers.
     Snapshot,

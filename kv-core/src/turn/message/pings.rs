@@ -37,14 +37,14 @@ impl fmt::Display for SlowReason {
 /// information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ping {
-    /// The time at which the ping was sent, on the sender's steady clock.
+    /// The time at which the ping was sent, on the sender's steady (monotonic) clock.
     pub sent: Time,
     /// The reason why the sender considers the receiver slow, or `None` if it doesn't.
     pub slow_reason: Option<SlowReason>,
     /// Whether the sender is currently ineligible to lead shards.
     pub is_ineligible: bool,
-    /// Number of bytes of delayed messages that the sender has disk space to accept from the receiver's leaders until
-    /// the next ping. Older builds don't send this.
+    /// Disk space in bytes that the sender grants for delayed topic messages until its next ping. The receiver's shard
+    /// leaders use it to limit how many of those messages they append. Older builds don't send this.
     pub timer_bytes: Option<u64>,
     /// Whether all other peers that share shards with the sender are responsive and able to append log entries.
     pub has_healthy_partners: bool,

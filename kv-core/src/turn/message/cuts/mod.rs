@@ -27,12 +27,12 @@ pub struct CutMessage {
     /// The message's final destination. Any other node that receives the message forwards it, which routes it around a
     /// broken link.
     pub to: NodeId,
-    /// Identifies the cut that the message is about.
+    /// Identifies the consistent cut (a point in time across shards) that the message is about.
     pub cut: CutName,
-    /// The protocol step or response that the message carries.
+    /// The request or response of the consistent cut protocol that the message carries.
     pub step: CutStep,
-    /// For `Ready` and `Hold`, the key ranges that the snapshots need. Version 0.1.4 neither sends nor forwards this
-    /// field, in which case the pins keep all keys.
+    /// In a `Ready` or `Hold` message, the key ranges that the read snapshots need. Nodes running version 0.1.4 neither
+    /// send nor forward this field. Without it, the snapshots retain all keys.
     pub keys: RangeSet,
 }
 
@@ -40,55 +40,65 @@ pub struct CutMessage {
 /// its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutStep {
-    /// Asks a node which of its shard leaders can take part in the cut.
+    /// Asks a node which of its shard leaders can take part in a consistent cut across shards.
     Ready(CutPurpose),
-    /// The response to `Ready`: the node's leaders that can take part in the cut.
+    /// The response to `Ready`: the node's shard leaders that can take part in the consistent cut.
     Leaders(Vec<ReadyLeader>),
-    /// Asks a node's leaders to record their last log index and pause proposals.
+    /// Asks a node's shard leaders to record their last log index and pause proposals, so that a consistent cut can be
+    /// taken across shards.
     Hold {
-        /// What the cut is being taken for.
+        /// Whether the consistent cut is being taken for read snapshots or for a backup.
         purpose: CutPurpose,
         /// The shards whose leaders should pause proposals.
         shards: Vec<ShardId>,
         /// Timeout in microseconds, after which the leaders resume proposals automatically.
         micros: u64,
     },
-    /// The response to `Hold`: the leaders have paused proposals. The ticket identifies this particular pause, since a
-    /// duplicate `Hold` could start another one after the cut's point in time.
+    /// The response to `Hold`: the node's shard leaders have paused proposals. The number is a ticket that identifies
+    /// this particular pause, because a duplicate `Hold` could start a second pause that is too late for the consistent
+    /// cut.
     Held(u64),
-    /// Resumes the proposals that were paused under this ticket. Sent once all leaders have responded to `Hold`.
+    /// Resumes the proposals that `Hold` paused. The number is the ticket from the node's `Held` response. Sent once
+    /// all shard leaders have responded to `Hold`.
     Release(u64),
-    /// The response to `Release`: the leaders have pinned their states and confirmed that they are still leaders.
+    /// The response to `Release`: the node's shard leaders have pinned their shards' states for the snapshot, and
+    /// confirmed that they are still leaders.
     Pinned(PinReport),
-    /// Resolves the transaction locks in a node's pinned states, which makes those states readable.
+    /// Resolves the transaction locks in the shard states that a node has pinned for a snapshot. The snapshot can only
+    /// read those states afterwards.
     Settle {
-        /// The locks on this node that appear on a commit list, and therefore count as committed.
+        /// The locks on the receiving node whose transactions count as committed, because their primary shards have
+        /// recorded them as such.
         committed: Vec<LockId>,
-        /// The shards whose pinned states the snapshots need.
+        /// The shards whose pinned point-in-time states the read snapshots need.
         shards: Vec<ShardId>,
     },
-    /// The response to `Settle`: the node's pinned states are now readable.
+    /// The response to `Settle`: the shard states that the node pinned for the snapshot can now be read.
     Settled,
-    /// The node could not perform a step, so the attempt has failed. If the reason is `NoCapacity` and the cut is
-    /// already open, this instead asks the cut's coordinator to close an abandoned snapshot of the same users.
+    /// The node could not perform a request of the protocol, so this attempt to take a consistent cut has failed.
+    ///
+    /// For a cut that is already serving snapshots, the reason `NoCapacity` has a different meaning. It asks the cut's
+    /// coordinator to close an abandoned snapshot, because the same users need the capacity for a new one.
     Refused(CutRefusal),
-    /// Keeps a node's pinned states alive, because the given users are still reading them.
+    /// Asks a node to keep the shard states that it pinned for a snapshot, because the given users are still reading
+    /// them.
     Renew(Vec<UserId>),
-    /// The response to `Renew`: the node still has the pinned states.
+    /// The response to `Renew`: the node still has the shard states that it pinned for the snapshot.
     Renewed,
-    /// The node has dropped the cut's pinned states, for the given reason.
+    /// The node has dropped the shard states that it pinned for the snapshot, for the given reason.
     Lost(Loss),
-    /// Terminates the cut: the node resumes proposals and drops the pinned states.
+    /// Terminates a consistent cut. The receiving node resumes any paused proposals, and drops the shard states that it
+    /// pinned for the cut.
     End(Loss),
 }
 
 /// What a consistent cut is being taken for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutPurpose {
-    /// The cut is for read snapshots that the given users opened.
+    /// The consistent cut is for read snapshots that the given users opened.
     Snapshots(Vec<UserId>),
-    /// The cut is for a backup that the leaders have already prepared. They append checkpoint marks instead of pinning
-    /// their states.
+    /// The consistent cut is for a backup that the shard leaders have already prepared. Instead of pinning its shard's
+    /// state, each leader appends a log entry at which the replicas take a checkpoint.
     Backup(CutId),
 }
 
@@ -101,7 +111,7 @@ impl CutPurpose {
 /// A shard leader that can take part in a consistent cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadyLeader {
-    /// The shard that the leader leads.
+    /// The shard that the reporting node leads.
     pub shard: ShardId,
     /// The leader's current Raft term.
     pub term: Term,
@@ -109,15 +119,16 @@ pub struct ReadyLeader {
     pub arc: Option<Arc>,
 }
 
-/// A node's report on the shard states that it pinned for a cut.
+/// A node's report on the point-in-time shard states that it pinned for a consistent cut across shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinReport {
-    /// The ring range and log index of each pinned shard state.
+    /// The hash ring range and log index of each shard state that was pinned for the snapshot.
     pub parts: Vec<SnapshotPart>,
-    /// The locks with pending writes in the pinned states, each with the ring position of its transaction's primary
-    /// key.
+    /// The transaction locks that have pending writes in the pinned shard states, each with the hash ring position of
+    /// its transaction's primary key.
     pub locks: Vec<(Position, LockId)>,
-    /// The entries on the commit lists of the pinned states.
+    /// The locks that the pinned shards have recorded as committed in their commit lists, each with the hash ring
+    /// position of its transaction's primary key.
     pub listed: Vec<(Position, LockId)>,
 }
 
@@ -128,11 +139,11 @@ pub enum CutRefusal {
     Cooldown(u64),
     /// The node has no capacity to pin more shard states.
     NoCapacity,
-    /// The pause did not last: a shard's Raft log grew between `Hold` and `Release`.
+    /// Writes did not stay paused: a shard's Raft log grew between the `Hold` and `Release` requests.
     Lapsed,
-    /// A shard has no leader that can take part in the cut.
+    /// A shard has no leader that can take part in the consistent cut.
     NoLeader,
-    /// The pinned locks or commit lists are too large to fit into a message.
+    /// The snapshot has too many transaction locks, held or recorded as committed, to report in one message.
     TooManyLocks,
     /// A node did not respond in time.
     Unresponsive,
