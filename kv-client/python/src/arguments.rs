@@ -19,8 +19,8 @@ use crate::errors::Error;
 pub(crate) const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 /// Fixed overhead that each list item adds to the size of a call's arguments, in bytes.
 const ITEM_BYTES: usize = 64;
-/// Maximum duration accepted as an argument. The Rust client already rejects durations above 100 years wherever it
-/// stores them. This limit keeps all other durations from overflowing a clock.
+/// Maximum duration accepted as an argument. The Rust client already rejects durations above 100 years if they are to
+/// be stored. This limit keeps the remaining ones, such as timeouts, from overflowing a clock.
 const TIME_MAX: Duration = Duration::from_secs(200 * 365 * 24 * 3_600);
 
 /// Implements `FromPyObject` for an argument type, given a function that converts the Python object.

@@ -66,8 +66,8 @@ impl Connection {
         Lifeline { cancelled: watch::Sender::new(false), closing: Arc::clone(&self.closing) }
     }
 
-    /// Runs `work` in a separate task, so that it is never dropped halfway. If the caller drops the returned future,
-    /// the work is notified through its [`StopSignal`].
+    /// Runs `work` in a separate task, so that it is never cancelled partway through. If the caller drops the returned
+    /// future, the task is notified through its [`StopSignal`].
     pub(crate) async fn stoppable<T: Send + 'static, Work>(&self, work: impl FnOnce(StopSignal) -> Work) -> Result<T>
     where
         Work: Future<Output = Result<T>> + Send + 'static,
@@ -102,7 +102,7 @@ fn stop_reason(has_failed: bool) -> StopReason {
     if has_failed { StopReason::ProgramFailed } else { StopReason::ClientClosed }
 }
 
-/// A handle that keeps background tasks running. The tasks stop when its last clone is dropped.
+/// A handle that keeps background tasks running. The tasks stop when the last clone of the handle is dropped.
 #[derive(Clone)]
 pub(crate) struct Lifeline {
     cancelled: watch::Sender<bool>,
@@ -110,8 +110,9 @@ pub(crate) struct Lifeline {
 }
 
 impl Lifeline {
-    /// Returns a stop signal for a task tied to this lifeline. A call must not take the signal before it starts
-    /// running, or closing could wait forever for a call that never starts.
+    /// Returns a stop signal for a background task that this handle keeps running. Closing waits until every signal is
+    /// dropped, so an operation must not take its signal before it starts running. If it never started, closing would
+    /// wait forever.
     pub(crate) fn stop(&self) -> StopSignal {
         StopSignal { cancelled: self.cancelled.subscribe(), closing: self.closing.subscribe() }
     }
@@ -120,12 +121,12 @@ impl Lifeline {
         self.cancelled.send_replace(true);
     }
 
-    /// Returns whether all tasks tied to this lifeline have finished.
+    /// Returns whether all background tasks tied to this handle have finished.
     pub(crate) fn is_finished(&self) -> bool {
         self.cancelled.is_closed()
     }
 
-    /// Stops the tasks tied to this lifeline and waits for them to clean up.
+    /// Stops the background tasks tied to this handle and waits for them to clean up.
     pub(crate) async fn close(&self) {
         self.cancel();
         self.cancelled.closed().await;
@@ -151,14 +152,15 @@ impl StopSignal {
         }
     }
 
-    /// Waits until the client is closed, ignoring the owner's lifeline. Used by tasks that outlive their Python object.
+    /// Waits until the client is closed, ignoring any stop request from the Python object that owns the task. Used by
+    /// tasks that outlive their Python object.
     pub(crate) async fn client_closed(&mut self) -> Option<StopReason> {
         self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause)
     }
 }
 
-/// A value that a Python object can use until its lifeline is stopped. A background task then takes the value and
-/// cleans it up.
+/// A value that a Python object can use until the object is closed or garbage-collected, or its client is closed. A
+/// background task then takes the value and cleans it up.
 pub(crate) struct Resource<T> {
     slot: Arc<Mutex<Option<T>>>,
     pub(crate) lifeline: Lifeline,

@@ -51,25 +51,28 @@ struct TrackedDelivery {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The delivery has not been handed to the application yet, or a stop request closed its consumer. The delivery is
-    /// released when Python drops it.
+    /// The delivery has not been handed to the application yet, or its consumer was closed by a request to stop, such
+    /// as Ctrl-C. The message is released for redelivery when Python drops the delivery.
     Unstarted,
     /// The delivery was handed to the application.
     HandedOut,
-    /// The delivery was handed to the application, and its consumer has not been polled since. If Python drops the
-    /// delivery now, the program may be exiting.
+    /// The delivery was handed to the application, which has not polled the consumer for more since. If Python drops
+    /// the delivery now, that may be because the program is exiting.
     Latest,
-    /// The `for` loop that received the delivery has exited, for a reason that is not known yet.
+    /// The Python `for` loop that received the delivery has exited. It is not known yet whether the exit was clean or
+    /// caused by a crash.
     LoopEnded,
-    /// A stop request interrupted the loop that received the delivery, so the delivery is released immediately.
+    /// A request to stop, such as Ctrl-C, interrupted the Python loop that received the delivery. The message is
+    /// released for redelivery immediately.
     Returned,
-    /// A crash closed the delivery's consumer, so the attempt counts as used. Another thread may still be processing
-    /// the message.
+    /// A failure in the application closed the delivery's consumer, so this delivery counts as one of the message's
+    /// attempts. Another thread may still be processing the message.
     AttemptCounted,
-    /// The delivery's consumer was closed, either without an exception (`is_clean`) or for a reason that is not known
-    /// yet.
+    /// The delivery's consumer was closed. If `is_clean` is set, no exception was involved. If not, it is not known yet
+    /// whether the application crashed.
     Closed { is_clean: bool },
-    /// The delivery was settled, or the runtime no longer extends it and lets it time out.
+    /// The delivery needs no more tracking. It was either acknowledged, failed or released, or its visibility timeout
+    /// is no longer extended and will run out.
     Finished,
 }
 
@@ -126,7 +129,8 @@ impl TrackedDelivery {
         }
     }
 
-    /// Logs why the delivery is no longer being extended. `kept` is `None` if the maximum hold time elapsed.
+    /// Logs why the delivery's visibility timeout is no longer being extended. `kept` is the result of extending it, or
+    /// `None` if the application held the delivery for longer than its `hold` limit.
     fn report(&self, kept: Option<kv_client::Result<()>>) {
         let id = self.delivery.id();
         match kept {
@@ -161,8 +165,8 @@ impl Delivery {
         Ok(&self.0.get()?.0.delivery)
     }
 
-    /// Returns a call that settles the delivery by running `end`. If that fails with any error other than `Conflict`,
-    /// the delivery continues to be extended, so that the caller can retry.
+    /// Returns a call that finishes the delivery by running `end`, for example to acknowledge it. If that fails with
+    /// any error other than `Conflict`, the visibility timeout is still extended, so that the caller can retry.
     fn end<Ending>(&self, end: impl FnOnce(topics::Delivery) -> Ending) -> Result<Call>
     where
         Ending: Future<Output = kv_client::Result<()>> + Send + 'static,
@@ -191,8 +195,8 @@ impl Delivery {
         Ok((message((*held.delivery).clone()), held.delivery.attempts, held.delivery.id().to_string()))
     }
 
-    /// Marks the delivery as one of the most recent from its consumer, and returns a handle for reporting what happens
-    /// to that consumer.
+    /// Marks this as a delivery that the application has just taken from its consumer. Returns a handle through which
+    /// Python reports that the consumer was polled again, closed or interrupted.
     fn custody(&self) -> Result<Custody> {
         let held = Arc::clone(&self.0.get()?.0);
         let custody = Custody(ProcessLocal::new(self.0.runtime, held));
@@ -206,8 +210,8 @@ impl Delivery {
         Ok(!self.0.get()?.1.is_finished())
     }
 
-    /// Stops extending the visibility timeout automatically. Automatic extensions would override a timeout set by the
-    /// application.
+    /// Stops extending the delivery's visibility timeout automatically, so that a timeout set by the application is not
+    /// overridden.
     fn let_go(&self) {
         if let Ok((held, _)) = self.0.get() {
             held.stage.send_replace(Stage::Finished);
@@ -234,8 +238,8 @@ impl Delivery {
     }
 }
 
-/// A handle for notifying the runtime of what happens to the consumer or loop that holds a delivery. Unlike a
-/// [`Delivery`], it doesn't keep the message hidden from other consumers.
+/// A handle through which Python reports that the consumer or loop holding a delivery has moved on, exited or been
+/// closed. Unlike a [`Delivery`], this handle doesn't keep the message hidden from other consumers.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Custody(ProcessLocal<Arc<TrackedDelivery>>);
 
@@ -257,22 +261,22 @@ impl Custody {
         self.change(|_| Stage::HandedOut);
     }
 
-    /// Records that the loop that received the delivery has exited.
+    /// Records that the Python `for` loop that received this delivery has exited.
     fn leave(&self) {
         self.change(|_| Stage::LoopEnded);
     }
 
-    /// Records that the delivery's consumer was closed, either cleanly or along with a generator whose caller may have
-    /// crashed.
+    /// Records that the delivery's consumer was closed. `is_clean` is false if it was closed because a Python generator
+    /// was closed, in which case the generator's caller may have crashed.
     fn close(&self, is_clean: bool) {
         self.change(|_| Stage::Closed { is_clean });
     }
 
-    /// Records that an exception closed the delivery's consumer. The exception is a failure if `has_failed` is set, and
-    /// otherwise a request to stop.
+    /// Records that an exception closed the delivery's consumer. If `has_failed` is set, the exception is a failure. If
+    /// not, it is a request to stop, such as Ctrl-C.
     ///
-    /// The runtime only stops extending the delivery if the exception interrupted its loop. Other threads may still be
-    /// processing the remaining deliveries.
+    /// The delivery's visibility timeout only stops being extended if the exception interrupted the loop that received
+    /// this delivery. Other threads may still be processing the consumer's other deliveries.
     fn interrupt(&self, has_failed: bool) {
         self.change(|stage| match stage {
             Stage::LoopEnded if has_failed => Stage::Finished,

@@ -200,7 +200,7 @@ impl WatchedMap {
         self.peek(|map| map.snapshot().len())
     }
 
-    /// Returns whether the map was inherited from the parent process through a fork.
+    /// Returns whether this watched map was inherited from the parent process through a fork.
     #[getter]
     fn is_inherited(&self) -> bool {
         self.0.get().is_err()
@@ -211,13 +211,14 @@ impl WatchedMap {
         Ok(entries.into_iter().map(|(key, found)| (Data(key), entry(found))).collect())
     }
 
-    /// Raises the error that may have left the local copy out of date, if there is one.
+    /// Raises the error, if any, that may have left the watched map's local copy of the keys out of date.
     fn check(&self) -> Result<()> {
         self.peek(|map| map.error())?.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Waits for a change since the last [`Self::mark_seen`]. The call returns whether a change arrived before the
-    /// timeout. Marking changes as seen is a separate step, so that a cancelled call doesn't miss a change.
+    /// Waits for the watched map to change since the last [`Self::mark_seen`]. The call returns whether a change
+    /// arrived before the timeout. It does not mark the change as seen, so that no change is missed if the call is
+    /// cancelled.
     fn changed(&self, time: Option<Time>) -> Result<Call> {
         let mut map = self.peek(|map| map.clone())?;
         let lifeline = self.0.get()?.lifeline.clone();

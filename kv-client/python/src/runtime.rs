@@ -40,19 +40,19 @@ const _: () = assert!(
 /// Maximum number of in-flight calls per process. Additional calls raise `Overloaded`.
 const CALLS_MAX: usize = 65_536;
 
-/// The most recently started runtime, which belongs to this process or to an ancestor. Only threads that hold the GIL
-/// lock this mutex, so a forked child never inherits it locked.
+/// The most recently started runtime, which belongs to this process or to one that it was forked from. The mutex is
+/// only locked while the GIL is held, so a forked child never inherits it in a locked state.
 static LATEST: Mutex<Option<&'static Runtime>> = Mutex::new(None);
 
 /// The reason a background task is being stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// The Python object or caller that owns the task no longer needs it.
+    /// The task is no longer needed by the Python object or caller that owns it.
     Owner,
     ClientClosed,
     /// An exception terminated the client's `with` block or the program.
     ProgramFailed,
-    /// The program is exiting, and Python doesn't report the exit status.
+    /// The program is exiting with an unknown status, because Python doesn't report the status to exit handlers.
     ProgramEnded,
 }
 
@@ -113,8 +113,8 @@ impl Runtime {
     }
 }
 
-/// Starts the runtime on a background thread. The runtime is single-threaded because only then does the Rust client
-/// pace writes into larger batches.
+/// Starts the Tokio runtime on a background thread. The runtime is single-threaded, because the Rust client only paces
+/// its writes to form larger batches on a single-threaded runtime.
 fn start_thread(log: &'static Log) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();

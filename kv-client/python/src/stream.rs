@@ -175,8 +175,8 @@ impl Stream {
         }))
     }
 
-    /// Closes the stream and drops any buffered items. For an endless stream this is a normal end. For any other stream
-    /// that was not read to the end, later reads fail.
+    /// Closes the stream and drops any buffered items. If `is_endless` is set, later reads see a normal end of stream.
+    /// If not, later reads fail unless the stream had already been read to its end.
     fn close(&self, is_endless: bool) {
         let Ok(reading) = self.0.get() else { return };
         reading.buffer.send_modify(|buffer| {

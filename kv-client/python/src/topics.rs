@@ -240,8 +240,9 @@ fn group(status: GroupStatus) -> Group {
     (status.name, status.waiting, status.pending, status.dead)
 }
 
-/// Converts a partition's status to a tuple for Python: its counters in field order, the timestamp of its oldest
-/// message, and its consumer groups.
+/// Converts a topic partition's status to a tuple for Python: its counters, the timestamp of its oldest message, and
+/// its consumer groups. The counters are `first`, `next`, `messages`, `bytes`, `dropped`, `delayed` and
+/// `delayed_bytes`, in that order.
 fn partition(status: PartitionStatus) -> ([u64; 7], Option<f64>, Vec<Group>) {
     let PartitionStatus { first, next, messages, bytes, dropped, delayed, delayed_bytes, oldest, groups, .. } = status;
     let numbers = [first, next, messages, bytes, dropped, delayed, delayed_bytes];

@@ -19,7 +19,8 @@ use crate::{
     waiter::Call,
 };
 
-/// One step of a transaction, with validated arguments. A step never leaves Python's threads.
+/// One operation in a transaction, such as a get or a put, with validated arguments. It is only ever used on Python
+/// threads.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Step(Action);
 
@@ -161,8 +162,8 @@ struct Run {
     result_sender: oneshot::Sender<bool>,
 }
 
-/// An event sent from the transaction task to Python. At most one is queued at a time, because each event either needs
-/// a reply or is the last.
+/// An event sent from the transaction task to Python. At most one is queued at a time, because after each event the
+/// task either waits for Python's reply or exits.
 enum Event {
     Run(Run),
     End(Result<()>),

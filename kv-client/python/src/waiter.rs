@@ -24,7 +24,7 @@ use crate::{
 
 type CallResult = Result<Box<dyn Reply>>;
 
-/// An operation with validated arguments. It does nothing until a waiter starts it.
+/// A pending client operation with validated arguments. It does nothing until Python starts it with `Waiter::start`.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Call {
     work: Mutex<Option<BoxFuture<'static, CallResult>>>,
@@ -48,8 +48,8 @@ impl Call {
     }
 }
 
-/// Returns a call that completes after the given time. This is used to wake a waiter whose event loop has no timers of
-/// its own.
+/// Returns a call that completes after the given time. Event loops that have no timers of their own use it to schedule
+/// a wakeup.
 #[pyfunction]
 pub(crate) fn sleep(time: Time) -> Call {
     Call::done(async move {
@@ -64,8 +64,8 @@ pub(crate) fn take_warnings() -> Vec<String> {
     Runtime::running().map(|runtime| runtime.log.take()).unwrap_or_default()
 }
 
-/// Runs calls and collects their results. The waiter's socket becomes readable when results are available or a warning
-/// is logged.
+/// Runs calls and collects their results for Python. It owns a socket that becomes readable when results are available
+/// or a warning is logged.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Waiter(ProcessLocal<Arc<Inbox>>);
 
@@ -84,7 +84,8 @@ struct Calls {
 
 #[pymethods]
 impl Waiter {
-    /// Creates a waiter. Also returns the file descriptor for the read end of its socket, which the caller must close.
+    /// Creates a `Waiter`, and returns it with the file descriptor of a socket that becomes readable when call results
+    /// are available. The caller must close that file descriptor.
     #[staticmethod]
     fn open() -> Result<(Self, i32)> {
         let runtime = Runtime::current()?;
@@ -98,7 +99,7 @@ impl Waiter {
         Ok((Self(ProcessLocal::new(runtime, inbox)), reader.into_raw_fd()))
     }
 
-    /// Returns whether the waiter was inherited from the parent process through a fork.
+    /// Returns whether this object was inherited from the parent process through a fork.
     #[getter]
     fn is_inherited(&self) -> bool {
         self.0.get().is_err()
@@ -149,7 +150,7 @@ impl Waiter {
         Ok(ended.into_iter().map(convert).collect())
     }
 
-    /// Cancels all of the waiter's calls and drops their results.
+    /// Cancels all running calls that were started through this object, and drops any results that were not collected.
     fn close(&self) {
         let Ok(inbox) = self.0.get() else { return };
         let mut calls = locked(&inbox.calls);

@@ -27,8 +27,9 @@ use crate::{
     stream::{Item, Stream},
 };
 
-/// Starts a worker and returns it with a stream of its events. The events are `("start", delivery, attempt)`,
-/// `("cancel", id)` and, finally, `("end", numbers)` with the delivery counts by outcome.
+/// Starts a worker that processes a topic's messages, and returns it with a stream of its events. The events are
+/// `("start", delivery, attempt)` and `("cancel", id)` for individual jobs, and a final `("end", numbers)`, where
+/// `numbers` holds the delivery counts by outcome.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "they are the keyword arguments of the Python method")]
 pub(crate) fn work(
@@ -93,7 +94,8 @@ fn report(trouble: Trouble<'_>) {
 
 struct Bridge {
     connection: Arc<Connection>,
-    /// Sends worker events to Python. The channel holds at most two events per concurrency slot.
+    /// Sends worker events to Python. The channel holds at most two events for each job that the worker may run
+    /// concurrently.
     events: mpsc::UnboundedSender<kv_client::Result<Item>>,
     stop: StopSignal,
     hold: Duration,

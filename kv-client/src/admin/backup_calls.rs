@@ -42,8 +42,8 @@ use crate::{
 const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 /// Maximum backoff between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Cap on the backoff while a node is overloaded, unless the node requests a much longer delay. It is short so that a
-/// node doesn't sit idle after it catches up.
+/// Maximum backoff while a node is overloaded, unless the node requests a much longer delay. The backoff is kept short
+/// so that the node doesn't sit idle once it has caught up.
 const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
 const TIMEOUT_MESSAGE: &str = "no answer in time";
 

@@ -30,8 +30,9 @@ impl Admin {
         self.change_policy(Some(Change::HoldLevel(true))).await.map(drop)
     }
 
-    /// Lifts the upgrade hold, including the `--hold-level` flag of every node that responds. The cluster's feature
-    /// level then rises irreversibly, a minute after all nodes are responding.
+    /// Lifts the upgrade hold, which keeps the cluster at its current feature level. This also clears the
+    /// `--hold-level` flag on every node that responds. Once all nodes have been responding for a minute, the feature
+    /// level rises irreversibly.
     ///
     /// # Errors
     /// Fails with `Unsupported` if a node has not been upgraded. If the outcome is unknown, retry the call.
@@ -70,7 +71,7 @@ impl Admin {
         self.change_policy(Some(Change::Withdraw(pattern.to_owned()))).await
     }
 
-    /// Returns the host patterns of all standing invitations to join the cluster.
+    /// Returns the host patterns of all standing invitations, which allow nodes on matching hosts to join the cluster.
     ///
     /// # Errors
     /// Fails if the meta shard is unavailable.

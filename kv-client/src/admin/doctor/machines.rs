@@ -23,12 +23,13 @@ pub(super) const CHECKS: &[Check] =
 const SYNC_SECONDS_MAX: f64 = 0.05;
 /// Minimum number of fsyncs per second for a disk's latency to be checked. Lower rates give too few samples.
 const SYNC_RATE_MIN: f64 = 0.5;
-/// Maximum tolerated clock skew, in seconds. A clock that is synchronized at all is never off by this much.
+/// Maximum tolerated clock skew, in seconds. Even a poorly synchronized clock is never off by this much.
 const CLOCK_SECONDS_MAX: f64 = 2.0;
 /// Minimum recommended limit on open files. With a lower limit, a node can't keep enough of its data files open.
 const FILES_MIN: u64 = 4_096;
-/// Fraction of the key index memory limit above which a warning is reported. Indexes get sparser as they approach the
-/// limit and level off at eight ninths of it, so this threshold leaves time to act.
+/// Fraction of the key index memory limit above which a warning is reported. Indexes get sparser as memory runs short,
+/// so their usage levels off at eight ninths of the limit. This threshold is below that, which leaves the operator time
+/// to act.
 const INDEX_MEMORY_RATIO_MAX: f64 = 0.7;
 
 fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {

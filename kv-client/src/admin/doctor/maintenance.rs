@@ -25,8 +25,8 @@ pub(super) const CHECKS: &[Check] =
 /// A certificate is reported if it expires within this many days. Nodes use the same threshold for the warning that
 /// they log.
 const CERTIFICATE_DAYS_MIN: f64 = 14.0;
-/// Maximum age of the last backup before a warning is reported. Like the alert rules, this allows for a daily backup
-/// that takes two hours.
+/// Maximum age of the last backup before a warning is reported. This allows for a daily backup that takes two hours, as
+/// the monitoring alert rules do.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3_600);
 /// A new cluster with at most this many bytes of data is assumed to be a trial installation that needs no backup.
 const TRIAL_BYTES_MAX: u64 = 1024 * 1024;
@@ -113,8 +113,9 @@ fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
     is_hot.then(|| Finding::warning("hot-shard", what, advice))
 }
 
-/// Checks for a node whose event loop is busy while leaders are concentrated on a few nodes. If leaders are already
-/// spread out, nothing is reported: the remedy is more members or nodes, and no single command provides that.
+/// Checks for a node whose event loop is busy while shard leaders are concentrated on a few nodes. Nothing is reported
+/// if the leaders are already spread out, because the only remedy then is to add nodes, which takes more than a single
+/// command.
 fn busy_leader(evidence: &Evidence<'_>) -> Option<Finding> {
     // Spreading leaders only helps a node that leads data shards. The setting doesn't affect the meta shard's leader.
     let with_keys = evidence.layout.shards.iter().filter(|shard| shard.shard != META_SHARD);

@@ -33,8 +33,9 @@ fn elections(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning("elections", what, advice))
 }
 
-/// Describes the nodes that report the instability selected by `read`, with the count and main cause from the worst
-/// affected node. Returns `None` if no node reports it.
+/// Describes the nodes that report a recurring disruption, such as restarts or elections. `read` selects the kind of
+/// disruption. The text includes the number of occurrences and their main cause on the worst affected node. Returns
+/// `None` if no node reports any.
 fn describe(evidence: &Evidence<'_>, read: fn(&v1::Vitals) -> Option<&v1::Instability>) -> Option<String> {
     let (nodes, (count, seconds, cause)) = evidence.vitals_with(|vitals| {
         let found = read(vitals)?;

@@ -31,8 +31,8 @@ fn map_of_three() -> ShardMap {
     ShardMap { nodes: (1..=3).map(node).collect(), shards: vec![meta, with_keys], ..ShardMap::default() }
 }
 
-/// Builds a status response for a node with the given vitals (recent statistics). Node 1 leads the meta shard, so it is
-/// the only node that reports the cluster's upcoming automatic changes (`outlook`). Node 2 leads shard 1.
+/// Builds the status response of `node` in a test cluster, with the given vitals (recent statistics). Node 1 leads the
+/// meta shard and node 2 leads shard 1. Only node 1 reports the cluster's upcoming automatic changes (`outlook`).
 fn status_of(node: u64, vitals: v1::Vitals, gathers_leaders: bool) -> v1::StatusResponse {
     let replica = |shard: u64, leader: u64| {
         let role = if node == leader { v1::ReplicaRole::Leader } else { v1::ReplicaRole::Follower };

@@ -61,7 +61,7 @@ pub struct Gain {
 pub struct Loss {
     /// The shard that will lose replicas.
     pub shard: ShardId,
-    /// Number of replicas planned for the shard before the removal.
+    /// Number of replicas that the shard has before the removal, counting any in-progress replica change as complete.
     pub replicas: usize,
     /// The nodes that will hold the shard's replicas after the removal.
     pub left: Vec<NodeId>,
@@ -201,8 +201,8 @@ impl fmt::Display for Forecast {
     }
 }
 
-/// Picks the node for a shard's next replica. It minimizes the number of replicas in any one zone, and breaks ties by
-/// choosing the least loaded node.
+/// Picks the node for a shard's next replica. The choice minimizes the number of the shard's replicas in any one zone,
+/// and ties go to the least loaded node.
 fn next_node(
     layout: &Layout,
     zones: &Zones,

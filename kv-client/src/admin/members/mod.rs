@@ -36,8 +36,8 @@ impl Admin {
 
     /// Moves all replicas and leaderships off a node. The node remains a member of the cluster.
     ///
-    /// For this method, `cancel_drain` and `remove`, naming the first member of a host applies the operation to all
-    /// members of that host.
+    /// A server process may run several nodes. Passing the first of them to this method, `cancel_drain` or `remove`
+    /// applies the operation to all of them.
     pub fn drain(&self, node: NodeId) -> Order {
         Order::new(self, Request::Drain(node))
     }
@@ -71,8 +71,8 @@ impl Admin {
     }
 
     /// Transfers leadership of a shard to a node that holds one of its replicas, and makes that node the preferred
-    /// leader. If the cluster doesn't support membership changes yet, the preferred leader is unchanged and takes
-    /// leadership back after a while.
+    /// leader. If the cluster's feature level is too low for membership changes, the preferred leader can't be changed,
+    /// and takes leadership back after a while.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Order {
         Order::new(self, Request::TransferLeadership { shard, to })
     }

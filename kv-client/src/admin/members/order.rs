@@ -86,7 +86,7 @@ impl Removal {
     }
 
     /// Allows the removal even if some shards will tolerate fewer failures afterwards (see [`Forecast::weakened`]). By
-    /// default, that is rejected with `Invalid`.
+    /// default, such a removal is rejected with `Invalid`.
     pub fn allow_fewer_replicas(mut self) -> Self {
         self.order.request = Request::Remove { nodes: self.nodes.clone(), allows_fewer: true };
         self

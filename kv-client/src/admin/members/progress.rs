@@ -74,7 +74,7 @@ impl fmt::Display for Progress {
 /// The cluster state in which an admin operation is complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// The plan was accepted, so the cluster may make changes automatically.
+    /// An operator has called `accept_plan`, so the cluster may replace nodes and split shards automatically.
     Accepted,
     /// The node is active and accepts replicas.
     Active(NodeId),
@@ -84,8 +84,8 @@ pub(crate) enum Goal {
     Removed(Vec<NodeId>),
     /// The shard's replicas are on exactly these nodes.
     Placed(ShardId, Vec<NodeId>),
-    /// The shard has been split. The other fields record its state at submission: the child shard of a split that was
-    /// already in progress, if any, and its range of the hash ring.
+    /// The shard has been split. The second and third fields describe the shard when the operation was submitted: the
+    /// child shard of any split that was already in progress, and the shard's hash ring range.
     Split(ShardId, Option<ShardId>, Option<RangeInclusive<u64>>),
     /// The node is the shard's leader.
     Led(ShardId, NodeId),
@@ -96,7 +96,8 @@ pub(crate) enum Goal {
 pub(crate) struct ProgressTracker {
     goal: Goal,
     total: usize,
-    /// Whether a shard map has reflected the operation yet. Until one has, a polled map may predate the operation.
+    /// Whether any polled shard map has shown the operation yet. Until then, a map that doesn't show the operation may
+    /// simply predate it.
     has_begun: bool,
 }
 
@@ -147,7 +148,7 @@ impl ProgressTracker {
         Ok(Progress { done: self.total - left, total: self.total, steps, is_done })
     }
 
-    /// Returns whether `nodes` are fully drained of replicas, and the pending steps of the shards that still involve
+    /// Returns whether `nodes` hold no more replicas, together with the status of each shard that still involves one of
     /// them.
     fn drain_progress(&mut self, nodes: &[NodeId], layout: &Layout) -> Result<(bool, Vec<Step>)> {
         let is_active = |node: &&NodeId| layout.node(**node).is_some_and(|node| node.standing.takes_replicas());

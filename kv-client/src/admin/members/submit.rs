@@ -51,8 +51,8 @@ impl Request {
 
 /// Submits admin operations to a cluster, with a timeout for the cluster to accept them.
 ///
-/// The timeout starts when the operation is sent. It excludes the preceding status query, which waits for unresponsive
-/// nodes, and those are often the reason for the operation.
+/// The timeout only starts when the operation is sent, after an initial status query. That query waits for unresponsive
+/// nodes, which are often the reason for the operation.
 #[derive(Debug)]
 pub(crate) struct Submitter<'a> {
     pub(crate) cluster: &'a Arc<Cluster>,
@@ -171,8 +171,8 @@ impl Submitter<'_> {
         self.plan(layout, shard, false, nodes_of).await
     }
 
-    /// Like [`place`](Self::place), but if `even_if_same` is set, submits the plan even when it matches the shard's
-    /// current plan.
+    /// Submits a placement plan for a shard, like [`place`](Self::place). If `even_if_same` is set, the plan is
+    /// submitted even when it matches the shard's current plan.
     async fn plan(
         &self,
         layout: &Layout,
@@ -261,7 +261,8 @@ impl Submitter<'_> {
     }
 }
 
-/// Returns the shard's planned nodes with `from` replaced by `to`.
+/// Returns the nodes that will hold the shard's replicas once any in-progress change has finished and the replica on
+/// `from` has moved to `to`.
 fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
     let mut nodes = shard.planned_nodes();
     match (nodes.iter().position(|node| *node == from), nodes.contains(&to)) {

@@ -95,7 +95,7 @@ impl<'a> RaftGroupStatus<'a> {
     }
 }
 
-/// Returns why the cluster has not yet planned a change that is due for the shard.
+/// Returns the reason why the cluster has not started to change the shard's replicas, even though a change is due.
 fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     let nodes = shard.nodes();
     let stays = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing.takes_replicas());

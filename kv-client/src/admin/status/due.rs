@@ -33,7 +33,8 @@ impl Layout {
         self.outlook.as_ref().is_some_and(|outlook| outlook.gathers_leaders)
     }
 
-    /// Describes pending work that is not a step in changing a particular shard, in one sentence per item.
+    /// Describes the cluster's pending work other than in-progress shard changes, such as due splits and node
+    /// replacements. Returns one sentence per item.
     pub(super) fn pending(&self) -> Vec<String> {
         let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling_obstacle(node)).collect();
         pending.extend(self.due_changes());
@@ -46,8 +47,8 @@ impl Layout {
         pending
     }
 
-    /// Explains why a node that should be receiving its share of replicas gets none. Returns `None` unless the cause is
-    /// too little disk space.
+    /// Explains why a node that should be receiving its share of replicas is not getting any. Only a shortage of disk
+    /// space is detected: in all other cases, this returns `None`.
     fn filling_obstacle(&self, node: &Node) -> Option<String> {
         if node.standing != Standing::Filling {
             return None;
@@ -102,7 +103,8 @@ impl Layout {
         obstacles.into_iter().map(|(node, (verb, what))| format!("splits wait for node {node}, which {verb} {what}"))
     }
 
-    /// Describes the replica moves that will start once an operator accepts the plan, in one sentence per cause.
+    /// Describes the replica moves that will start once an operator allows automatic changes with `accept_plan`, in one
+    /// sentence per cause.
     fn moves_after_acceptance(&self) -> Vec<String> {
         let mut moves = Vec::new();
         let hosts: BTreeSet<_> =

@@ -7,9 +7,9 @@ use kv_core::types::NodeId;
 use super::layout::{Layout, Node, Standing};
 
 impl Layout {
-    /// Returns one aggregated node per host, sorted by id. Each is the host's first member, with counts summed over all
-    /// members and the worst of their health indicators. The members share a disk, so the smallest reported free space
-    /// is used.
+    /// Returns one aggregated `Node` per host (a server process, which may run several nodes), sorted by id. Each has
+    /// the id of the host's first node, the summed counts of all its nodes, and the worst of their health indicators.
+    /// The nodes share a disk, so the smallest reported free space is used.
     #[must_use]
     pub fn hosts(&self) -> Vec<Node> {
         let mut hosts = BTreeMap::<NodeId, Node>::new();
@@ -19,20 +19,20 @@ impl Layout {
         hosts.into_values().collect()
     }
 
-    /// Returns the members that `id` refers to: all members of a host if `id` is that host's first member, and
-    /// otherwise just that node.
+    /// Returns the nodes that `id` refers to. A server process may run several nodes, and the id of its first node
+    /// stands for all of them. Any other id refers to just that node.
     #[must_use]
     pub fn members_of(&self, id: NodeId) -> Vec<NodeId> {
         self.nodes.iter().filter(|node| node.node == id || node.host == id).map(|node| node.node).collect()
     }
 
-    /// Returns the id of a node's host, which is the id of the host's first member.
+    /// Returns the id of the host (the server process) that runs `node`. A host has the same id as its first node.
     #[must_use]
     pub fn host_of(&self, node: NodeId) -> NodeId {
         self.node(node).map_or(node, |node| node.host)
     }
 
-    /// Returns the number of hosts that accept new replicas.
+    /// Returns the number of hosts (server processes, each of which may run several nodes) that accept new replicas.
     #[must_use]
     pub fn active_hosts(&self) -> usize {
         self.nodes.iter().filter(|node| node.node == node.host && node.standing.takes_replicas()).count()
@@ -54,7 +54,7 @@ impl Layout {
         )
     }
 
-    /// Returns whether any node in `others` runs on the same host as `node`.
+    /// Returns whether any node in `others` runs in the same server process as `node`.
     pub(crate) fn shares_host(&self, node: &Node, others: &[NodeId]) -> bool {
         others.iter().any(|other| self.host_of(*other) == node.host)
     }

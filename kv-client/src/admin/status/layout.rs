@@ -22,7 +22,7 @@ use crate::{
 /// The error recorded in place of a member's report when a different node responds at that member's address.
 pub const ADDRESS_TAKEN: &str = "another node has its address";
 
-/// The lowest cluster level that supports membership changes.
+/// The lowest cluster feature level that supports membership changes.
 const MEMBERSHIP_CHANGE_LEVEL: u32 = 2;
 
 /// A cluster's members and replica placement, returned by [`Admin::layout`](crate::admin::Admin::layout).
@@ -42,7 +42,8 @@ pub struct Layout {
     pub removed: BTreeSet<NodeId>,
     /// All shards, sorted by id. The meta shard has id 0.
     pub shards: Vec<Shard>,
-    /// Whether automatic changes are disabled until [`Admin::accept_plan`](crate::admin::Admin::accept_plan) is called.
+    /// Whether the cluster is waiting for a call to [`Admin::accept_plan`](crate::admin::Admin::accept_plan) before it
+    /// replaces nodes and splits shards automatically.
     pub awaits_acceptance: bool,
     /// The changes that the cluster is about to make automatically, or `None` if no meta shard leader reported them.
     pub outlook: Option<Outlook>,
@@ -105,7 +106,8 @@ impl Standing {
 pub struct Node {
     /// The node's id.
     pub node: NodeId,
-    /// The id of the first member in the node's server process, which may be the node itself.
+    /// The id of the node's host. A host is a server process that runs one or more nodes, and has the same id as the
+    /// first of them.
     pub host: NodeId,
     /// The address that the node advertises to clients. Empty if it has not advertised one.
     pub client_address: String,
@@ -249,7 +251,8 @@ impl Shard {
         self.replicas.iter().chain(planned).any(|replica| replica.node == node)
     }
 
-    /// Returns the shard's `reason` together with its id as a `Step`, or `None` if no change is due.
+    /// Returns the status of the shard's pending change as a `Step`, which holds the shard's id and its `reason`.
+    /// Returns `None` if no change is due.
     #[must_use]
     pub fn step(&self) -> Option<Step> {
         Some(Step { shard: Some(self.shard), reason: self.reason.clone()? })
@@ -258,8 +261,8 @@ impl Shard {
 
 impl Layout {
     /// Describes the status of all shards that are being changed. Shards with the same status share one sentence, such
-    /// as "shards 1 and 2: 62 % sent to node 4". These are followed by sentences about unresponsive or filling nodes,
-    /// and about splits that are due.
+    /// as "shards 1 and 2: 62 % sent to node 4". The list ends with sentences about nodes that are unresponsive or
+    /// waiting for their share of replicas, and about splits that are due.
     #[must_use]
     pub fn sentences(&self) -> Vec<String> {
         [sentences(&self.shards.iter().filter_map(Shard::step).collect::<Vec<_>>()), self.pending()].concat()
@@ -285,12 +288,13 @@ impl Layout {
         self.settings.iter().find(|setting| setting.name == name)?.value.as_deref()
     }
 
-    /// Returns whether `node` can take a replica of a shard whose other replicas are planned on the nodes in `planned`.
+    /// Returns whether `node` can take a replica of a shard, given that the shard's other replicas will be on the nodes
+    /// in `planned`.
     pub(crate) fn can_place_replica(&self, node: &Node, planned: &[NodeId]) -> bool {
         node.standing.takes_replicas() && !node.is_silent() && !self.shares_host(node, planned)
     }
 
-    /// Returns whether the cluster's level is high enough for membership changes.
+    /// Returns whether the cluster's feature level is high enough for membership changes.
     pub(crate) fn supports_membership_changes(&self) -> bool {
         self.level >= MEMBERSHIP_CHANGE_LEVEL
     }
@@ -325,8 +329,8 @@ impl Layout {
         })
     }
 
-    /// Expands `nodes` to the members that they refer to, without duplicates. The first member of a host expands to all
-    /// of that host's members, and nodes that were already removed are skipped.
+    /// Expands `nodes` to the cluster members that they refer to, without duplicates. The first node of a server
+    /// process stands for all nodes in that process. Nodes that were already removed are skipped.
     ///
     /// # Errors
     /// Fails with `Invalid` if `nodes` is empty or contains a node that was never a member.

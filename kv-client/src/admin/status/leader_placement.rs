@@ -5,8 +5,8 @@ use kv_core::{cluster_settings::Setting, level::Level};
 use super::layout::{Layout, Node};
 
 impl Layout {
-    /// Returns whether the cluster is about to rise to the newest feature level: all nodes run this client's version,
-    /// and nothing blocks the upgrade.
+    /// Returns whether the cluster is about to raise its feature level to the newest one. That requires all nodes to
+    /// run the same version as this client, and nothing to block the upgrade.
     #[must_use]
     pub fn is_level_rising(&self) -> bool {
         let is_upgraded =
@@ -18,9 +18,9 @@ impl Layout {
             && self.nodes.iter().all(is_upgraded)
     }
 
-    /// Returns whether the cluster's planner may still reassign preferred leaders, either now or once the cluster
-    /// reaches the required feature level. Returns false if an upgrade hold, an outdated or unresponsive node, or a
-    /// broken link keeps the cluster below that level.
+    /// Returns whether the cluster may still reassign preferred leaders automatically, either now or once it reaches
+    /// the feature level that supports this. Returns false if the cluster can't reach that level because of an upgrade
+    /// hold, an outdated or unresponsive node, or a broken network link.
     #[must_use]
     pub fn is_placing_leaders(&self) -> bool {
         if self.level < Level::LEADER_PLACEMENT.0 {
@@ -34,8 +34,8 @@ impl Layout {
         }
     }
 
-    /// Returns whether all nodes responded and run a build that supports leader placement. Nodes don't report which
-    /// level their build supports, but only such builds report the `leaders` setting.
+    /// Returns whether all nodes responded and run a build that supports automatic leader placement. Nodes don't report
+    /// the feature level of their build, so this checks for the `leaders` setting, which older builds don't report.
     fn can_all_nodes_place_leaders(&self) -> bool {
         let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
         setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len())
@@ -63,8 +63,8 @@ mod tests {
         v1::StatusResponse { version, settings: vec![leaders], shards: vec![meta], ..Default::default() }
     }
 
-    /// Builds the layout of a two-node cluster at the given level. `first` is node 1's status response, or `None` if it
-    /// is unresponsive.
+    /// Builds the layout of a two-node cluster at the given feature level. `first` is node 1's status response, or
+    /// `None` if that node is unresponsive.
     fn layout(level: Level, first: Option<v1::StatusResponse>) -> Layout {
         let mut map = ShardMap::default();
         map.members.level = level;

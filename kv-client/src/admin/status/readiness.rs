@@ -12,8 +12,8 @@ use kv_core::{
 use super::layout::{Layout, Node, Shard};
 
 impl Layout {
-    /// Returns whether `node` can stay down while another node is restarted. That requires the node to be draining,
-    /// dead or leaving, and every shard that still has a replica on it to keep its quorum without both nodes.
+    /// Returns whether `node` can stay down while another node is restarted. For that, `node` must be draining, dead or
+    /// leaving. Every shard that still has a replica on `node` must also keep its quorum with both nodes down.
     #[must_use]
     pub fn can_spare(&self, node: NodeId) -> bool {
         let is_ready = |other: &NodeId| *other != node && self.node(*other).is_some_and(Node::can_commit);
@@ -24,16 +24,16 @@ impl Layout {
             && self.shards.iter().map(Shard::nodes).all(keeps_quorum)
     }
 
-    /// Returns the largest number of the given nodes that are in the same zone. A shard survives the loss of any one
-    /// zone if this is less than half of its nodes.
+    /// Returns the number of the given nodes that are in their most common zone. A shard with replicas on these nodes
+    /// survives the loss of any one zone if the result is less than half the number of nodes.
     #[must_use]
     pub fn crowding(&self, nodes: &[NodeId]) -> usize {
         Zones::new(nodes.iter().filter_map(|node| Some((*node, self.node(*node)?.zone.as_str())))).crowding(nodes)
     }
 
-    /// Returns the shards that have multiple replicas in one zone, amounting to at least half of their replicas, sorted
-    /// by id. The result is empty if all nodes are in the same zone, because such a cluster is not meant to survive a
-    /// zone failure.
+    /// Returns the shards for which a single zone holds two or more replicas and at least half of all replicas. The
+    /// result is sorted by id. It is empty if all nodes are in the same zone, because such a cluster is not meant to
+    /// survive a zone failure.
     #[must_use]
     pub fn crowded_shards(&self) -> Vec<ShardId> {
         let zones = self.zones();
@@ -46,8 +46,8 @@ impl Layout {
         self.shards.iter().filter(is_crowded).map(|shard| shard.shard).collect()
     }
 
-    /// Returns whether a shard has a working leader. If the leader didn't respond to this client, its followers'
-    /// reports are trusted, unless the leaders of other shards have lost contact with that node.
+    /// Returns whether a shard has a working leader. A leader that its followers report but that didn't respond to this
+    /// client still counts as working, unless the leaders of other shards have lost contact with its node.
     #[must_use]
     pub fn is_served(&self, shard: &Shard) -> bool {
         let leader = shard.leader.and_then(|leader| self.node(leader));
