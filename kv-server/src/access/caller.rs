@@ -25,7 +25,8 @@ use crate::{
 /// Interval for checking whether the grace period of a rotated token has expired.
 const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The caller of a request that passed the access guard: its credential, connection and port.
+/// The sender of a request that passed the port's initial authorization check. Holds the sender's credential, and the
+/// connection and port on which the request arrived.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) credential: Credential,
@@ -59,7 +60,8 @@ impl Caller {
         self.origin.0.as_ref()
     }
 
-    /// Returns whether another cluster member forwarded the request. That member already rate-limited and audited it.
+    /// Returns whether another cluster member forwarded the request. If so, that member has already applied rate limits
+    /// and written the audit log.
     pub(crate) fn is_forwarded(&self) -> bool {
         self.port == Port::Peers
     }

@@ -68,8 +68,11 @@ impl<'a> Admission<'a> {
         self.user.as_ref().map_or(UserId::NOBODY, |user| user.id)
     }
 
-    /// Admits an operation and binds its session to its user. `claimed_user` is the user id claimed by the sender, which is
-    /// trusted only if the sender is a cluster member. Any returned charge must be settled with the operation's result.
+    /// Rate-limits and authorizes an operation, and ties the operation's session to the user. `said` is the user id
+    /// claimed by the sender, and is trusted only if the sender is a cluster member.
+    ///
+    /// If a `PendingCharge` is returned, the caller must settle it with the operation's result to complete the quota
+    /// accounting and audit logging.
     pub(crate) fn admit(
         &self,
         operation: &mut Operation,
@@ -106,10 +109,11 @@ impl<'a> Admission<'a> {
         Ok(PendingCharge::new(self.rate_limiter.clone(), lines, opens_snapshot))
     }
 
-    /// Returns whether a topic subscriber must fetch messages with separate gets instead of receiving them in the long
-    /// poll's response. This is the case if reads are audited, because the audit log lists every key. It is also the
-    /// case if authentication could still be enabled, because that could happen during a long poll that was never
-    /// authorized.
+    /// Returns whether a topic subscriber must fetch each message with a separate get, instead of receiving messages in
+    /// the long poll's response. This is required in two cases:
+    ///
+    /// * Reads are audited, so the audit log must list every key.
+    /// * Authentication is off, but could be enabled while an unauthorized long poll is waiting.
     fn must_admit_each_message(&self) -> bool {
         self.security.audit.is_enabled_for(Audited::Reads) || (self.security.tls.is_some() && self.users.is_none())
     }
@@ -143,8 +147,8 @@ impl<'a> Admission<'a> {
         Ok(audit.is_enabled_for(Audited::Reads).then(|| audit.begin(line())))
     }
 
-    /// Checks that an open scan or watch is still authorized to read `range`, and charges another `bytes` to the user's
-    /// byte quota.
+    /// Checks that an open scan or watch is still authorized to read `range`, and charges `bytes` to the user's byte
+    /// quota.
     pub(crate) fn admit_more_bytes(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
         let user = self.user.as_ref();
         self.check_permission(user, &self.caller.credential, Need::ReadRange(range), || {

@@ -86,8 +86,8 @@ fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
     events
 }
 
-/// Checks whether the shard map is fresh from a cluster recovery that kept the meta shard on this node: the meta
-/// shard's only replica is here, and no node is in the `Active` state yet.
+/// Checks whether the shard map was just produced by a cluster recovery that placed the meta shard on this node. This
+/// is the case if the meta shard's only replica is on this node and no node is `Active` yet.
 fn is_just_recovered(map: &ShardMap, shared: &Shared) -> bool {
     map.row(META_SHARD).is_some_and(|row| row.nodes() == [shared.identity.node()])
         && map.nodes.iter().all(|node| map.members.standing(node.node) != Standing::Active)

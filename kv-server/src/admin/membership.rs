@@ -50,7 +50,7 @@ use crate::{
 /// Total timeout for an admin operation, including forwarding and retries.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An admin operation in the form in which it was received.
+/// A cluster administration request, as received from a client or another node.
 #[derive(Clone, Debug)]
 pub(crate) enum AdminOperation {
     /// Adds a new node to the cluster.
@@ -139,8 +139,8 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     }
 }
 
-/// Checks whether a quorum of the meta shard's replicas is on this node or on connected peers. Returns true if there is
-/// no shard map yet.
+/// Checks whether this node can reach a quorum of the meta shard's replicas, counting its own replica and those on
+/// connected peers. Returns `true` if there is no shard map yet.
 fn reaches_meta_quorum(shared: &Shared) -> bool {
     let Some(map) = shared.view.map() else { return true };
     let Some(row) = map.row(META_SHARD) else { return true };
@@ -206,7 +206,8 @@ pub(crate) async fn change(shared: &Arc<Shared>, operation: AdminOperation) -> R
     execute(shared, operation).await.map(|_| ())
 }
 
-/// Returns whether this node's build supports membership operations. A node that emulates an older build doesn't.
+/// Returns whether this node supports membership operations. This is only false if the node is emulating an older
+/// release.
 pub(crate) fn is_supported(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
@@ -415,8 +416,8 @@ async fn send(channel: Channel, operation: AdminOperation) -> Result<AdminOutcom
     Ok(AdminOutcome::Remote)
 }
 
-/// Builds a join request for this node. The caller must still fill in the data directory's incarnation and the build's
-/// feature level.
+/// Builds this node's request to join a cluster. The caller must still fill in `incarnation` (the data directory's
+/// random id) and `level` (this build's feature level).
 pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
     v1::JoinRequest {
         incarnation: Bytes::new(),

@@ -74,11 +74,12 @@ pub(crate) async fn change(
     }
 }
 
-/// Fetches the permanent invitations if a join request may need one. They are read from the meta shard's leader every
-/// time, so that a withdrawn invitation never admits a node.
+/// Refreshes this node's copy of the permanent invitations (the hosts that may join the cluster) if the join `request`
+/// may need one. They are read from the meta shard's leader every time, so that a withdrawn invitation never admits a
+/// node.
 ///
 /// # Errors
-/// Fails if the meta shard doesn't respond, in which case it couldn't admit the node either.
+/// Fails if the meta shard doesn't respond. The join could not succeed in that case anyway.
 pub(crate) async fn read_invitations(shared: &Arc<Shared>, request: &v1::JoinRequest) -> Result<(), Error> {
     let invitations = &shared.security.invitations;
     if shared.security.tls.is_some()

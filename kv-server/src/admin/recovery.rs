@@ -41,7 +41,7 @@ use crate::{
 pub struct LeftCluster {
     cluster: ClusterId,
     directories: Vec<(PathBuf, OfflineDirectory)>,
-    /// The state read from each directory, in the same order as `directories`.
+    /// The node state read from each surviving data directory, in the same order as `directories`.
     survivors: Vec<SurvivingNode>,
     recovery: Recovery,
     /// A description of the corruption for each node whose WAL is unreadable.
@@ -85,8 +85,9 @@ impl LeftCluster {
         Ok(cluster)
     }
 
-    /// Reads the surviving data directories and plans the recovery like [`Self::read`], but accepts a missing or
-    /// corrupt WAL. Such a directory is recovered from its checkpoints, and loses any later writes.
+    /// Reads the surviving data directories and plans the recovery like [`Self::read`], but tolerates a missing or
+    /// corrupt WAL. A directory without an intact WAL is recovered from its checkpoints, and loses any writes made
+    /// after them.
     ///
     /// # Errors
     /// Fails if a directory is unusable for another reason, or if two directories belong to different clusters or to
@@ -201,8 +202,8 @@ impl LeftCluster {
         self.survivor(node).into_iter().flat_map(|left| left.skipped.values().flatten().cloned()).collect()
     }
 
-    /// Returns the directory in which the recovery preserves a node's skipped files, or `None` if there is nothing to
-    /// preserve.
+    /// Returns the directory in which the recovery saves a copy of the files of `node` that it can't use. Returns
+    /// `None` if there are no such files.
     #[must_use]
     pub fn set_aside(&self, node: NodeId) -> Option<&Path> {
         let (path, directory) = self.directories.iter().find(|(_, left)| left.node == node)?;
@@ -210,7 +211,8 @@ impl LeftCluster {
         (!parts.is_empty()).then_some(directory.aside.as_path())
     }
 
-    /// Returns the subdirectories of `path` that must be preserved because they contain data that the recovery skips.
+    /// Returns the subdirectories of the data directory `path` that must be saved before the recovery, because they
+    /// contain data that the recovery would otherwise discard.
     fn parts_to_keep(&self, path: &Path, left: &SurvivingNode) -> Vec<PathBuf> {
         // A delta is of little use without the files that it builds on, so keep all of the replica's files.
         let mut parts: Vec<PathBuf> =
@@ -228,8 +230,9 @@ impl LeftCluster {
         parts
     }
 
-    /// Returns whether the surviving revisions are ahead of this machine's clock, from which the revision bump is
-    /// derived. If so, a later recovery from copies could issue lower revisions.
+    /// Returns whether the surviving data has revisions at or above the value to which the recovery bumps revisions,
+    /// which is derived from this machine's clock. If so, a later recovery from copies of the data directories could
+    /// issue lower revisions than this one.
     #[must_use]
     pub fn is_ahead_of_clock(&self) -> bool {
         let mut revisions = self
@@ -269,8 +272,8 @@ impl LeftCluster {
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
 
-    /// Returns the shards for which a node has [truncated logs](kv_core::checkpoint::Verified::is_log_truncated), in
-    /// ascending order.
+    /// Returns the shards whose Raft logs on `node` are [truncated](kv_core::checkpoint::Verified::is_log_truncated),
+    /// in ascending order.
     #[must_use]
     pub fn truncated_shards(&self, node: NodeId) -> Vec<ShardId> {
         self.survivors.iter().filter(|left| left.node == node).flat_map(|left| &left.truncated).copied().collect()

@@ -31,21 +31,23 @@ use crate::{
     },
 };
 
-/// Minimum delay between two scans while topics are in use. `IDLE_SCAN_INTERVAL` applies while there is no sign of any
-/// topic.
+/// Minimum delay between two scans that collect topic metrics. If no topics appear to be in use, the longer
+/// `IDLE_SCAN_INTERVAL` applies instead.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(120);
-/// The delay after a topic scan is at least this multiple of the time that the scan took.
+/// After a scan that collects topic metrics, the next scan is delayed by at least this multiple of the scan's duration.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
-/// Number of keys per page of a topic scan. At most `PAGES_MAX` pages are read per shard, and any later partitions are
-/// skipped, because an application may store other data in that key range.
+/// Number of keys per page when scanning for topic partitions to collect metrics. The scan stops after `PAGES_MAX`
+/// pages per shard, even if that misses partitions, because an application may store unrelated data in the same key
+/// range.
 const PAGE_KEYS: usize = 32;
 const PAGES_MAX: usize = 2_000;
 
-/// The schedule for a node's topic metrics scans. A running scan holds the mutex around the schedule.
+/// Determines when a node next scans its topics to collect metrics. The schedule is kept in a mutex, which stays locked
+/// while a scan is running.
 pub(crate) struct ScanSchedule {
     earliest: Instant,
-    /// The time at which the next scan is due even if no command suggests that topics are in use.
+    /// The time at which the next topic metrics scan is due, even if no topic requests arrive before then.
     latest: Instant,
     /// Number of successful `Execute` requests when the last scan started. A change suggests that topics are in use.
     commands: u64,
@@ -89,7 +91,7 @@ impl ScanSchedule {
     }
 }
 
-/// A local replica to read topic statistics from. Its methods return `None` if a read fails.
+/// A shard replica on this node, from which topic statistics are read. Each read method returns `None` on failure.
 struct Replica {
     shared: Arc<Shared>,
     shard: ShardId,

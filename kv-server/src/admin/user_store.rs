@@ -70,8 +70,8 @@ pub(crate) async fn change(
     Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled })
 }
 
-/// Records an admin operation in the audit log, then executes it. If `what` is `None`, the operation is part of one
-/// that was already recorded, and the user store only authorizes the caller.
+/// Records an admin operation in the audit log under the description `what`, then executes it. Pass `None` for a step
+/// of a larger operation that was already recorded. The caller is then still authorized, but nothing is logged.
 pub(crate) async fn run_audited(
     shared: &Arc<Shared>,
     caller: &Caller,
@@ -162,8 +162,8 @@ async fn collect_unconfirmed(shared: &Shared, members: &[u64], version: u64, dea
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Asks a member to confirm that it stored `version` of the user table, retrying until it confirms (true) or rejects
-/// the request (false).
+/// Asks a member to confirm that it stored `version` of the user table, retrying until there is a definite answer.
+/// Returns `true` if the member confirms, and `false` if it rejects the request.
 async fn request_confirmation(shared: &Shared, node: NodeId, version: u64) -> bool {
     if node == shared.identity.node() {
         shared.security.users.until_stored(version).await;

@@ -48,7 +48,8 @@ pub(crate) use self::scan::ScanPages;
 pub(crate) struct Gateway {
     shared: Arc<Shared>,
     calls: Arc<Forwarder>,
-    /// A separate forwarder for topic long polls, which would otherwise fill up the streams for ordinary calls.
+    /// Forwards long polls for topic messages to other nodes. It has its own streams, so that long polls can't fill up
+    /// the streams used by ordinary calls.
     long_polls: Arc<Forwarder>,
     scans: Arc<ScanDriver>,
     watches: Arc<WatchDriver>,
@@ -77,7 +78,8 @@ impl Gateway {
         Self { is_local_only: true, ..self }
     }
 
-    /// Executes a unary call and records it in the metrics. The result's variant matches the operation's.
+    /// Executes a unary call and records it in the metrics. On success, returns the result variant that corresponds to
+    /// the type of `call`.
     pub(crate) async fn call(
         &self,
         caller: &Caller,
@@ -130,8 +132,8 @@ impl Gateway {
         self.watch_multiplexed(Backlog::new(caller.connection()), caller, request)
     }
 
-    /// Opens a watch like [`Self::watch`], but shares `backlog` with the other watches that are multiplexed onto the
-    /// same client stream.
+    /// Opens a watch like [`Self::watch`], as one of several watches multiplexed onto a single client stream. Those
+    /// watches share `backlog`, which accounts for the responses that the client hasn't read yet.
     pub(crate) fn watch_multiplexed(
         &self,
         backlog: Arc<Backlog>,

@@ -52,8 +52,8 @@ pub(super) struct RangeReader {
 pub(super) struct RevocationSignal(BoxFuture<'static, Error>);
 
 impl RangeReader {
-    /// Admits a client to read `range`, counting this as one operation. If reads are audited, also returns an audit
-    /// line that must be completed with the outcome.
+    /// Authorizes a client to scan or watch `range`, and charges one operation to its rate limit. If reads are audited,
+    /// also returns a pending audit log line, which the caller must complete with the outcome.
     pub(super) fn admit(
         shared: &Arc<Shared>,
         caller: Caller,
@@ -79,8 +79,9 @@ impl RangeReader {
         wait_for_byte_quota(&self.shared.security, self.user).await;
     }
 
-    /// Picks the error to return after the client lost a permission: a denial if it can no longer read this range, and
-    /// otherwise `other`, which makes the client start over.
+    /// Returns the error with which to end a scan or watch after the client lost a permission. If the client may no
+    /// longer read this range, the error is a permission denial. If it still may, the error is `other`, which tells the
+    /// client to start over.
     fn revocation_error(&self, other: Error) -> Error {
         Admission::new(&self.shared.security, &self.caller)
             .admit_more_bytes(self.what, &self.range, 0)
@@ -95,8 +96,8 @@ async fn wait_for_byte_quota(security: &Security, user: UserId) {
     }
 }
 
-/// Charges a client for bytes that it receives in addition to the items of its scan or watch. First waits until the
-/// client's rate limit allows more reading, or the node shuts down.
+/// Charges `bytes` to a client's byte quota, for data that is sent outside the regular items of a scan or watch. First
+/// waits until the client is within its rate limit again, or the node shuts down.
 pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
     let user = Admission::new(&shared.security, caller).user();
     shared.lifecycle.closing.run_until_cancelled(wait_for_byte_quota(&shared.security, user)).await;

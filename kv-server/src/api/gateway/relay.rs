@@ -148,8 +148,9 @@ impl RemoteOperation {
     }
 }
 
-/// Checks whether an error is a connection failure, meaning that the request was never sent. A node that responds but
-/// has no leader returns the same error kind, but with a retry delay.
+/// Checks whether an error is a connection failure, meaning that the request was never sent. This is a `NoQuorum` error
+/// without a retry delay. A reachable node whose shard has no leader also returns `NoQuorum`, but includes a retry
+/// delay.
 fn was_not_sent(error: &Error) -> bool {
     (error.kind(), error.outcome()) == (ErrorKind::NoQuorum, Outcome::NotApplied) && error.retry_after_ms().is_none()
 }

@@ -78,7 +78,8 @@ impl<'a> Route<'a> {
         Self { shared, user: UserId::NOBODY, forwarder, deadline, is_local_only }
     }
 
-    /// Admits and executes a unary call. The result's variant matches the operation's.
+    /// Authorizes, rate-limits and executes a unary call. On success, returns the result variant that corresponds to
+    /// the type of `call`.
     pub(super) async fn call(
         mut self,
         caller: &Caller,
@@ -199,8 +200,9 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// Returns the remote node to try first. This is the shard's known leader, unless any replica can serve the read.
-    /// Such a read prefers a reachable replica that hasn't failed recently, and then one in this node's zone.
+    /// Returns the remote node to try first, which is normally the shard's known leader. For a read that any replica
+    /// can serve, picks a reachable replica instead, preferring those that haven't failed recently and then those in
+    /// this node's zone.
     fn preferred_node(&self, key: Position, kind: OperationKind) -> Result<Option<NodeId>, Error> {
         let map = self.shared.view.known_map()?;
         let Some(row) = map.row_at(key) else { return Ok(None) };
@@ -224,8 +226,8 @@ impl<'a> Route<'a> {
         Ok(replicas.filter(|node| self.shared.peering.starts.is_connected(*node)).min_by_key(rank))
     }
 
-    /// Records in the leader cache whether `node` responded as the shard's leader. Does nothing if this node has a
-    /// replica of the shard, since that replica has better information.
+    /// Updates the leader cache with whether `node` responded as the shard's leader. Does nothing if the local node has
+    /// a replica of the shard, since that replica has better information about the leader.
     fn remember_leader(&self, kind: OperationKind, row: &ShardRow, node: NodeId, leads: bool) {
         if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.identity.node()).is_none() {
             self.shared.view.leaders.record_response(row.shard, node, leads);
@@ -247,8 +249,8 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Retries a get once the connection's memory budget can hold a value of size `bytes`. No value is kept in memory while
-/// waiting. `get` makes one attempt with the given deadline.
+/// Waits until the connection's memory budget has space for a value of size `bytes`, and then retries a get. The value
+/// is not held in memory during the wait. The callback `get` makes one attempt with the given deadline.
 pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Result, Error>>>(
     connection: &ConnectionState,
     mut bytes: usize,
@@ -276,8 +278,8 @@ pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Resu
     Err(no_memory_for_value())
 }
 
-/// Returns how many bytes of the connection's memory budget a get must wait for before it is retried, or `None` if
-/// `result` can be sent as it is.
+/// Checks whether the `result` of a get fits in the connection's memory budget. Returns `None` if the result can be
+/// sent. Otherwise returns the number of bytes to wait for before retrying the get.
 pub(super) fn bytes_to_wait_for(
     connection: &ConnectionState,
     result: &Result<v1::result::Result, Error>,

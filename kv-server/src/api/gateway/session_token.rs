@@ -37,7 +37,8 @@ pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
     }
 }
 
-/// Strips the shard from a write's session id, leaving the id that `shard` knows the session by.
+/// Removes the shard id that the gateway encoded into a write's session id, restoring the session id that `shard`
+/// originally issued.
 ///
 /// # Errors
 /// Fails if the session was opened in a different shard.

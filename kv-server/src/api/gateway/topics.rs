@@ -50,7 +50,8 @@ use crate::{
 
 /// Maximum total size in bytes of the messages returned by one claim.
 const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// The combined read-ahead budget of all subscriptions is about the client memory limit divided by this number.
+/// Determines the total read-ahead budget of all topic subscriptions: roughly the node's memory limit for clients,
+/// divided by this number.
 const READ_AHEAD_DIVISOR: usize = 8;
 /// Maximum time that a subscription goes without sending an item. Proxies close idle streams, and only a write reveals
 /// that a client has disappeared.
@@ -59,8 +60,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// subscription or claim.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// An item of a subscription stream, and the position to resume from after it. The first item has only a position, as
-/// do the keepalives sent after each idle [`KEEPALIVE_INTERVAL`].
+/// An item of a topic subscription stream, paired with the position from which to resume after that item. The item is
+/// `None` at the start of the stream, and in the keepalives sent whenever the stream has been idle for
+/// [`KEEPALIVE_INTERVAL`].
 pub(crate) type SubscriptionItem = (Option<Received>, String);
 
 impl Gateway {
@@ -121,8 +123,8 @@ impl Gateway {
         Ok(stream::iter([first]).chain(rest).boxed())
     }
 
-    /// Claims messages from a topic, waiting if none are available. The messages count as unread responses until
-    /// `answer` has built the response.
+    /// Claims messages from a topic, waiting if none are available, and passes them to `answer` to build the response.
+    /// Until `answer` returns, the messages count against the connection's memory limit for unread responses.
     pub(crate) async fn claim<T>(
         &self,
         caller: Caller,
@@ -165,8 +167,9 @@ pub(crate) fn nack(reason: &str, pause: Option<Duration>, is_dead: bool) -> Nack
     if is_dead { nack.dead() } else { nack }
 }
 
-/// The error of a topic request. The wire protocol has no error kinds for the first three variants, so gRPC and HTTP
-/// report them through status codes. Those three carry an error message, and mean that the request had no effect.
+/// The error of a topic request. `NotFound`, `Conflict` and `HistoryLost` each carry a message, and mean that the
+/// request had no effect. The wire protocol has no error kinds for these three, so they are reported as gRPC or HTTP
+/// status codes.
 pub(crate) enum TopicError {
     /// The topic or consumer group doesn't exist.
     NotFound(String),
@@ -250,7 +253,7 @@ impl Subscription {
 struct GatewayRelay {
     gateway: Gateway,
     caller: Caller,
-    /// Whether any operation of the request has succeeded yet.
+    /// Whether any of the operations that make up this topic request has succeeded yet.
     has_begun: AtomicBool,
     reader: Option<Arc<TopicReader>>,
 }
@@ -282,16 +285,20 @@ impl GatewayRelay {
         answer.map_err(|error| if is_read { error.with_outcome(Outcome::NotApplied) } else { error })
     }
 
-    /// Returns whether this request is a claim and client memory is too scarce for a message of size `bytes`.
+    /// Returns whether this request is claiming topic messages and must wait before returning a message of size
+    /// `bytes`, because the node is low on memory for client responses.
     fn is_too_large_for_claim(&self, bytes: usize) -> bool {
         let memory = &self.gateway.shared.clients.memory;
         self.reader.as_ref().is_some_and(|reader| reader.is_claim)
             && (memory.is_tight_for(bytes) || (bytes >= SMALL_VALUE_BYTES && memory.is_near_limit_with(bytes)))
     }
 
-    /// Returns the backoff before retrying an operation that failed with `error`, or `None` if the request should fail.
-    /// A rate limit rejects a request at its first operation, but only delays later ones. Otherwise a request with more
-    /// operations than the limit allows per second could never succeed.
+    /// Returns the backoff before retrying an operation that failed with `error`, or `None` if the whole topic request
+    /// should fail.
+    ///
+    /// A topic request consists of several operations. A rate limit may reject the first one, but only delays the later
+    /// ones. If it rejected those too, a request that needs more operations than the per-second limit could never
+    /// succeed.
     fn backoff_after(&self, error: &Error) -> Option<Duration> {
         let is_deferred = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
         let millis = error.retry_after_ms().filter(|_| is_deferred && self.has_begun.load(Ordering::Relaxed))?;

@@ -110,7 +110,8 @@ impl AccessService {
     }
 }
 
-/// Returns the deadline for responding to a request. A new token in a response sent after the deadline would be lost.
+/// Returns the deadline for responding to a user management request. Meeting it matters because the response may carry
+/// a newly generated token, which would be lost if the client had already timed out.
 fn deadline_of<T>(request: &Request<T>) -> Instant {
     let named = request.metadata().get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
     Instant::now() + named.unwrap_or(DEADLINE_MAX).min(DEADLINE_MAX)

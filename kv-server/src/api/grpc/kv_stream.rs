@@ -48,8 +48,8 @@ use crate::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval for checking whether all operations have completed after a client has finished sending.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Delay before reading a rate-limited user's next message after rejecting an operation. Rejections also cost the node
-/// time.
+/// How long to pause reading from a rate-limited user's stream after rejecting one of its operations. This throttles
+/// the client, since even rejected operations cost the node time.
 const RATE_LIMIT_DELAY: Duration = Duration::from_millis(2);
 
 /// Opens a batch stream and spawns the task that reads its requests. Returns the stream of responses.
@@ -185,8 +185,8 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Admits and submits the operations in a batch message. Returns true if the user is rate-limited and any operation
-    /// was rejected.
+    /// Authorizes, rate-limits and submits the operations in a batch message. Returns `true` if the user has rate
+    /// limits and at least one operation was rejected.
     fn admit_batch(&self, batch: v1::BatchRequest) -> bool {
         let now = clock::now();
         self.shared.metrics.requests.record_received(batch.ops.len(), self.sender.is_from_node());

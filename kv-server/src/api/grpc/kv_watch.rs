@@ -57,8 +57,8 @@ pub(super) struct WatchStream {
 
 enum State {
     Open,
-    /// The client lost a permission. Each watch first reports whether it is affected, and then the stream fails with
-    /// this error.
+    /// The client lost a permission. Each watch on the stream first gets to report whether the loss affects it, and
+    /// then the whole stream fails with this error.
     Revoked(Error),
     Ended,
 }

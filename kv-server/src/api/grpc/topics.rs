@@ -27,8 +27,8 @@ use crate::{
     net::accept::call_accounting::AdmittedCall,
 };
 
-/// How long before its deadline a claim stops waiting for messages, so that a message arriving at the last moment can
-/// still be delivered. The margin is capped at half of the claim's timeout.
+/// A request to claim topic messages stops waiting this long before its deadline, so that a message arriving at the
+/// last moment can still be delivered. The margin is capped at half of the request's timeout.
 const CLAIM_MARGIN: Duration = Duration::from_secs(1);
 
 type Answer<T> = Result<Response<T>, Status>;

@@ -54,7 +54,8 @@ async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response
     }
 }
 
-/// A tonic service that opens the watch stream, stores it in `opened`, and gives tonic an empty stream instead.
+/// A tonic service that opens a watch stream and stores it in `opened`, so that the caller can encode the responses
+/// without tonic's buffers. tonic itself only receives an empty stream.
 struct WatchOpener<'a> {
     service: &'a KvService,
     opened: &'a mut Option<WatchStream>,

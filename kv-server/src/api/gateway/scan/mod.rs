@@ -47,14 +47,15 @@ use crate::{
 const CONCURRENT_SHARDS_MAX: usize = 64;
 /// Backoff in milliseconds before retrying an overloaded node that didn't specify a retry delay.
 const OVERLOAD_BACKOFF_MILLIS: u64 = 50;
-/// A scan's prefetch budget for large entries is the memory limit for unread responses divided by this number.
+/// Determines how many bytes of large entries a scan may prefetch: the node's memory limit for unread responses,
+/// divided by this number.
 const READ_AHEAD_DIVISOR: usize = 32;
 /// Interval at which a scan renews its snapshot.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan counts as stalled if the client requests no page for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(50);
-/// Interval at which a stalled scan renews its snapshot. It is long enough that the snapshot counts as abandoned most
-/// of the time.
+/// Interval at which a scan renews its snapshot while the client isn't reading. It is long enough that the snapshot
+/// counts as abandoned, and so can be evicted, for most of the time between renewals.
 const STALLED_RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An open scan: its stream of result pages and the snapshot that it reads, if any.
@@ -76,7 +77,8 @@ enum ScanSource {
 /// State shared by all scans of a gateway.
 pub(super) struct ScanDriver {
     shared: Arc<Shared>,
-    /// A separate forwarder for scan pages, which are large and would delay the responses to ordinary calls.
+    /// Forwards scan page requests to other nodes. It has its own streams, so that large pages don't delay the
+    /// responses to ordinary calls.
     pub(super) pages: Forwarder,
     turns: Turns,
 }
@@ -91,7 +93,8 @@ struct OpenScan {
     renewal: JoinSet<Error>,
     /// Notifies the snapshot renewal task whenever the client requests another page.
     progress: Arc<Notify>,
-    /// Charges the entries buffered in `merge` to the connection's budget for unread responses.
+    /// Accounts for the memory of the entries buffered in `merge`, against the connection's limit on responses that the
+    /// client hasn't read yet.
     unread: UnreadCharge,
     audit_line: Option<PendingLine>,
     /// The scan's time-limited permit to fetch pages. It is held between pages, while the connection sends them.
@@ -224,9 +227,10 @@ impl Source for OpenScan {
 }
 
 impl OpenScan {
-    /// Waits until the scan holds a turn, its permit to fetch pages. Only the first turn also waits for the
-    /// connection's unsent responses to drain: a scan that has started holds memory that it can free only by
-    /// continuing.
+    /// Waits until the scan holds a turn, which is a time-limited permit to fetch pages.
+    ///
+    /// Before its first turn, a scan also waits for the connection's unsent responses to drain. Later turns skip that
+    /// wait, because a started scan holds memory that it can only free by making progress.
     async fn wait_for_turn(&mut self) -> Result<(), Error> {
         let connection = self.reader.caller.connection();
         let _admitted = match (&self.turn, connection) {
@@ -282,9 +286,9 @@ impl OpenScan {
 
 /// Periodically renews a scan's snapshot. Returns an error once the snapshot is lost.
 ///
-/// Client libraries buffer megabytes, so the node can't distinguish a slow reader from one that abandoned its stream. A
-/// stalled scan that opened its own snapshot therefore lets it be evicted when there is no capacity for the same user's
-/// new snapshots.
+/// Client libraries buffer megabytes, so the node can't distinguish a slow reader from one that abandoned its stream.
+/// If the scan stalls and opened the snapshot itself (`is_own`), the snapshot is therefore marked as evictable. It may
+/// then be evicted if the same user has no capacity left for new snapshots.
 async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> Error {
     let mut progressed = Instant::now();
     loop {

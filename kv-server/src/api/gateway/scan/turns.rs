@@ -12,11 +12,11 @@ use tokio::{
     time::timeout,
 };
 
-/// Memory budgeted for each concurrently fetching scan. It covers a page, the entries buffered for the next page, and
-/// the encoded response.
+/// Memory reserved for each scan that is fetching pages, in bytes. This covers one page, the entries buffered for the
+/// next page, and the encoded response.
 const TURN_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum duration of a scan's turn (its permit to fetch). After that, the scan still processes the pages that it
-/// already requested, but needs a new turn to request more.
+/// Maximum time for which a scan holds a permit to fetch pages (a `Turn`). Once the permit expires, the scan still
+/// processes the pages that it already requested, but needs a new permit to request more.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the number of scans that fetch pages concurrently on a node.
@@ -31,8 +31,8 @@ impl Turns {
         Self(Arc::new(Semaphore::new((unread_bytes_max / TURN_BYTES).max(1))))
     }
 
-    /// Waits for a permit to fetch. Of all scans that share the same `place` mutex, only one is queued at a time, so a
-    /// connection with many scans can't starve other connections.
+    /// Waits for a permit to fetch scan pages. `place` is a per-connection mutex that lets only one of the connection's
+    /// scans queue for a permit at a time, so a connection with many scans can't starve other connections.
     pub(super) async fn next(&self, place: Arc<Mutex<()>>) -> Turn {
         let turns = Arc::clone(&self.0);
         let (turn, mut dropped) = oneshot::channel();

@@ -30,8 +30,8 @@ use crate::{
 /// Extra time in microseconds that opening a snapshot may take compared with a get. The coordinator tries to take a
 /// consistent cut for about a second before it responds.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
-/// How long to retry opening a snapshot that was rejected because no capacity was free, in microseconds. Retrying helps
-/// because the rejection itself starts freeing capacity.
+/// How long to keep retrying when a request to open a snapshot is rejected for lack of capacity, in microseconds. A
+/// retry can succeed because the rejection starts freeing capacity.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// Timeout for notifying the coordinator that a snapshot may be evicted. This bounds how long the notification can
 /// delay a scan page.
@@ -79,8 +79,8 @@ impl Snapshot {
         renew(&self.new_route(), self.id()).await.map(drop)
     }
 
-    /// Allows the snapshot to be evicted early if it stays idle while there is no capacity for the same user's new
-    /// snapshots.
+    /// Marks the snapshot as evictable. If it then stays idle, it may be closed early when the same user has no
+    /// capacity left to open new snapshots.
     pub(crate) async fn allow_eviction(&self) {
         let route = SnapshotRoute::new(&self.route.gateway, self.route.user, ALLOW_EVICTION_TIMEOUT);
         let request = SnapshotRequest::RenewEvictable(self.id(), route.user);
@@ -93,7 +93,7 @@ impl Snapshot {
         self.read(&self.new_route(), request.arc.first, read).await?.into_page(&request)
     }
 
-    /// Sends a read request to the node that pins the snapshot's state for the ring position `position`.
+    /// Sends a snapshot read to the node that holds the snapshot's data for the hash ring position `position`.
     pub(super) async fn read(
         &self,
         route: &SnapshotRoute,
@@ -137,7 +137,8 @@ async fn renew(route: &SnapshotRoute, id: SnapshotId) -> Result<SnapshotTable, E
     request_table(route, id, SnapshotRequest::Renew(id)).await
 }
 
-/// Sends a request to a snapshot's coordinator, which responds with the table of the snapshot's pinned shards.
+/// Sends a request to the node that coordinates a snapshot. Returns the snapshot's table, which lists the node that
+/// holds each shard's data.
 pub(super) async fn request_table(
     route: &SnapshotRoute,
     id: SnapshotId,
@@ -162,8 +163,9 @@ fn lost_error(loss: Loss) -> Error {
     Error::not_applied(ErrorKind::HistoryLost, loss.to_string())
 }
 
-/// Opens a snapshot on the leader of the shard that owns `position`, or on the meta shard's leader if `position` is
-/// `None`. Returns `None` if the shard can't open it alone, and a cross-shard cut is needed.
+/// Opens a snapshot on the leader of the shard that owns the hash ring position `position`, or on the meta shard's
+/// leader if no position is given. Returns `None` if that shard can't open the snapshot alone, because it must be
+/// coordinated across shards.
 async fn open_at_leader(
     route: &SnapshotRoute,
     position: Option<Position>,

@@ -60,8 +60,8 @@ pub(super) async fn call(
     Ok(v1::SnapshotResponse { id: id.to_string(), entry })
 }
 
-/// Executes an admitted snapshot request. Returns the snapshot's id and the result in the form that a batch stream
-/// would carry.
+/// Executes a snapshot request that has already been authorized and rate-limited. Returns the snapshot's id, and the
+/// result in the wire format used on batch streams.
 async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) -> Result<(SnapshotId, Answered), Error> {
     let state = |answer| Answered::Snapshot(snapshot_answer_to_wire(answer));
     match request {

@@ -20,8 +20,9 @@ use crate::{
 
 /// A snapshot counts as lost if one of its nodes stays unreachable for this many microseconds.
 const UNREACHABLE_MICROS_MAX: u64 = 3_000_000;
-/// Minimum time in microseconds that a call must have run before it reports a snapshot as lost at its deadline because
-/// a node is unreachable. A shorter call can't distinguish a dead node from one that is still connecting.
+/// If a snapshot's node is still unreachable at a call's deadline, the snapshot is reported as lost only if the call
+/// ran for at least this many microseconds. A shorter call can't distinguish a dead node from one that is still
+/// connecting.
 const UNREACHABLE_MICROS_MIN: u64 = 1_000_000;
 
 /// Sends a user's admitted snapshot requests to specific nodes, retrying until a deadline.
@@ -46,8 +47,9 @@ impl SnapshotRoute {
         Self { gateway: gateway.clone(), user, deadline }
     }
 
-    /// Sends a request to a snapshot's coordinator or to a node that pins one of its shards, retrying until the
-    /// deadline. Reports the snapshot as lost if that node was removed or stays unreachable.
+    /// Sends a request to `node`, which either coordinates a snapshot or holds the snapshot's data for one shard.
+    /// Retries until the deadline. Reports the snapshot as lost if the node was removed from the cluster or stays
+    /// unreachable.
     pub(super) async fn ask(
         &self,
         node: NodeId,

@@ -15,15 +15,15 @@ use kv_proto::limits::OUTSTANDING_MAX;
 
 use crate::support::locks::lock;
 
-/// Maximum number of watch polls per stream. The remaining capacity is headroom for polls that this node has abandoned
-/// but the remote node still holds.
+/// Maximum number of watch long polls on one stream to another node. It is slightly below the stream's in-flight limit,
+/// to leave headroom for polls that this node has abandoned but the remote node still holds.
 const LANE_POLLS_MAX: usize = OUTSTANDING_MAX - 24;
 /// Maximum number of watch poll streams to one node. Additional polls fail as overloaded, and their watches try other
 /// replicas.
 const LANES_MAX: usize = 64;
 
-/// A pool of forwarders per remote node, for watch long polls. Each poll holds a reference to its forwarder, so the
-/// reference count tracks the load.
+/// The forwarders that carry watch long polls, pooled per remote node. Each poll in flight holds an `Arc` to its
+/// forwarder, so the reference count measures the forwarder's load.
 #[derive(Default)]
 pub(super) struct Lanes(Mutex<BTreeMap<NodeId, Vec<Arc<Forwarder>>>>);
 

@@ -44,8 +44,8 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// Number of watch token bytes that count as one followed shard towards the watch limits. Size must count because a
-/// client can craft a token with a key for every arc of the hash ring.
+/// For the purpose of watch limits, this many bytes of a watch token count as one watched shard. The token's size has
+/// to be limited too, because a client can craft a token that contains a key for each of many hash ranges.
 const TOKEN_BYTES_PER_SHARD: usize = 1024;
 
 type UpdateBatch = Vec<(News, WatchToken)>;
@@ -62,11 +62,12 @@ struct OpenWatch {
     driver: Arc<WatchDriver>,
     reader: RangeReader,
     id: u64,
-    /// Whether the client supports watch tokens that include generation ids.
+    /// Whether the client supports watch tokens that include shard generation ids, which let a shard detect that it was
+    /// restored from a copy.
     has_generations: bool,
     stage: Stage,
     mailbox: Arc<Mailbox>,
-    /// Updates that the client hasn't consumed yet. `memory_charge` accounts for the poll response that they came from.
+    /// The watch updates that the client hasn't consumed yet. The memory that they use is tracked in `memory_charge`.
     updates: std::vec::IntoIter<(News, WatchToken)>,
     memory_charge: Option<BacklogCharge>,
     /// Polls to resend because there was no memory for their responses.
@@ -77,7 +78,8 @@ struct OpenWatch {
 }
 
 enum Stage {
-    /// A background task owns the watcher until it produces its first updates. Dropping the receiver cancels the task.
+    /// The watch is starting. A background task drives the watcher, and sends it back through this receiver along with
+    /// its first updates. Dropping the receiver cancels the task.
     Starting(oneshot::Receiver<Result<(Watcher, UpdateBatch), Error>>),
     Running(Watcher),
 }
@@ -158,8 +160,8 @@ impl WatchDriver {
         Ok(reader::items(watch, revoked))
     }
 
-    /// Drives a watcher until it has started, and returns its first updates. No poll response contains events before
-    /// then.
+    /// Sends polls and processes their responses until the watch has started, and returns its first updates. Until the
+    /// watch has started, poll responses contain no events.
     async fn first_updates(
         self: &Arc<Self>,
         user: UserId,
@@ -197,7 +199,7 @@ impl WatchDriver {
         watcher.handle_response(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
     }
 
-    /// Sends a poll for each watched arc of the hash ring that has no poll in flight.
+    /// Sends a poll for changes for each of the watch's hash ranges that doesn't already have a poll in flight.
     fn send_polls(self: &Arc<Self>, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
         for ask in watcher.next_calls(&*self.shared.view.known_map()?, self.shared.identity.node()) {
             self.send(user, Duration::from_micros(ask.backoff_micros), Poll::new(mailbox, ask));
@@ -205,8 +207,8 @@ impl WatchDriver {
         Ok(())
     }
 
-    /// Sends a poll after the delay `pause`. The response is delivered to the poll's mailbox, whether or not the client
-    /// is reading.
+    /// Sends a watch poll after the delay `pause`. The response is queued in the watch's mailbox, even if the client
+    /// isn't currently reading.
     fn send(self: &Arc<Self>, user: UserId, pause: Duration, poll: Box<Poll>) {
         if !pause.is_zero() {
             let driver = Arc::clone(self);
@@ -226,7 +228,8 @@ impl WatchDriver {
         }
     }
 
-    /// Sends a poll that holds a slot in its outbox window, then hands the slot to the next queued poll.
+    /// Sends a watch poll to a remote replica. The poll must already hold a slot in that replica's flow control window.
+    /// Once the poll is answered or has held the slot for too long, the slot passes to the next queued poll.
     fn send_remote(self: Arc<Self>, outgoing: OutgoingPoll) {
         let OutgoingPoll { user, poll } = outgoing;
         tokio::spawn(async move {

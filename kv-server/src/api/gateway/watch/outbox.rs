@@ -19,16 +19,18 @@ use tokio::{task::yield_now, time::sleep};
 
 use crate::{net::replies::mailbox::Poll, support::locks::lock};
 
-/// Approximate total number of in-flight poll slots, which is divided among the windows of all shards.
+/// Approximate limit on the total number of watch polls that occupy flow control slots. It is divided evenly among the
+/// shards to determine the size of each shard's window.
 const SLOTS_TOTAL: usize = 768;
-/// Minimum and maximum number of in-flight poll slots per window.
+/// Minimum and maximum size of a flow control window, which limits the number of watch polls in flight to one remote
+/// replica.
 const WINDOW_SIZE_BOUNDS: (usize, usize) = (4, 64);
-/// Maximum time that an unanswered poll holds its window slot. The poll may be waiting for a lock that other polls
-/// don't need.
+/// Maximum time that an unanswered watch poll occupies a flow control slot. The slot is then released, because the poll
+/// may be waiting for a lock that wouldn't block the polls queued behind it.
 const SLOT_HOLD_MAX: Duration = Duration::from_millis(250);
 
-/// Identifies a flow control window for watch polls. Running watches use a different window than starting ones, so they
-/// never queue behind them.
+/// Identifies a flow control window for the watch polls sent to one replica. Running watches and starting watches use
+/// separate windows, so a running watch never queues behind a starting one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WindowKey {
     node: NodeId,
@@ -41,7 +43,8 @@ impl WindowKey {
         Self { node: poll.node, shard: poll.shard, waits_for_changes: poll.waits_for_changes() }
     }
 
-    /// Waits until a poll that is still unanswered must release its window slot.
+    /// Completes when an unanswered watch poll must give up its slot in this flow control window, so that a queued poll
+    /// can be sent.
     pub(super) async fn slot_timeout(self) {
         // The response time of a long poll for changes says nothing about load, so such a poll holds its slot only long
         // enough for other tasks to run.
@@ -61,14 +64,15 @@ struct Window {
     waiting: VecDeque<OutgoingPoll>,
 }
 
-/// Limits the number of watch polls in flight to each remote replica, and queues the rest. Only windows with an
-/// occupied slot are stored.
+/// Limits the number of watch polls in flight to each remote replica, and queues the rest. The map only has entries for
+/// flow control windows that are currently in use.
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<BTreeMap<WindowKey, Window>>);
 
 impl Outbox {
-    /// Acquires a window slot and returns the poll for sending, or queues the poll and returns `None`. `shards` is the
-    /// number of shards in the cluster, which determines the window size.
+    /// Tries to acquire a slot in the watch poll's flow control window. Returns the poll if it may be sent now. If the
+    /// window is full, queues the poll and returns `None`. `shards` is the number of shards in the cluster, which
+    /// determines the window size.
     pub(super) fn acquire_or_queue(&self, outgoing: OutgoingPoll, shards: usize, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.entry(WindowKey::of(&outgoing.poll)).or_default();
@@ -81,7 +85,8 @@ impl Outbox {
         None
     }
 
-    /// Releases a slot in the window `window_key`. Returns the queued poll that takes over the slot, if any.
+    /// Releases a slot in the flow control window identified by `line`. If a watch poll is queued for that window, it
+    /// takes over the slot and is returned for sending.
     pub(super) fn release(&self, window_key: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&window_key)?;
@@ -115,7 +120,7 @@ mod tests {
         telemetry::metrics::Metrics,
     };
 
-    /// A shard count large enough that each window has the minimum of four slots.
+    /// A shard count large enough that each flow control window has its minimum size of four polls.
     const SHARDS: usize = 1_000;
 
     fn mailboxes(count: usize) -> Vec<Arc<Mailbox>> {

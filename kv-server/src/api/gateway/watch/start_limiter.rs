@@ -23,24 +23,25 @@ use tokio::sync::Semaphore;
 
 use crate::support::locks::lock;
 
-/// Maximum number of watches from one queue that start concurrently.
+/// Maximum number of watches that may be starting concurrently. The limit applies separately to the watches of each
+/// single shard, and to the watches that span all shards.
 const CONCURRENT_STARTS_MAX: usize = 64;
-/// Maximum total number of shards followed by the concurrently starting watches of one queue. A watch that follows more
-/// shards than this starts alone.
+/// Limits concurrent watch starts by cost: the watches starting from one queue may cover at most this many shards in
+/// total. A watch that covers more shards than this starts on its own.
 const SHARDS_MAX: usize = 768;
 
-/// Limits concurrent watch starts, with one queue per shard. The key `None` is the queue for watches that follow all
-/// shards.
+/// Limits how many watches start concurrently. Watches on a single shard queue under that shard's id, and watches that
+/// span all shards queue under `None`.
 #[derive(Default)]
 pub(super) struct StartLimiter(Mutex<BTreeMap<Option<ShardId>, Arc<Semaphore>>>);
 
 impl StartLimiter {
-    /// Waits for a permit, then runs `start` for a watch that follows `shards` shards. `only` is the watch's shard if
-    /// it follows just one.
+    /// Waits until a watch that covers `shards` shards is allowed to start, then runs `start`. If the watch covers a
+    /// single shard, `only` is that shard's id.
     ///
     /// # Errors
-    /// Returns the error from `start`. If a start fails because a shard is unavailable, all starts queued behind it
-    /// fail too. Otherwise each of them would take another 10 s to time out.
+    /// Returns the error from `start`. If a watch fails to start because a shard is unavailable, all watches queued
+    /// behind it fail immediately, rather than each taking another 10 s to time out.
     pub(super) async fn run_limited<T>(
         &self,
         only: Option<ShardId>,
