@@ -30,8 +30,8 @@ use crate::{
 /// Extra time in microseconds that opening a snapshot may take compared with a get. The coordinator tries to take a
 /// consistent cut for about a second before it responds.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
-/// How long to keep retrying when a request to open a snapshot is rejected for lack of capacity, in microseconds. A
-/// retry can succeed because the rejection starts freeing capacity.
+/// How long to keep retrying when a request to open a snapshot is rejected because there is no free capacity, in
+/// microseconds. A retry can succeed because the rejection starts freeing capacity.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// Timeout for notifying the coordinator that a snapshot may be evicted. This bounds how long the notification can
 /// delay a scan page.
