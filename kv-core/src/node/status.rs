@@ -183,16 +183,16 @@ impl Node {
             || !self.loopback.is_empty()
     }
 
-    /// Returns the state of the disk headroom that puts leave free for compactions, so that it can be restored after a
-    /// restart.
+    /// Returns the state of the node's compaction headroom, so that it can be restored after a restart. The headroom is
+    /// disk space that is reserved for compactions and unavailable to puts.
     #[must_use]
     pub fn reserved_headroom(&self) -> SavedHeadroom {
         self.environment.pressure.disk.saved_headroom()
     }
 
-    /// Returns whether the node can shut down now, because clients would gain nothing from waiting. That is the case
-    /// when it leads no shards (or no other node will take over leadership), all acknowledged async writes are
-    /// committed, and it would leave no transaction locks behind.
+    /// Returns whether the node can shut down now without affecting clients any more than it would later. This requires
+    /// that it has no leadership left that another node would take over, that all acknowledged async writes are
+    /// committed, and that it leaves no transaction locks behind.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()

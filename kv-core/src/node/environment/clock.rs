@@ -11,7 +11,8 @@ pub const STEADY_STEP_MICROS_MAX: u64 = 1_000_000;
 pub(crate) struct Clock {
     /// The time supplied for the current or most recent event loop turn. It may jump forwards or backwards.
     now: Time,
-    /// The monotonic clock that drives each shard's time. Its steps are limited to [`STEADY_STEP_MICROS_MAX`].
+    /// The monotonic clock that drives each shard's time. It advances by at most [`STEADY_STEP_MICROS_MAX`] per event
+    /// loop turn.
     steady: Time,
     ticks: u64,
 }

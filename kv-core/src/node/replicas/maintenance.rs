@@ -47,8 +47,9 @@ impl Maintenance {
         share.min(settings.node_sessions_bytes_max())
     }
 
-    /// Advances the background scrub. Called on every tick, it periodically schedules a reread of one slice of the next
-    /// replica's files and key index, slowly enough that clients don't notice.
+    /// Advances the background scrub, which rereads stored data to detect corruption. Called on every tick. It
+    /// periodically schedules a check of a small part of the next replica's files and key index, slowly enough that
+    /// clients don't notice.
     pub(crate) fn scrub(&mut self, replicas: &Replicas, disk: &DiskSpace, outputs: &mut Vec<Output>) {
         self.ticks_since_scrub += 1;
         if self.ticks_since_scrub < SCRUB_TICKS {
@@ -93,11 +94,11 @@ impl Maintenance {
     }
 }
 
-/// Truncates the largest Raft logs up to their checkpoints if the node retains more than `bound` bytes of entries.
-/// `total` is the current size. Returns the size after truncation. Any remaining excess can only be freed once newer
-/// checkpoint marks are confirmed.
+/// Truncates the largest Raft logs up to their checkpoints, if the node retains more than `bound` bytes of entries.
+/// `total` is the current size of all logs. Returns their size after truncation, which may exceed `bound` until a
+/// quorum confirms newer checkpoints.
 ///
-/// Entries that snapshot receivers still need are discarded last.
+/// Entries that the receivers of Raft snapshots still need are discarded last.
 pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas, cx: &mut Context<'_>) -> usize {
     if total <= bound {
         return total;
@@ -136,13 +137,13 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
 /// Evicts the least recently used client sessions from the shards that this node leads, if sessions use too much memory
 /// on any node.
 ///
-/// Clients don't close their sessions when they exit. Once the fullest node is estimated to reach three quarters of the
-/// limit, each leader therefore trims its shard to an equal share of half the limit. Like keys, sessions are spread
-/// evenly across shards, so a leader can estimate the fullest node's usage without contacting it, by scaling its own
-/// usage to that node's replica count.
+/// Eviction is needed because clients don't close their sessions when they exit. It starts when the fullest node is
+/// estimated to use three quarters of the limit. Each leader then trims its shard to an equal share of half the limit.
+/// Sessions are spread evenly across shards, so a leader estimates the fullest node's usage by scaling its own to that
+/// node's replica count.
 ///
-/// `bound` is the leader's own limit. The command carries the resulting share, so all replicas evict the same sessions
-/// even if their budgets differ.
+/// `bound` is this node's session memory limit in bytes. The proposed command carries the resulting share, so all
+/// replicas evict the same sessions even if their limits differ.
 pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeView<'_>) {
     let memory = |replica: &Replica| replica.state().map_or(0, ShardState::sessions_memory);
     let own = replicas.iter().map(memory).sum::<usize>();

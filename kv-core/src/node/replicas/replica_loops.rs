@@ -49,8 +49,8 @@ impl Replicas {
         sessions_bytes
     }
 
-    /// Handles a Raft heartbeat or heartbeat response on behalf of a quiescent replica, without waking it. The
-    /// quiescent state knows the replica's peers. Returns `false` if the replica itself must handle the message.
+    /// Handles a Raft heartbeat or heartbeat response for a quiescent (idle) replica without waking it, using the list
+    /// of peers saved when it became quiescent. Returns `false` if the replica itself must handle the message.
     #[inline]
     pub(crate) fn handle_quiescent_heartbeat(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage) -> bool {
         let Some(quiescence) = self.slots.quiescence(shard) else { return false };
@@ -87,7 +87,7 @@ impl Replicas {
         }
     }
 
-    /// Handles the loss of a peer. Replicas whose leader was on that peer start electing a new leader immediately.
+    /// Handles the failure of a peer. Replicas whose leader was on that peer start electing a new leader immediately.
     pub(crate) fn handle_leader_loss(&mut self, peer: NodeId, cx: &mut Context<'_>) {
         let followers = self.iter().filter(|replica| replica.leader() == Some(peer));
         for shard in followers.map(Replica::shard).collect::<Vec<_>>() {
@@ -111,8 +111,9 @@ impl Replicas {
         }
     }
 
-    /// Runs the processing pass over all touched replicas: each one proposes, syncs and applies entries, and responds
-    /// to requests. Calls `send_snapshot` for each Raft snapshot message that they produce.
+    /// Processes every replica that received work in the current event loop turn: each one proposes, syncs and applies
+    /// entries, and responds to requests. Calls `send_snapshot` for each Raft snapshot message that the replicas
+    /// produce.
     pub(crate) fn advance(
         &mut self,
         cx: &mut Context<'_>,
@@ -165,8 +166,9 @@ impl Replicas {
         }
     }
 
-    /// Starts any checkpoints that are due on all replicas, and lets idle replicas become quiescent. Called in event
-    /// loop turns with a tick. Returns the total size in bytes of the Raft log entries that the replicas retain.
+    /// Starts the checkpoints that are due on any replica, and lets idle replicas become quiescent. Called once in each
+    /// event loop turn that includes a tick. Returns the total size in bytes of the Raft log entries that the replicas
+    /// retain.
     pub(crate) fn checkpoint_all(&mut self, cx: &mut Context<'_>) -> usize {
         let may_quiesce = cx.pressure.allows_quiescence();
         let mut log_bytes = 0;

@@ -18,12 +18,14 @@ use crate::{
 /// All replicas of a node, stored in parallel arrays in ascending shard order.
 pub(super) struct Slots {
     shards: Vec<ShardId>,
-    /// For each replica, the state that stands in for it while it is quiescent, or `None` if it is awake.
+    /// For each replica, the small proxy that handles its ticks and heartbeats while it is quiescent (idle), or `None`
+    /// if the replica is awake.
     quiescences: Vec<Option<Quiescence>>,
     replicas: Vec<Replica>,
 }
 
-/// A mutable view of one replica, together with the state that stands in for it while it is quiescent.
+/// A mutable view of one replica, together with the proxy that handles its ticks and heartbeats while it is quiescent
+/// (idle).
 pub(super) struct Slot<'a> {
     pub(super) shard: ShardId,
     pub(super) quiescence: &'a mut Option<Quiescence>,
@@ -80,8 +82,8 @@ impl Slots {
         Some(Slot { shard, quiescence: &mut self.quiescences[index], replica: &mut self.replicas[index] })
     }
 
-    /// Returns the state that stands in for the replica of `shard` while it is quiescent, or `None` if the replica is
-    /// awake or doesn't exist.
+    /// Returns the proxy that handles ticks and heartbeats for the quiescent (idle) replica of `shard`, or `None` if
+    /// the replica is awake or doesn't exist.
     pub(super) fn quiescence(&mut self, shard: ShardId) -> Option<&mut Quiescence> {
         let index = self.index_of(shard)?;
         self.quiescences[index].as_mut()

@@ -31,9 +31,9 @@ use crate::{
     },
 };
 
-/// Maximum number of concurrent outgoing snapshot streams per node. The limit applies separately to streams to new
-/// replicas and streams to voters, and within each kind a shard can have only one stream. Additional streams are
-/// rejected, and Raft retries them later.
+/// Maximum number of concurrent outgoing snapshot streams per node. Streams to new replicas and streams to voters are
+/// counted separately, and a shard can have only one of each kind. Additional streams are rejected, and Raft retries
+/// them later.
 const STREAMS_MAX: usize = 2;
 /// Number of ticks without a request from the receiver after which a snapshot stream is aborted.
 const IDLE_TICKS_MAX: u64 = 400;
@@ -42,10 +42,11 @@ const IDLE_TICKS_MAX: u64 = 400;
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSender {
     streams: BTreeMap<u64, Stream>,
-    /// Number of bytes sent to new replicas that still count against the rate limit. Each tick subtracts one tick's
-    /// allowance.
+    /// Number of snapshot bytes sent to new replicas that still count against the rate limit. It drains on every tick,
+    /// at the allowed rate.
     rate_debt_bytes: u64,
-    /// Number of bytes that may be sent in the current tick on top of the rate limit.
+    /// Number of snapshot bytes that may be sent in the current tick on top of the rate limit, to keep up with writes
+    /// to the shards being moved.
     credit_bytes: u64,
     large_move: LargeMoveSlot,
 }
@@ -63,11 +64,12 @@ struct Stream {
     is_new: bool,
     credit: WriteCredit,
     files: Vec<FileDescription>,
-    /// The checkpoint index of the newest file from which a piece was sent.
+    /// The log index of the newest checkpoint file from which this stream has sent any data.
     sent_index: Option<LogIndex>,
-    /// The stream's progress in bytes: the end of the last piece sent, as an offset into all files concatenated.
+    /// The stream's progress in bytes: the offset at which the last chunk sent ends, counted across all of the
+    /// snapshot's files.
     sent_bytes: u64,
-    /// Whether the receiver has its pieces and is now only sending keepalives while it verifies them.
+    /// Whether the receiver has all the snapshot data that it needs, and only sends keepalives while verifying it.
     is_verifying: bool,
 }
 
@@ -76,7 +78,7 @@ struct Stream {
 enum StreamReason {
     /// Raft requested a snapshot for a follower.
     Snapshot { replica: ReplicaId, message: Box<RaftMessage> },
-    /// A replica lost its own checkpoint and requested a replacement whose log index is in this range.
+    /// A replica lost its own checkpoint, and requested a replacement with a log index in the given range.
     State(RangeInclusive<LogIndex>),
 }
 
@@ -347,8 +349,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Removes a stream and releases its checkpoint files. The files that a Raft snapshot already sent are pinned
-    /// first, so that they stay available.
+    /// Removes a snapshot stream and releases its checkpoint files. If the stream carried a Raft snapshot, the leader
+    /// keeps retaining the files that it already sent, on behalf of the receiver.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
         if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.reason, stream.sent_index) {

@@ -7,10 +7,10 @@
 //! only one extra byte, fast writes would accumulate obsolete records until a compaction replaced the pinned files, and
 //! the move would start over.
 
-/// Number of extra bytes that a snapshot stream may send for each byte written to its shard.
+/// Number of bytes that a snapshot stream may send on top of the rate limit, for each byte written to its shard.
 const CREDIT_FACTOR: u64 = 2;
-/// Each tick releases the remaining credit divided by this number. The credit is spread out because a stream couldn't
-/// use a large burst within one tick.
+/// On each tick, a snapshot stream may spend its remaining bandwidth credit divided by this number. The credit is
+/// spread out because a stream couldn't use a large burst within one tick.
 const SPREAD_TICKS: u64 = 8;
 
 /// Tracks how many bytes a snapshot stream may send on top of the rate limit, earned by writes to its shard.
@@ -26,8 +26,9 @@ impl WriteCredit {
         Self { appended_bytes, bytes: 0 }
     }
 
-    /// Adds credit for newly appended bytes, then withdraws and returns this tick's share. The share expires if the
-    /// stream doesn't use it, so credit never accumulates.
+    /// Adds bandwidth credit for the bytes appended to the Raft log since the last tick. Then withdraws and returns the
+    /// number of extra bytes that the snapshot stream may send in this tick. That allowance is lost if unused, so
+    /// credit can't build up.
     pub(super) fn tick(&mut self, appended_bytes: u64) -> u64 {
         self.bytes += CREDIT_FACTOR * appended_bytes.saturating_sub(self.appended_bytes);
         self.appended_bytes = appended_bytes;

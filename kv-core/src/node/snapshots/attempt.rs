@@ -15,7 +15,8 @@ use crate::{
     turn::message::{CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader},
 };
 
-/// Safety factor for the write hold's timeout, as a multiple of the round trip time that the hold is expected to take.
+/// Safety factor for how long a snapshot or backup may pause writes, as a multiple of the round trip time that the
+/// pause is expected to last.
 const HOLD_MARGIN: u64 = 4;
 /// Lower bound on the write hold's timeout for snapshot readers, in microseconds. `READER_HOLD_MICROS_MAX` is the upper
 /// bound.
@@ -25,16 +26,17 @@ pub(super) const READER_HOLD_MICROS_MAX: u64 = 1_000_000;
 /// median.
 const DISTANT_MICROS: u64 = 5_000;
 const DISTANT_FACTOR: u64 = 4;
-/// Multiplier on the usual timeout for the `Pinned` response, which has to wait for disk IO.
+/// Multiplier on the usual timeout while waiting for nodes to pin their state for a snapshot, because that depends on
+/// disk IO.
 pub(super) const PIN_TIMEOUT_FACTOR: u64 = 4;
 
 /// Determines how long a cut attempt may hold back writes.
 #[derive(Clone, Copy)]
 pub(super) enum HoldLimit {
-    /// The limit for snapshot readers: the base duration, doubled this many times.
+    /// The limit on pausing writes for a snapshot: the base duration, doubled the given number of times.
     Doubled(u32),
-    /// The limit for a backup: at least this many microseconds. A backup that fails after appending its checkpoint
-    /// marks wastes those checkpoints.
+    /// The limit on pausing writes for a backup: at least the given number of microseconds. Backups get a minimum
+    /// because a failed attempt wastes the checkpoints that it already triggered.
     AtLeast(u64),
 }
 
@@ -67,21 +69,22 @@ pub(super) struct Attempt {
     /// The nodes that haven't responded to the current step yet. They must respond by `due`.
     awaited: BTreeSet<NodeId>,
     due: Time,
-    /// For each shard, the leader with the highest term among those that reported ready, and its node.
+    /// The leader of each shard that reported being ready for the snapshot or backup, along with its node. If several
+    /// replicas claim to lead a shard, the highest term wins.
     leaders: BTreeMap<ShardId, (NodeId, ReadyLeader)>,
     /// How long each node took to respond to `Ready`, in microseconds.
     round_trips: BTreeMap<NodeId, u64>,
-    /// The shards that each participating node leads in this cut.
+    /// The shards that each node leads in this attempt at a snapshot or backup.
     shards: BTreeMap<NodeId, Vec<ShardId>>,
-    /// The groups of nodes that haven't been sent `Hold` yet, in reverse order of sending.
+    /// The groups of nodes that haven't been asked to pause their writes yet. The last group is asked next.
     waves: Vec<Vec<NodeId>>,
     tickets: BTreeMap<NodeId, u64>,
     reports: BTreeMap<NodeId, PinReport>,
 }
 
 impl Attempt {
-    /// Starts a cut attempt by sending `Ready` to every node. All nodes are contacted because the shard map doesn't
-    /// record current leaders, and may not list a newly split shard yet.
+    /// Starts an attempt at a cut (a consistent point across all shards) by sending `Ready` to every node. All nodes
+    /// are contacted because the shard map doesn't record current leaders, and may not list a newly split shard yet.
     pub(super) fn begin(purpose: CutPurpose, keys: RangeSet, limit: HoldLimit, scope: &mut SnapshotScope<'_>) -> Self {
         let mut attempt = Self {
             name: scope.new_cut(),
@@ -152,8 +155,9 @@ impl Attempt {
         Ok(self.awaited.is_empty())
     }
 
-    /// Records a node's response to `Ready`, and returns whether the stage is complete. It completes as soon as the
-    /// reported leaders cover the whole hash ring, so a node that is down or frozen doesn't delay the cut.
+    /// Records the shard leaders that a node reported in response to `Ready`, and returns whether enough leaders are
+    /// known to proceed. That is the case as soon as their shards cover the whole hash ring, so a node that is down or
+    /// frozen doesn't delay the snapshot or backup.
     fn record_leaders(&mut self, from: NodeId, leaders: Vec<ReadyLeader>, now: Time) -> Result<bool, CutRefusal> {
         self.awaited.remove(&from);
         self.round_trips.insert(from, now.micros_since(self.began));
@@ -202,14 +206,15 @@ impl Attempt {
         self.send(Stage::Hold, steps, scope.timeout_micros().max(micros), scope);
     }
 
-    /// Releases the write holds on all nodes. This is the point in time that the cut represents.
+    /// Lets all nodes resume their paused writes. The snapshot or backup reflects the state of the cluster at this
+    /// moment.
     pub(super) fn release(&mut self, scope: &mut SnapshotScope<'_>) {
         let steps = self.tickets.iter().map(|(node, ticket)| (*node, CutStep::Release(*ticket))).collect();
         self.send(Stage::Release, steps, PIN_TIMEOUT_FACTOR * scope.timeout_micros(), scope);
     }
 
-    /// Notifies each node which of its transaction locks count as committed. Nodes keep only the pins that overlap an
-    /// arc in `needed`.
+    /// Notifies each node which of the transaction locks in its pinned state count as committed in the snapshot. The
+    /// nodes keep only the pinned shards that overlap a hash range in `needed`.
     pub(super) fn settle(&mut self, needed: &[Arc], scope: &mut SnapshotScope<'_>) -> Result<(), CutRefusal> {
         // A shard's log may have contained a split before the cut index. In that case no pin covers the child shard's
         // keys.
@@ -232,7 +237,7 @@ impl Attempt {
         Ok(())
     }
 
-    /// Returns the pinned parts of the snapshot, sorted by their arc of the hash ring.
+    /// Returns the shards that were pinned for the snapshot, sorted by hash range.
     pub(super) fn parts(&self) -> Vec<SnapshotPart> {
         let mut parts: Vec<_> = self.reports.values().flat_map(|report| &report.parts).copied().collect();
         parts.sort_unstable_by_key(|part| part.arc);
@@ -249,7 +254,8 @@ impl Attempt {
         (is_late || self.awaited.iter().any(|node| scope.cx.health.is_lost(*node))).then_some(CutRefusal::Unresponsive)
     }
 
-    /// Cleans up after a failed attempt by releasing its write holds and pins on all participating nodes.
+    /// Cleans up after a failed attempt at a snapshot or backup. All participating nodes resume their writes and
+    /// release any state that they pinned.
     pub(super) fn abandon(&self, scope: &mut SnapshotScope<'_>) {
         for node in self.shards.keys() {
             scope.send(*node, self.name, CutStep::End(Loss::Unknown));

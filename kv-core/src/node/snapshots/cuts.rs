@@ -32,30 +32,34 @@ const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Default)]
 pub(super) struct CutScheduler {
-    /// Snapshot requests that will join the next cut when it sends `Hold`.
+    /// Snapshot requests that are waiting for a cut (a consistent point across all shards). They join the next attempt
+    /// at the moment that it starts pausing writes.
     waiting: Vec<Caller>,
-    /// Snapshot requests that share the current cut attempt.
+    /// Snapshot requests that share the current attempt at a cut (a consistent point across all shards).
     sharing: Vec<Caller>,
     waiting_backup: Option<Backup>,
-    /// The backup request that the current cut attempt is serving, if any.
+    /// The backup request that is currently being served, if any.
     running_backup: Option<Backup>,
-    /// The id of the last backup that requested a cut. Each id gets only one cut, because with two its checkpoint marks
-    /// could come from different points in time.
+    /// The id of the last backup that requested a cut (a consistent point across all shards). Each backup gets only one
+    /// attempt, because a second could leave it with checkpoints from different points in time.
     last_backup: Option<CutId>,
     attempt: Option<Attempt>,
-    /// The earliest time at which the next cut attempt may start.
+    /// The earliest time at which this node may start its next attempt at a cross-shard snapshot or backup.
     next_at: Time,
-    /// The earliest time at which the next attempt for snapshot readers may start, because a node reported that it is
-    /// in a cooldown.
+    /// The earliest time for the next attempt at a cross-shard snapshot. It is set when a node reports that it paused
+    /// writes too recently. Backups are not affected.
     cooldown_until: Time,
-    /// Number of times that the write hold's timeout is doubled because recent holds expired.
+    /// Number of times to double the limit on how long a snapshot may pause writes. It grows when attempts fail by
+    /// exceeding that limit.
     doublings: u32,
-    /// If set, the only key range that the next attempt serves. It is set after a node reports that it has no capacity
-    /// for several ranges together, so that a large range can't block a snapshot of a small one.
+    /// If set, the next attempt only serves the snapshot requests for this key range. This happens after a node reports
+    /// that it has no capacity for several ranges at once, and keeps a large range from blocking the snapshot of a
+    /// small one.
     exclusive_range: Option<KeyRange>,
 }
 
-/// A backup client's `Hold` request, which is answered once its cut is taken.
+/// A backup client's request for a cut (a consistent point across all shards). The request is answered once the cut is
+/// taken.
 struct Backup {
     request: RequestId,
     id: CutId,
@@ -105,7 +109,7 @@ impl CutScheduler {
         self.attempt = Some(Attempt::begin(self.purpose(), keys_of(self.served()), limit, scope));
     }
 
-    /// Returns the snapshot requests that the current cut attempt serves.
+    /// Returns the snapshot requests that the current attempt will serve if it succeeds.
     fn served(&self) -> impl Iterator<Item = &Caller> {
         self.callers()
             .filter(|caller| self.running_backup.is_none() && is_served(caller, self.exclusive_range.as_ref()))
@@ -118,7 +122,8 @@ impl CutScheduler {
         }
     }
 
-    /// Handles a node's response to a step of the current cut attempt.
+    /// Handles a node's response in the protocol that takes a cut (a consistent point across all shards). Ignores the
+    /// response unless it belongs to the current attempt.
     pub(super) fn handle_response(
         &mut self,
         cut: CutName,

@@ -25,9 +25,10 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Holds {
     current: Option<Hold>,
-    /// The most recent cut for which `Hold` was received. Used to ignore duplicates of that message.
+    /// The snapshot or backup attempt that most recently asked this node to pause writes. Used to ignore duplicate
+    /// messages.
     last: Option<CutName>,
-    /// The time at which the cooldown ends and writes may be held for snapshot readers again.
+    /// The earliest time at which this node may pause writes for a snapshot again.
     cooldown_until: Time,
 }
 
@@ -46,10 +47,10 @@ struct Hold {
     purpose: CutPurpose,
     keys: RangeSet,
     ticket: u64,
-    /// The shards whose leaders on this node haven't finished their part of the cut.
+    /// The shards led by this node that haven't finished their part in the snapshot or backup yet.
     shards: Vec<ShardId>,
     stage: Stage,
-    /// The deadline for the current stage of the hold.
+    /// The deadline for the current stage of the snapshot or backup attempt on this node.
     due: Time,
 }
 
@@ -57,9 +58,11 @@ struct Hold {
 enum Stage {
     /// Writes are being held back, starting at the given time.
     Holding(Time),
-    /// The hold expired and writes are allowed again. The cut can still succeed if no write arrives.
+    /// The write pause timed out, and writes are allowed again. The snapshot or backup can still succeed if no write
+    /// arrives in the meantime.
     Expired,
-    /// The hold was released, and the leaders are creating their pins and confirming their leadership.
+    /// The coordinator ended the write pause. The shard leaders are now pinning their state for the snapshot and
+    /// confirming their leadership.
     Released,
 }
 
@@ -68,7 +71,8 @@ impl Holds {
         self.current.is_none()
     }
 
-    /// Handles `Ready` by reporting to the coordinator which shard leaders on this node can take part in the cut.
+    /// Handles the `Ready` message that starts a cross-shard snapshot or backup, by reporting to the coordinator which
+    /// shard leaders on this node can take part.
     pub(super) fn ready(
         &self,
         cut: CutName,
@@ -142,8 +146,8 @@ impl Holds {
         }
     }
 
-    /// Expires the write hold, or fails the cut in a later stage, if the stage's deadline passed or the coordinator is
-    /// lost.
+    /// Enforces the deadline of the snapshot or backup attempt in progress. If the deadline passed or the coordinator
+    /// is down, resumes the paused writes, or fails the attempt if writes have already resumed.
     pub(super) fn check_time(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let is_over = |hold: &&Hold| hold.due <= scope.time() || scope.cx.health.is_lost(hold.cut.coordinator);
         match self.current.as_ref().filter(is_over).map(|hold| hold.stage) {
@@ -177,8 +181,8 @@ impl Holds {
         hold.due = now.plus_micros(scope.timeout_micros());
     }
 
-    /// Handles `Release`, which means that the cut's point in time has passed. Resumes writes and, for a snapshot,
-    /// starts creating the pins.
+    /// Handles the coordinator's `Release` message, which means that the moment captured by the snapshot or backup has
+    /// passed. Resumes writes and, for a snapshot, starts pinning each shard's state.
     pub(super) fn release(&mut self, cut: CutName, ticket: u64, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let is_awaited = |hold: &Hold| (hold.cut, hold.ticket) == (cut, ticket) && hold.stage != Stage::Released;
         if self.current.as_ref().is_some_and(is_awaited) {
@@ -207,8 +211,8 @@ impl Holds {
         Ok(())
     }
 
-    /// Collects the pins from the shard leaders, and reports them to the coordinator once every leader has confirmed
-    /// its leadership.
+    /// Collects the state that this node's shard leaders pinned for a snapshot. Reports it to the coordinator once
+    /// every leader has confirmed its leadership.
     pub(super) fn collect(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         self.try_to_collect(pins, scope).unwrap_or_else(|refusal| self.fail(refusal, pins, scope));
     }
@@ -239,7 +243,7 @@ impl Holds {
         Ok(())
     }
 
-    /// Aborts the current cut on this node and notifies its coordinator.
+    /// Aborts this node's part in the current snapshot or backup attempt, and notifies the coordinator.
     fn fail(&mut self, refusal: CutRefusal, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let Some(cut) = self.current.as_ref().map(|hold| hold.cut) else { return };
         self.end(cut, scope);
@@ -247,7 +251,8 @@ impl Holds {
         scope.report(cut, CutStep::Refused(refusal));
     }
 
-    /// Ends this node's part in `cut` and resumes any held writes. Does nothing if `cut` isn't the current cut.
+    /// Ends this node's part in the snapshot or backup attempt `cut`, and resumes any paused writes. Does nothing if
+    /// `cut` isn't the current attempt.
     pub(super) fn end(&mut self, cut: CutName, scope: &mut SnapshotScope<'_>) {
         if self.current.as_ref().is_some_and(|hold| hold.cut == cut) {
             self.stop_holding(scope);

@@ -74,11 +74,12 @@ pub struct SnapshotStatus {
     pub open: usize,
     /// Number of snapshot cuts for which this node holds pinned state.
     pub pinned_cuts: usize,
-    /// Memory retained only by snapshot pins, in bytes.
+    /// Bytes of memory that are only retained because snapshots pin them.
     pub memory_bytes: u64,
-    /// Total size in bytes of the files retained only by snapshot pins.
+    /// Total size in bytes of the files that are only retained because snapshots pin them.
     pub file_bytes: u64,
-    /// Whether pins are currently copying their key ranges out of memtables, so that the memtables can be freed.
+    /// Whether the keys that snapshots need are currently being copied out of pinned memtables, so that those memtables
+    /// can be freed.
     pub is_narrowing: bool,
 }
 
@@ -153,13 +154,15 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Handles a backup's `Hold` request on the meta shard's leader. The response is sent once the cut has been taken.
+    /// Handles a backup's request for a cut (a consistent point across all shards), on the meta shard's leader. The
+    /// response is sent once the cut has been taken.
     pub(super) fn cut_for_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut SnapshotScope<'_>) {
         self.is_active = true;
         self.cuts.queue_backup(request, id, micros, scope);
     }
 
-    /// Handles a cut protocol message from a peer or from this node itself.
+    /// Handles a message of the protocol that coordinates cross-shard snapshots and backups. The sender may be a peer
+    /// or this node itself.
     pub(super) fn message(&mut self, sender: NodeId, message: CutMessage, scope: &mut SnapshotScope<'_>) {
         if message.to != scope.cx.node {
             // A message is relayed at most once.
@@ -200,20 +203,20 @@ impl Snapshots {
         self.reads.fetched(fetch);
     }
 
-    /// Schedules a recount of pinned memory after a checkpoint, because the replica may have released a memtable that
-    /// pins still retain.
+    /// Schedules a recount of the memory pinned by snapshots. Called after a checkpoint, which may have made a replica
+    /// release a memtable that a snapshot still retains.
     pub(super) fn record_checkpoint(&mut self) {
         self.pins.recount_soon();
     }
 
-    /// Records that the checkpoint thread finished freeing a batch of pins. `first` identifies the batch by the key
-    /// index tree of its first pin.
+    /// Records that the checkpoint thread finished freeing a batch of shard states that were pinned for snapshots. The
+    /// batch is identified by `first`, the id under which its first state was pinned in the key index.
     pub(super) fn unpinned(&mut self, first: ReplicaId) {
         self.pins.unpinned(first);
     }
 
-    /// Drops pins until `bytes` of disk space will be freed, or until no pin retains any. Returns the number of bytes
-    /// that are about to be freed.
+    /// Evicts snapshots until releasing their pinned files frees `bytes` of disk space, or until snapshots retain no
+    /// more disk space. Returns the number of bytes that are about to be freed.
     pub(super) fn free_disk(&mut self, bytes: u64, scope: &mut SnapshotScope<'_>) -> u64 {
         self.pins.free_disk(bytes, scope)
     }
@@ -243,8 +246,8 @@ impl Snapshots {
         self.is_active
     }
 
-    /// Runs the snapshot work that may give replicas something to propose. Called before the turn's pass over the
-    /// replicas.
+    /// Runs the snapshot work that may give replicas something to propose. Called in each event loop turn, before the
+    /// replicas are processed.
     pub(super) fn before_pass(&mut self, scope: &mut SnapshotScope<'_>) {
         self.holds.check_time(&mut self.pins, scope);
         self.cuts.begin_if_due(scope);
@@ -259,22 +262,23 @@ impl Snapshots {
         }
     }
 
-    /// Runs the snapshot work that was waiting for applied entries or leadership confirmations. Called after the turn's
-    /// pass over the replicas.
+    /// Runs the snapshot work that was waiting for applied entries or leadership confirmations. Called in each event
+    /// loop turn, after the replicas are processed.
     pub(super) fn after_pass(&mut self, scope: &mut SnapshotScope<'_>) {
         self.holds.collect(&mut self.pins, scope);
         self.single_shard.advance(&mut self.pins, &mut self.tables, scope);
         self.reads.answer(&mut self.pins, scope);
     }
 
-    /// Shrinks pins to their key ranges, and drops pins that retain too much memory. Called at the end of an event loop
-    /// turn. Returns the number of bytes that the remaining pins retain.
+    /// Shrinks the state pinned for snapshots to the key ranges that they read, and evicts snapshots that retain too
+    /// much memory. Called at the end of an event loop turn. Returns the number of bytes that the remaining snapshots
+    /// retain.
     pub(super) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         self.pins.reclaim_memory(scope)
     }
 
-    /// Returns whether snapshot reads or pins have work that can continue in the next event loop turn without any new
-    /// input.
+    /// Returns whether there is snapshot work, such as queued reads, that can continue in the next event loop turn
+    /// without any new input.
     pub(super) fn has_more(&self) -> bool {
         self.reads.has_more() || self.pins.is_narrowing()
     }

@@ -37,7 +37,7 @@ struct PinRead {
     deadline: Time,
     cut: CutName,
     target: Target,
-    /// Number of cache misses so far in the read's current lookup.
+    /// Number of cache misses so far in the snapshot read's current lookup.
     misses: u8,
 }
 
@@ -49,7 +49,7 @@ pub(super) enum Target {
 /// The outcome of one step of work on a snapshot read.
 enum Progress {
     Done(Result<Answer, Error>),
-    /// The step only prepared the pin, and the read needs another step.
+    /// The read isn't done yet. This step only applied a committed transaction's pending write to the snapshot's state.
     Prepared,
     Missed(FetchNumber),
 }
@@ -172,7 +172,7 @@ impl PinRead {
 }
 
 impl Target {
-    /// Performs the next lookup that the read needs. Returns the progress made and the cost of the lookup in bytes.
+    /// Performs the next lookup for a snapshot read. Returns the progress made, and the cost of the lookup in bytes.
     fn look_up(&self, pin: &mut Pin, tree: &Tree<'_>) -> Result<(Progress, usize), StoreError> {
         if pin.has_locks_to_write() {
             return Ok((Progress::Prepared, pin.write_next_lock(tree)?));

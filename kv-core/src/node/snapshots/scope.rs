@@ -19,15 +19,15 @@ use crate::{
     },
 };
 
-/// Minimum interval in microseconds between two cuts started by a coordinator, and between two single-shard pins of a
-/// replica.
+/// Minimum interval in microseconds between two cross-shard snapshot or backup attempts by one coordinator. It also
+/// applies between two single-shard snapshots of one replica.
 pub(super) const INTERVAL_MICROS: u64 = 100_000;
-/// After delaying writes for a snapshot, a node enters a cooldown of this many times the delay. Snapshot readers can
-/// therefore delay writes for at most 5% of the time.
+/// After delaying writes for a snapshot, a node accepts no new snapshots for this many times the length of the delay.
+/// Snapshots can therefore delay writes for at most 5% of the time.
 pub(super) const COOLDOWN_FACTOR: u64 = 19;
 
-/// Queue of cut messages that a node sends to itself. Each event loop turn handles them before its pass over the
-/// replicas.
+/// Queue of the snapshot and backup protocol messages that a node sends to itself. Each event loop turn handles them
+/// before it processes the replicas.
 pub(crate) type Loopback = VecDeque<CutMessage>;
 
 /// The node state that the snapshot components borrow while they run.
@@ -58,7 +58,7 @@ impl SnapshotScope<'_> {
         xxh3_128(&self.cx.unique.next_number().to_le_bytes()) as u64
     }
 
-    /// Generates a name for a new cut coordinated by this node.
+    /// Generates a random id for a new snapshot or backup attempt that this node coordinates.
     pub(super) fn new_cut(&mut self) -> CutName {
         CutName { coordinator: self.cx.node, number: self.random() }
     }
@@ -68,13 +68,13 @@ impl SnapshotScope<'_> {
         (2 * self.cx.settings.election_ticks * self.cx.settings.tick_micros).max(1_000_000)
     }
 
-    /// Sends a cut protocol step to a node, relaying it through a third node if there is no direct connection.
+    /// Sends a snapshot or backup protocol message to the node `to`, relaying it through a third node if there is no
+    /// direct connection.
     pub(super) fn send(&mut self, to: NodeId, cut: CutName, step: CutStep) {
         self.send_with_keys(to, cut, step, RangeSet::default());
     }
 
-    /// Sends a cut protocol step together with the cut's key ranges, relaying it through a third node if there is no
-    /// direct connection.
+    /// Like `send`, but the snapshot protocol message also carries the key ranges that the snapshot covers.
     pub(super) fn send_with_keys(&mut self, to: NodeId, cut: CutName, step: CutStep, keys: RangeSet) {
         let own = self.cx.node;
         let message = CutMessage { from: own, to, cut, step, keys };
@@ -88,8 +88,8 @@ impl SnapshotScope<'_> {
         }
     }
 
-    /// Picks a random connected peer to relay a message to `to`. The peer must be on a third host, because nodes on the
-    /// same host share the same broken links.
+    /// Picks a random connected peer through which to relay a message to the node `to`. The peer can't share a host
+    /// with either end, because a broken link affects all nodes on a host.
     fn pick_relay_node(&mut self, to: NodeId) -> Option<NodeId> {
         let map = self.cx.map.map();
         let ends = [to, self.cx.node];
@@ -98,7 +98,7 @@ impl SnapshotScope<'_> {
         Some(connected[(self.random() as usize).checked_rem(connected.len())?])
     }
 
-    /// Sends a protocol step to the coordinator of `cut`.
+    /// Sends a protocol message to the node that coordinates the snapshot or backup `cut`.
     pub(super) fn report(&mut self, cut: CutName, step: CutStep) {
         self.send(cut.coordinator, cut, step);
     }
@@ -107,7 +107,7 @@ impl SnapshotScope<'_> {
         self.cx.reply(request, Ok(Answer::Snapshot(Box::new(answer))));
     }
 
-    /// Fails a client request with an error that explains why a cut isn't possible right now.
+    /// Fails a client request with an error that explains why a snapshot or backup can't be taken right now.
     pub(super) fn refuse(&mut self, request: RequestId, refusal: CutRefusal) {
         let kind = if refusal == CutRefusal::NoCapacity { ErrorKind::Overloaded } else { ErrorKind::NoQuorum };
         let error = Error::not_applied(kind, refusal.to_string());

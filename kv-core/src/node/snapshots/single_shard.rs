@@ -20,8 +20,8 @@ use crate::{
     turn::message::CutRefusal,
 };
 
-/// How long a request waits for cross-shard write locks in its range to clear, in microseconds. After that, the
-/// snapshot needs a full cut.
+/// How long a single-shard snapshot request waits for cross-shard transactions to release their write locks in its
+/// range, in microseconds. After that, the snapshot must be coordinated across all shards.
 const LOCKED_MICROS_MAX: u64 = 20_000;
 
 #[derive(Default)]
@@ -30,8 +30,8 @@ pub(super) struct SingleShardOpener {
     waiting: Vec<PendingOpen>,
     /// For each recently pinned shard, the earliest time at which it may be pinned again.
     next_at: BTreeMap<ShardId, Time>,
-    /// The earliest time at which any shard may be pinned again. This cooldown keeps the copying for pins from starving
-    /// writes.
+    /// The earliest time at which a single-shard snapshot may be opened on any shard. This cooldown keeps the data
+    /// copying for snapshots from starving writes.
     cooldown_until: Time,
 }
 
@@ -44,8 +44,8 @@ struct PendingOpen {
 }
 
 impl SingleShardOpener {
-    /// Queues a request to open a snapshot of a shard that this node leads. Responds with `NeedsCut` if the range spans
-    /// more than one hash tag.
+    /// Queues a request to open a snapshot of a shard that this node leads. If the range spans more than one hash tag,
+    /// responds with `NeedsCut` instead, which means that the snapshot must be coordinated across all shards.
     pub(super) fn queue(&mut self, caller: Caller, shard: ShardId, scope: &mut SnapshotScope<'_>) {
         let arc = caller.range.arc();
         let Some(replica) = scope.replicas.get_mut(shard).filter(|_| arc.first == arc.last) else {
@@ -60,8 +60,8 @@ impl SingleShardOpener {
         self.waiting.iter().map(|waiting| &waiting.caller)
     }
 
-    /// Pins each shard that has requests ready to be served, and opens their snapshots. Requests for the same shard
-    /// share one pin.
+    /// Opens the single-shard snapshots that are ready, by pinning the current state of their shards. Requests for the
+    /// same shard share one pinned state.
     pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         let now = scope.time();
         self.next_at.retain(|_, next_at| now < *next_at);
@@ -138,7 +138,8 @@ enum Progress {
     Waits,
     /// The shard's current state can be pinned as the requested snapshot.
     Ready,
-    /// The request was already answered, with an error or with `NeedsCut`.
+    /// The request was already answered, either with an error or with `NeedsCut` (the snapshot must be coordinated
+    /// across all shards).
     Answered,
 }
 

@@ -19,13 +19,13 @@ use crate::{
     turn::{io::Notice, message::CutStep},
 };
 
-/// Interval at which the coordinator renews a cut's pins, in microseconds.
+/// Interval in microseconds at which a snapshot's coordinator asks the other nodes to keep their state pinned.
 const RENEW_INTERVAL_MICROS: u64 = 3_000_000;
-/// Idle time in microseconds after which an evictable snapshot counts as abandoned, if its reader never renewed it
-/// after making it evictable.
+/// Idle time in microseconds after which a snapshot counts as abandoned, if its client marked it as evictable and has
+/// not renewed it since.
 const ABANDONED_MICROS: u64 = 1_000_000;
-/// Idle time in microseconds after which an evictable snapshot counts as abandoned, if its reader renewed it at least
-/// once after making it evictable.
+/// Idle time in microseconds after which a snapshot counts as abandoned, if its client marked it as evictable and has
+/// renewed it at least once since.
 const ABANDONED_LATER_MICROS: u64 = 5_000_000;
 
 #[derive(Default)]
@@ -37,12 +37,12 @@ pub(super) struct SnapshotRegistry {
 
 struct OpenCut {
     parts: Vec<SnapshotPart>,
-    /// The open snapshots that share this cut, keyed by the number in their id.
+    /// The open snapshots that read from this point in time, keyed by the number in their id.
     snapshots: BTreeMap<u64, OpenSnapshot>,
     opened: Time,
-    /// When `Renew` was last sent to the nodes that hold the cut's pins.
+    /// When a renewal was last sent to the nodes that hold the snapshots' pinned state.
     last_renew_sent: Time,
-    /// When each node last confirmed that it still holds its pins.
+    /// When each node last confirmed that it still holds the snapshots' pinned state.
     confirmed: BTreeMap<NodeId, Time>,
 }
 
@@ -55,8 +55,9 @@ struct OpenSnapshot {
 }
 
 impl OpenSnapshot {
-    /// Returns the snapshot's eviction priority if it is abandoned: whether its reader ever renewed it after making it
-    /// evictable, and when it was last renewed. The smallest value is evicted first.
+    /// Returns a sort key for evicting the snapshot, or `None` if it isn't abandoned. The key is whether the client
+    /// renewed the snapshot after marking it as evictable, followed by the time of the last renewal. The smallest key
+    /// is evicted first.
     fn abandoned(&self, now: Time) -> Option<(bool, Time)> {
         let was_renewed = self.renewed > self.evictable_since?;
         let micros_min = if was_renewed { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
@@ -65,7 +66,7 @@ impl OpenSnapshot {
 }
 
 impl SnapshotRegistry {
-    /// Opens a snapshot on the pins in `parts` for each waiting request, and sends the responses.
+    /// Opens a snapshot of the pinned shards in `parts` for each request in `callers`, and sends the responses.
     pub(super) fn open(
         &mut self,
         cut: CutName,
@@ -92,7 +93,7 @@ impl SnapshotRegistry {
         self.cuts.values().flat_map(|cut| cut.snapshots.values()).map(|snapshot| snapshot.user)
     }
 
-    /// Returns whether `cut` is open and has pins on `node`.
+    /// Returns whether any snapshots are open at the point in time `cut`, and rely on state pinned on `node`.
     pub(super) fn depends_on(&self, cut: CutName, node: NodeId) -> bool {
         self.cuts.get(&cut).is_some_and(|cut| cut.confirmed.contains_key(&node))
     }
@@ -134,8 +135,9 @@ impl SnapshotRegistry {
         true
     }
 
-    /// Frees capacity on `node` after it reported having none for the users of the cut `named`. Evicts one of those
-    /// users' cuts on that node whose snapshots are all abandoned, if there is one.
+    /// Frees capacity on `node`, which reported that it can't pin more state for the owners of the snapshots at
+    /// `named`. Looks for a cut (a point in time pinned for snapshots) that those users have on that node and whose
+    /// snapshots are all abandoned, and evicts it.
     pub(super) fn end_abandoned_cut(&mut self, named: CutName, node: NodeId, scope: &mut SnapshotScope<'_>) {
         let Some(named) = self.cuts.get(&named) else { return };
         let users = distinct(named.snapshots.values().map(|snapshot| snapshot.user));
@@ -171,19 +173,20 @@ impl SnapshotRegistry {
         Ok(())
     }
 
-    /// Records that `node` confirmed that it still holds its pins for `cut`.
+    /// Records a confirmation from `node` that it still holds the state pinned for the snapshots at `cut`.
     pub(super) fn confirm(&mut self, cut: CutName, node: NodeId, now: Time) {
         if let Some(confirmed) = self.cuts.get_mut(&cut).and_then(|cut| cut.confirmed.get_mut(&node)) {
             *confirmed = now;
         }
     }
 
-    /// Ends all snapshots that share `cut`, and releases its pins.
+    /// Ends all snapshots that were taken at the point in time `cut`, and releases their pinned state.
     pub(super) fn end_cut(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.end(cut, loss, |_, _| true, scope);
     }
 
-    /// Ends the cut's snapshots for which `picks` returns `true`, and releases the cut's pins if no snapshots remain.
+    /// Ends the snapshots taken at the point in time `name` for which `picks` returns `true`. Releases their pinned
+    /// state if no other snapshots share it.
     fn end(
         &mut self,
         name: CutName,

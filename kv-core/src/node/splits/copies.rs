@@ -48,30 +48,32 @@ impl SplitScope<'_> {
     }
 }
 
-/// The event that triggered a check on the advance copy of a child shard's data, which is made before the split's cut.
+/// The reason for checking on a split's advance copy, which copies the child shard's data before the split takes
+/// effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopyTrigger {
-    /// A regular step of the split, which only reports a finished copy.
+    /// A routine check, which only reports a finished copy to the meta shard.
     Step,
-    /// A less frequent retry step, which also starts the copy if there is none yet.
+    /// A less frequent check, which also starts copying the child shard's data if there is no copy yet.
     Retry,
-    /// The parent shard has a newer checkpoint, so the copy is brought up to date.
+    /// The parent shard has a newer checkpoint, so the copy of the child shard's data is brought up to date.
     NewCheckpoint,
 }
 
 /// Tracks the copies of parent shard data that this node makes for the child shards of splits.
 #[derive(Debug, Default)]
 pub(super) struct SplitCopies {
-    /// Child replicas whose data this node has mostly copied in advance of the split's cut, each with its shard id.
+    /// The child replicas whose data this node has mostly copied before their split takes effect, each with its shard
+    /// id.
     ahead: BTreeMap<ReplicaId, ShardId>,
-    /// The shard map version at which this node was found to have all of its replicas, or `None` if some may be
-    /// missing.
+    /// The shard map version at which this node last verified that it has all the replicas assigned to it, or `None` if
+    /// some may be missing.
     complete_at: Option<MapVersion>,
 }
 
 impl SplitCopies {
-    /// Copies the data for this node's child replica in advance of the split's cut, and notifies the meta shard when
-    /// the copy is finished.
+    /// Copies the data for this node's replica of a split's child shard before the split takes effect. Notifies the
+    /// meta shard when the copy is finished.
     pub(super) fn copy_ahead(
         &mut self,
         parent: ShardId,
@@ -107,14 +109,14 @@ impl SplitCopies {
         }
     }
 
-    /// Records that the checkpoint thread finished the advance copy for a child replica.
+    /// Records that the checkpoint thread finished copying a child replica's data ahead of its split.
     pub(super) fn copied_ahead(&mut self, child: ShardId, replica: ReplicaId) {
         self.ahead.insert(replica, child);
     }
 
-    /// Stops tracking the copies of splits that are no longer in the shard map, and deletes the files of aborted
-    /// splits. A node that restarts with a stale map may recreate such a copy after it already reported the copy as
-    /// deleted.
+    /// Stops tracking the data copied for splits that are no longer in the shard map, and deletes that data if the
+    /// split was aborted. The deletion is needed because a node that restarts with a stale map may copy the data again
+    /// after reporting it as deleted.
     pub(super) fn remove_ended(&mut self, scope: &mut SplitScope<'_>) {
         self.ahead.retain(|replica, child| {
             let is_in_progress = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
@@ -127,8 +129,8 @@ impl SplitCopies {
         });
     }
 
-    /// Starts creating the first checkpoint of each child shard that was cut from `parent`. Returns whether any child
-    /// is still waiting for a confirmed checkpoint of the parent.
+    /// Starts creating the first checkpoint of each child shard that was split off from `parent`. Returns whether any
+    /// child is still waiting for a quorum to confirm a parent checkpoint to copy from.
     pub(super) fn copy_after_cut(parent: ShardId, scope: &mut SplitScope<'_>) -> bool {
         let Some(replica) = scope.replicas.get(parent) else { return false };
         let Some(state) = replica.state() else { return false };
@@ -149,7 +151,7 @@ impl SplitCopies {
         children.iter().any(|child| confirmed < Some(child.index))
     }
 
-    /// Creates this node's replica of a child shard, once the child's first checkpoint is durable.
+    /// Creates this node's replica of a newly split-off shard, once that shard's first checkpoint is durable.
     pub(super) fn create_child(
         child: ShardId,
         footer: Footer,
@@ -188,10 +190,11 @@ impl SplitCopies {
         });
     }
 
-    /// Creates empty replicas for the child shards that this node was too late to copy.
+    /// Creates empty replicas of split-off shards whose data this node can no longer copy, because the parent shard
+    /// already dropped it.
     ///
-    /// Such a replica never existed on this node, so it has never voted. Once a split is finished, fewer than half of
-    /// the child's initial replicas are missing, so the empty replicas can't elect a leader among themselves.
+    /// This is safe for Raft. The replica never existed on this node, so it has never voted. And a split only finishes
+    /// once a quorum of the child's replicas exists, so the empty replicas can't elect a leader among themselves.
     pub(super) fn create_missing(&mut self, scope: &mut SplitScope<'_>) {
         let map = scope.view.map.map();
         let members = scope.view.members();
@@ -230,14 +233,14 @@ fn replica_on(node: NodeId, split: &Split) -> Option<ReplicaId> {
     split.replicas.iter().find(|place| place.node == node).map(|place| place.replica)
 }
 
-/// Returns the split record for `child`, if a parent replica on this node still holds the child's frozen half of the
-/// data.
+/// Returns the record of the split that created the shard `child`, if a local replica of the parent shard still holds
+/// the child's data.
 fn local_split_child(child: ShardId, replicas: &Replicas) -> Option<&SplitChild> {
     let mut children = replicas.iter().filter_map(Replica::state).flat_map(|state| &state.header().offshoots);
     children.find(|cut_off| cut_off.shard() == child)
 }
 
-/// Returns whether this node should have the given child replica and doesn't have it yet.
+/// Returns whether this node should have the given replica of a split-off shard, and doesn't have it yet.
 fn is_wanted(
     child: ShardId,
     replica: ReplicaId,

@@ -13,33 +13,35 @@ use crate::model::{
     types::ShardId,
 };
 
-/// Number of ticks after which a split step is retried, in case it was lost.
+/// Number of ticks after which a step of a shard split is retried, in case its message or proposal was lost.
 pub(super) const RETRY_TICKS: u64 = 10;
-/// Maximum number of checkpoints that a leader takes before a split's cut to reduce the data left to copy afterwards.
+/// Maximum number of checkpoints that a leader takes before proposing a split, in order to reduce the data left to copy
+/// afterwards.
 const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
-/// A memtable is small enough for a split's cut if it is at most its size limit divided by this number.
+/// A leader prefers to propose a split when the shard's memtable is small: at most the memtable size limit divided by
+/// this number.
 const SMALL_MEMTABLE_DIVISOR: usize = 32;
-/// Maximum size in bytes of a memtable that is small enough for a split's cut. This cap keeps a larger memory budget
-/// from making requests wait longer.
+/// Upper bound in bytes on the memtable size that a leader waits for before proposing a split. Without this bound, a
+/// larger memory budget would make requests wait longer during the split.
 const SMALL_MEMTABLE_BYTES_MAX: usize = 512 * 1024;
 
-/// The split cuts that this node is about to propose, keyed by child shard.
+/// The shard splits that this node is about to propose as the parent shard's leader, keyed by child shard.
 #[derive(Debug, Default)]
 pub(super) struct Cuts(BTreeMap<ShardId, PlannedCut>);
 
 #[derive(Debug)]
 struct PlannedCut {
-    /// The tick at which the cut became eligible to be proposed.
+    /// The tick at which the split became ready to be proposed.
     since: u64,
-    /// Number of checkpoints requested since the cut became eligible.
+    /// Number of checkpoints requested since the split became ready to be proposed.
     checkpoints: u32,
-    /// The tick at which the cut is proposed again, or 0 if it hasn't been proposed yet.
+    /// The tick at which to retry proposing the split, or 0 if it hasn't been proposed yet.
     next: u64,
 }
 
 impl Cuts {
-    /// Proposes the cut of a prepared split, unless waiting briefly would leave less data to copy. `ticks` is the
-    /// current tick count.
+    /// Proposes the log entry that makes a prepared split take effect, unless waiting briefly would leave less data to
+    /// copy afterwards. `ticks` is the current tick count.
     pub(super) fn propose_when_due(&mut self, parent: ShardId, split: &Split, ticks: u64, scope: &mut SplitScope<'_>) {
         assert!(split.is_prepared(), "the meta shard may give up a split until a majority is ready");
         debug_assert!(scope.replicas.leading(parent).is_some(), "the parent's leader proposes the cut");
@@ -67,7 +69,7 @@ impl Cuts {
         scope.replicas.queue(parent, Command::Split(Box::new(Split { ready: Vec::new(), ..split.clone() })));
     }
 
-    /// Discards the planned cuts of splits that are no longer in the shard map.
+    /// Discards the planned proposals of splits that are no longer in the shard map.
     pub(super) fn remove_ended(&mut self, members: &Members) {
         self.0.retain(|child, _| members.is_splitting(*child));
     }

@@ -25,23 +25,26 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
     searches: BTreeMap<ShardId, LeftoverScan>,
-    /// Replicas for which the checkpoint thread is currently reading a slice. A new search waits for that read, so that
-    /// it doesn't mistake the result for its own.
+    /// The replicas for which the checkpoint thread is scanning a batch of keys for records left over from a split. A
+    /// new search waits for that scan to finish, so that it doesn't mistake the result for its own.
     reading: BTreeSet<ReplicaId>,
 }
 
 #[derive(Debug)]
 struct LeftoverScan {
-    /// The search covers the splits that were settled up to this log index.
+    /// The search covers the records left over from all splits that finished by this log index.
     since: LogIndex,
-    /// The leader's term when the search started. Commands proposed in an earlier term may have been lost.
+    /// The leader's term when the search for leftover records started. The search restarts in a new term, because the
+    /// deletions that it proposed may have been lost.
     term: Term,
-    /// The first key of the next slice to scan, or `None` while the checkpoint thread is reading a slice.
+    /// The key at which the search for leftover records continues, or `None` while the checkpoint thread is scanning a
+    /// batch of keys.
     next: Option<Bytes>,
 }
 
 impl Leftovers {
-    /// Starts a search if the shard has records left over from a split and all of them have reached the key index.
+    /// Starts searching a shard for records left over from a split, if it has any. The search only starts once all of
+    /// those records are in the on-disk key index.
     pub(super) fn begin_search(&mut self, shard: ShardId, replicas: &Replicas) {
         let Some(leader) = replicas.leading(shard) else { return };
         let since = leader.state().map_or(LogIndex(0), |state| state.header().strays_since);
@@ -51,7 +54,8 @@ impl Leftovers {
         }
     }
 
-    /// Schedules a read of the next slice for each search. Reading only one slice per tick keeps clients from noticing.
+    /// Schedules the next batch of keys to scan in each search for records left over from a split. Scanning only one
+    /// batch per tick keeps clients from noticing.
     pub(super) fn tick(&mut self, replicas: &Replicas, outputs: &mut Vec<Output>) {
         self.reading.retain(|reading| replicas.shard_of(*reading).is_some());
         self.searches.retain(|shard, search| {
@@ -80,8 +84,8 @@ impl Leftovers {
         });
     }
 
-    /// Proposes discarding the leftover `keys` that the checkpoint thread found in one slice. `next` is the first key
-    /// of the next slice, or `None` if this was the last slice.
+    /// Proposes deleting `keys`, the records left over from a split that the checkpoint thread found in one batch of
+    /// its scan. `next` is the key at which the scan continues, or `None` if it is complete.
     pub(super) fn handle_search_result(
         &mut self,
         shard: ShardId,

@@ -127,12 +127,13 @@ impl Splits {
         self.leftovers.tick(scope.replicas, scope.outputs);
     }
 
-    /// Returns whether this is a tick on which possibly lost split steps are retried.
+    /// Returns whether the current tick is one on which shard split steps are retried, in case they were lost.
     fn is_retry_tick(&self) -> bool {
         self.ticks.is_multiple_of(RETRY_TICKS)
     }
 
-    /// Advances a split that is listed in the shard map, covering steps 1 to 5 of the protocol.
+    /// Takes this node's next step in a split that is listed in the shard map. This covers everything from copying the
+    /// child shard's data to reporting that the child has a quorum.
     fn step(&mut self, parent: ShardId, split: &Split, scope: &mut SplitScope<'_>) {
         let child = split.child;
         let view = scope.view;
@@ -166,8 +167,7 @@ impl Splits {
         }
     }
 
-    /// Starts creating the local replicas of all child shards that were cut from `parent` (step 3 of the split
-    /// protocol).
+    /// Starts creating the local replicas of all child shards that were split off from `parent`.
     fn make_children(&self, parent: ShardId, scope: &mut SplitScope<'_>) {
         let awaits_checkpoint = SplitCopies::copy_after_cut(parent, scope);
         // A busy replica may have skipped the split's checkpoint mark, and the next regular checkpoint could be a

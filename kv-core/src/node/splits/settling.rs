@@ -20,15 +20,17 @@ use crate::{
     turn::io::Output,
 };
 
-/// Drops finished split children from their parent shards. For each local parent replica, stores the most recently
-/// requested totals of a child's records (count, size and digest contribution), or `None` while the checkpoint thread
-/// is still computing them.
+/// Removes a child shard's records from its parent once their split has finished.
+///
+/// The removal command needs the totals of those records: their count, size and contribution to the state digest. This
+/// maps each local parent replica to the totals requested most recently, or to `None` while the checkpoint thread is
+/// still computing them.
 #[derive(Debug, Default)]
 pub(super) struct ChildSettler(BTreeMap<ReplicaId, Option<DroppedChild>>);
 
 impl ChildSettler {
-    /// Takes the next step towards dropping the oldest independently running child from `parent`. Does nothing unless
-    /// this node leads the parent.
+    /// Takes the next step towards removing a split-off shard's records from `parent`, starting with the oldest child
+    /// shard whose split has finished. Does nothing unless this node leads the parent.
     pub(super) fn settle_child(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         let Some(leader) = scope.replicas.leading(parent) else { return };
         let Some(state) = leader.state() else { return };
@@ -56,8 +58,8 @@ impl ChildSettler {
         scope.replicas.queue(parent, command);
     }
 
-    /// Stores the totals of a split child's records that the checkpoint thread computed for the parent `replica`. If
-    /// `child` is `None`, the next step requests them again.
+    /// Stores the totals (count, size and digest) of a split-off shard's records, which the checkpoint thread computed
+    /// from the parent `replica`. If `child` is `None`, the totals are requested again later.
     pub(super) fn record_sum(&mut self, replica: ReplicaId, child: Option<DroppedChild>) {
         match child {
             Some(_) => self.0.insert(replica, child),
@@ -65,7 +67,7 @@ impl ChildSettler {
         };
     }
 
-    /// Discards the stored sums of replicas that no longer exist on this node.
+    /// Discards the record totals that were computed for parent replicas that no longer exist on this node.
     pub(super) fn discard_removed(&mut self, replicas: &Replicas) {
         self.0.retain(|replica, _| replicas.shard_of(*replica).is_some());
     }

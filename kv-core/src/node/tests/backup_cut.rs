@@ -30,8 +30,8 @@ impl Operator {
         Self { cluster: Cluster::start(1, 6, &Settings::default()), delay: |_| 0, checkpoint_seconds: 1, seconds: 0 }
     }
 
-    /// Creates a fixture whose backup steps are delayed. The cluster runs below the level at which nodes coordinate the
-    /// cut themselves, so the operator's steps control the write hold.
+    /// Creates a fixture whose backup steps are delayed by `delay`. The cluster runs at a feature level too low for
+    /// nodes to coordinate a backup themselves, so the client's steps control how long writes are paused.
     fn with_delay(delay: fn(BackupStep) -> u64) -> Self {
         let settings = Settings { level: Level::FOURTH, ..Settings::default() };
         Self { cluster: Cluster::start(1, 6, &settings), delay, ..Self::new() }

@@ -25,7 +25,8 @@ pub(super) struct MemoryStore {
     pub(super) is_cold: Rc<Cell<bool>>,
     /// Number of key lookups that would have blocked on the disk.
     pub(super) waits: Rc<Cell<usize>>,
-    /// The replaced files that the store reports as retained by pins.
+    /// The totals that the fake store reports for files that were replaced by compactions but are still pinned by
+    /// snapshots.
     pub(super) replaced: Rc<Cell<Replaced>>,
 }
 
@@ -86,7 +87,8 @@ pub(super) struct TestHooks {
     pub(super) checkpoints: usize,
     /// Number of memtables that the nodes handed to the checkpoint thread to be freed.
     pub(super) freed: usize,
-    /// Whether snapshot pins may still share the memtables that are handed over to be freed.
+    /// Whether the test uses snapshots, which may still share a memtable that a node hands to the checkpoint thread to
+    /// be freed.
     pub(super) has_pins: bool,
     /// An isolated node. All messages to and from it are dropped.
     pub(super) isolated: Option<NodeId>,
@@ -99,7 +101,7 @@ pub(super) struct TestHooks {
     /// `dropped_timeout_nows`.
     pub(super) ignores_timeout_now: Option<NodeId>,
     pub(super) dropped_timeout_nows: Vec<Time>,
-    /// Number of fake checkpoint mark reports that the test has injected.
+    /// Number of fake checkpoint digest reports that the test has injected.
     pub(super) injected_reports: u64,
     /// The reason for each peer message that a node rejected.
     pub(super) refused: Vec<MessageRefusal>,
@@ -107,7 +109,8 @@ pub(super) struct TestHooks {
     pub(super) waits_for_inputs: bool,
     /// Disk fetches that the test hasn't completed yet.
     pub(super) fetches: Vec<Fetch>,
-    /// If set, simulates a slow disk. Holds the completion events of each checkpoint that is still being written.
+    /// If set, checkpoints are slow to finish. Each element holds back the completion events of one checkpoint that is
+    /// still being written.
     pub(super) unwritten: Option<VecDeque<Vec<Input>>>,
     /// Completion events of slow checkpoints, to be delivered in the next event loop turn.
     written: Vec<Input>,

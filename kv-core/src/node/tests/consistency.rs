@@ -28,8 +28,8 @@ fn cluster_with_checkpoint() -> (Cluster, ShardId, NodeId) {
     (cluster, shard, leader)
 }
 
-/// Injects a fake report that node `from` has the given checkpoints. The report looks as if the node had restarted, and
-/// its later real reports are treated as coming from yet another restart.
+/// Delivers a fake report to the node `to`, claiming that the node `from` has the given checkpoints. The receiver
+/// treats the report as if `from` had restarted, and treats its next real report as another restart.
 fn report_checkpoints(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, checkpoints: Vec<MarkDigest>) {
     deliver_report(cluster, to, from, shard, MarkReport { checkpoints, ..MarkReport::default() });
 }
@@ -100,8 +100,8 @@ fn pending_requests_are_answered_when_the_state_is_lost() {
     assert!(waiting >= 3, "the records of uncommitted writes stay: {waiting}");
 }
 
-/// Gives a replica a fake checkpoint at its applied index, which no other replica has confirmed yet. Returns that
-/// index.
+/// Gives a replica a fake checkpoint that no other replica has confirmed. Returns the checkpoint's log index, which is
+/// the replica's applied index.
 fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> LogIndex {
     let replica = cluster.nodes[&node].shard_status(shard).unwrap().replica;
     let index = cluster.nodes[&node].shard_status(shard).unwrap().applied;

@@ -20,13 +20,13 @@ struct Fixture {
     /// The transaction's primary shard, which holds the key "home". Its leader is `coordinator`.
     primary: ShardId,
     coordinator: NodeId,
-    /// The shard in which the transaction locks a key. Its leader is `leader`, and `follower` is the node that leads
-    /// neither shard.
+    /// The shard in which the test's transaction locks a key. It is led by the fixture's `leader` node, while the
+    /// `follower` node leads no data shard.
     shard: ShardId,
     leader: NodeId,
     follower: NodeId,
-    /// The key that transactions lock, with the initial value "old". `free` is another key in the same shard that is
-    /// never locked.
+    /// The key that the test's transactions lock. Its initial value is "old". The fixture's `free` key is in the same
+    /// shard, but is never locked.
     locked: String,
     free: String,
 }
@@ -48,8 +48,8 @@ impl Fixture {
         fixture
     }
 
-    /// Sends an operation to the locked shard's replica on `node`, and runs the cluster until it is idle, without
-    /// ticking.
+    /// Sends an operation to the replica on `node` of the shard that holds the locked key. Then runs the cluster until
+    /// it is idle, without ticking.
     fn ask(&mut self, node: NodeId, operation: Operation) -> RequestId {
         let id = self.cluster.ask(node, self.shard, operation);
         self.cluster.settle();
@@ -90,8 +90,8 @@ impl Fixture {
         self.cluster.nodes[&self.leader].shard_status(self.shard).unwrap()
     }
 
-    /// Starts a transaction that writes "home" and reads the `locked` key. If `value` is given, it also writes that
-    /// value to the `locked` key.
+    /// Starts a cross-shard transaction that writes the key "home" and reads the fixture's `locked` key. If `value` is
+    /// given, the transaction also writes it to the `locked` key.
     fn begin(&mut self, value: Option<&str>) -> RequestId {
         let set = |name: &str, value: &str| Mutation {
             key: key(name),

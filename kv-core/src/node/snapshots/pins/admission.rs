@@ -18,12 +18,13 @@ use crate::{
     turn::message::{CutRefusal, CutStep},
 };
 
-/// Maximum number of pending jobs that free dropped pins. At this limit, the node creates no new pins.
+/// Maximum number of pending background jobs that free the pinned state of ended snapshots. At this limit, the node
+/// pins no state for new snapshots.
 const FREEING_MAX: usize = 4 * CUTS_MAX;
-/// Minimum interval between the checkpoints triggered by rejected pin requests, in microseconds.
+/// Minimum interval in microseconds between the checkpoints that a node triggers to free memory for new snapshots.
 const CHECKPOINT_MICROS: u64 = 1_000_000;
 
-/// Describes the pins that a snapshot cut needs on this node: which shards and keys, and for which users.
+/// Describes the state that this node must pin for a snapshot: which shards and keys, and for which users.
 #[derive(Clone, Copy)]
 pub(crate) struct PinRequest<'a> {
     pub(crate) users: &'a [UserId],
@@ -47,17 +48,17 @@ impl<'a> PinRequest<'a> {
     }
 }
 
-/// Records the last time that a pin request was short of memory and triggered checkpoints.
+/// Records the last time that there wasn't enough memory for a new snapshot, which triggered checkpoints.
 #[derive(Clone, Copy)]
 pub(super) struct MemoryShortage {
     at: Time,
-    /// Whether the shortage persisted despite the checkpoints that were triggered shortly before.
+    /// Whether memory for snapshots was still short even though checkpoints had been triggered shortly before.
     is_persistent: bool,
 }
 
 impl Pins {
-    /// Checks that the node has capacity for the requested pins, evicting another user's pins if necessary for
-    /// fairness.
+    /// Checks that the node has capacity to pin the requested state for a snapshot. May evict another user's snapshots
+    /// to make space, if that user has more than a fair share.
     pub(crate) fn ensure_capacity(
         &mut self,
         demand: PinRequest<'_>,
@@ -112,23 +113,23 @@ impl Pins {
         !is_under_pressure && self.final_bytes(&[], scope) <= shares.small
     }
 
-    /// Estimates the bytes of memory that the existing pins and the `new` ones will retain once checkpoints have
-    /// replaced all memtables.
+    /// Estimates the bytes of memory that snapshots will retain once checkpoints have replaced all memtables. Counts
+    /// the shard states that are already pinned, plus those described by `new`.
     fn final_bytes(&self, new: &[Cost], scope: &SnapshotScope<'_>) -> usize {
         let costs = self.all().map(|pinned| pinned.cost()).chain(new.iter().copied());
         replaced(self.all(), scope).memory_bytes as usize + final_bytes(costs)
     }
 
-    /// Returns the bytes of memory needed by the pins of all cuts except the largest. If this is small, evicting more
-    /// cuts wouldn't free enough capacity.
+    /// Returns the bytes of memory that all pinned snapshots need, except for the largest. If this is small, evicting
+    /// more snapshots wouldn't free enough capacity.
     fn bytes_excluding_largest(&self) -> usize {
         let sizes =
             self.cuts.values().map(|cut| cut.shards.values().map(|pinned| pinned.cost().narrow_bytes).sum::<usize>());
         sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)
     }
 
-    /// Requests checkpoints of the shards whose memtables contain many of the requested keys. Once those keys are in
-    /// files, pinning them takes no memory.
+    /// Requests checkpoints of the shards whose memtables contain many of the keys that a new snapshot needs. Once
+    /// those keys are in files, the snapshot can retain them without using memory.
     fn start_checkpoints(&mut self, demand: PinRequest<'_>, scope: &mut SnapshotScope<'_>) -> MemoryShortage {
         let now = scope.time();
         let last_within = |micros| self.shortage.filter(|last| now.micros_since(last.at) < micros);
@@ -146,8 +147,8 @@ impl Pins {
         *self.shortage.insert(MemoryShortage { at: now, is_persistent })
     }
 
-    /// Evicts the newest cut of the user with the most cuts, if `users` have at least two fewer. Returns whether a cut
-    /// was evicted.
+    /// Evicts the newest pinned snapshot of the user who has the most, provided that one of `users` has at least two
+    /// fewer. Returns whether anything was evicted.
     fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
         let most_cuts = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
@@ -158,13 +159,15 @@ impl Pins {
         true
     }
 
-    /// Returns the smallest number of pinned cuts held by any of `users`, or `None` if `users` is empty.
+    /// Counts the cuts (points in time pinned for snapshots) that each of `users` has on this node, and returns the
+    /// lowest count. Returns `None` if `users` is empty.
     fn cuts_of(&self, users: &[UserId]) -> Option<usize> {
         users.iter().map(|user| self.cuts.values().filter(|cut| cut.users.contains(user)).count()).min()
     }
 
-    /// Prompts the coordinators to close abandoned snapshots of `users`, since only a coordinator knows which snapshots
-    /// are abandoned. Each coordinator gets a `NoCapacity` message for the oldest cut that it has for these users.
+    /// Prompts the snapshot coordinators to close any abandoned snapshots of `users`, since only a coordinator knows
+    /// which are abandoned. Each coordinator gets one `NoCapacity` message, which names its oldest snapshot of these
+    /// users.
     fn request_abandoned_eviction(&self, users: &[UserId], scope: &mut SnapshotScope<'_>) {
         let mut oldest = BTreeMap::new();
         for (name, cut) in &self.cuts {

@@ -8,13 +8,15 @@ use crate::{replica::cut::PinOrigin, state::memtable::tables::Footprint, storage
 
 /// Memory thresholds for snapshot pins, in bytes. Each is a fraction of the node's memtable budget.
 pub(super) struct PinBudget {
-    /// Hard limit on the memory that pins retain. Leaving less of the budget for memtables would make checkpoints tiny.
+    /// Hard limit on the memory that snapshots may pin, in bytes. Any more would leave so little for the memtables that
+    /// checkpoints would become tiny.
     pub(super) max: usize,
-    /// Memory that pins may retain regardless of write load, as long as checkpoints are making progress.
+    /// Bytes of memory that snapshots may pin regardless of write load, as long as checkpoints are making progress.
     pub(super) guaranteed: usize,
-    /// Threshold up to which the total memory of all pins is considered small.
+    /// Total bytes of memory that snapshots can pin while still counting as a small load on the node.
     pub(super) small: usize,
-    /// One cut's equal share of the guaranteed memory.
+    /// The fair share of memory for one pinned snapshot, in bytes: the guaranteed memory divided by the maximum number
+    /// of pinned snapshots.
     pub(super) per_cut: usize,
 }
 
@@ -25,7 +27,8 @@ impl PinBudget {
     }
 }
 
-/// The memory usage of one pin, both now and after it is narrowed to its key ranges.
+/// The memory that a snapshot retains for one shard, both now and after it is reduced to just the snapshot's key
+/// ranges.
 #[derive(Clone, Copy)]
 pub(super) struct Cost {
     pub(super) origin: PinOrigin,
@@ -39,15 +42,16 @@ impl PinnedShard {
         Cost { origin: self.origin, footprint, narrow_bytes: self.narrow_bytes.unwrap_or(footprint.copied_bytes) }
     }
 
-    /// Returns the pin's memory footprint, excluding memtables that it shares with the live replica.
+    /// Returns the memory that the snapshot retains for this shard, excluding the memtables that the live replica still
+    /// uses too.
     pub(super) fn unshared(&self, scope: &SnapshotScope<'_>) -> Footprint {
         let own = self.pin.footprint();
         self.live_state(scope.replicas).map_or(own, |state| own.without(state.footprint()))
     }
 }
 
-/// The memory usage of all pins of one replica, both if they share memtables and if each copies its key ranges. Many
-/// copies can be larger than the shared memtables.
+/// The memory that all snapshots of one replica would retain under two strategies: sharing whole memtables, or each
+/// copying out its own key ranges. With many snapshots, the copies can be larger than the shared memtables.
 pub(super) struct ReplicaCost {
     pub(super) shared_bytes: usize,
     pub(super) narrow_bytes: usize,
@@ -64,12 +68,13 @@ pub(super) fn by_replica(costs: impl Iterator<Item = Cost>) -> BTreeMap<PinOrigi
     costs.chunk_by(|a, b| a.origin == b.origin).map(|costs| (costs[0].origin, total(costs))).collect()
 }
 
-/// Estimates the bytes of memtable memory that these pins will eventually retain.
+/// Estimates the bytes of memtable memory that snapshots with the given costs will eventually retain. For each replica,
+/// this is the cheaper of sharing whole memtables and copying out key ranges.
 pub(super) fn final_bytes(costs: impl Iterator<Item = Cost>) -> usize {
     by_replica(costs).values().map(|cost| cost.shared_bytes.min(cost.narrow_bytes)).sum()
 }
 
-/// Returns the memory and files that these pins retain and that their live replicas no longer use.
+/// Returns the memory and files that the given pinned shard states retain, but that the live replicas no longer use.
 pub(super) fn kept_by<'a>(
     pinned: impl Iterator<Item = &'a PinnedShard> + Clone,
     scope: &SnapshotScope<'_>,
@@ -84,8 +89,8 @@ pub(super) fn replaced<'a>(pinned: impl Iterator<Item = &'a PinnedShard>, scope:
     scope.cx.store.replaced(&pinned.map(|pinned| pinned.pin.tree()).collect::<Vec<_>>())
 }
 
-/// Returns the total size of several footprints in bytes. A shared memtable is counted once, at its largest size,
-/// because its latest pin contains all records of the earlier ones.
+/// Returns the total memory footprint of several pinned shard states, in bytes. A memtable that several of them share
+/// is counted once, at its largest size, because the latest state includes all records of the earlier ones.
 fn sum(footprints: impl Iterator<Item = (PinOrigin, Footprint)>) -> usize {
     let mut memtables = BTreeMap::new();
     let mut copied_bytes = 0;

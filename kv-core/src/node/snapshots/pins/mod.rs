@@ -35,37 +35,39 @@ use crate::{
 
 /// Maximum number of snapshot cuts for which a node holds pins. Additional cuts are rejected.
 const CUTS_MAX: usize = 64;
-/// How long a cut's pins survive without contact between their node and the coordinator, in microseconds.
+/// How long a node keeps state pinned for a snapshot without any contact with the snapshot's coordinator, in
+/// microseconds.
 pub(super) const CONTACT_TIMEOUT_MICROS: u64 = 30_000_000;
 /// Maximum number of ended cuts or snapshots for which a node remembers why they ended.
 pub(super) const ENDED_MAX: usize = 4_096;
-/// Assumed rate at which data is copied into a pin, in bytes per microsecond. The core has no clock with which to
-/// measure it.
+/// Assumed rate at which data is copied when a shard's state is pinned for a snapshot, in bytes per microsecond. It
+/// can't be measured, because the node's core logic never reads a clock.
 const COPIED_BYTES_PER_MICRO: usize = 1_000;
 
 #[derive(Default)]
 pub(super) struct Pins {
     cuts: BTreeMap<CutName, PinnedCut>,
-    /// The most recently dropped cuts and why each was dropped, so that readers can be given the reason.
+    /// The snapshots whose pinned state was dropped most recently, each with the reason to report to its readers.
     ended: VecDeque<(CutName, Loss)>,
-    /// The memory and files retained only by pins, as of the last recount.
+    /// The memory and files that are only retained for snapshots, as of the last recount.
     kept: Replaced,
     must_recount: bool,
-    /// The memory and files of dropped pins that the checkpoint thread hasn't freed yet, keyed by the first tree of
-    /// each `Unpin` job.
+    /// The memory and files of ended snapshots that the checkpoint thread hasn't freed yet. There is one entry per
+    /// `Unpin` job, keyed by the id of the first pinned state in that job.
     freeing: BTreeMap<ReplicaId, Replaced>,
-    /// The pins queued to be narrowed to their key ranges. The last element is processed next.
+    /// The pinned shard states that are waiting to be reduced to their snapshots' key ranges. The last element is
+    /// processed next.
     narrowing: Vec<(CutName, Position)>,
     shortage: Option<MemoryShortage>,
-    /// When the memtables became full while pins existed, or `None` if that isn't currently the case.
+    /// When the memtables became full while snapshots were pinning state, or `None` if that isn't currently the case.
     full_since: Option<Time>,
 }
 
 struct PinnedCut {
-    /// The pinned shards, keyed by the last hash ring position of each shard's arc.
+    /// The pinned shards, each keyed by the last position of its hash range.
     shards: BTreeMap<Position, PinnedShard>,
     users: Vec<UserId>,
-    /// The key ranges that may be read from this cut's pins.
+    /// The key ranges that snapshots may read from this pinned state.
     keys: RangeSet,
     is_readable: bool,
     created_at: Time,
@@ -76,23 +78,24 @@ pub(super) struct PinnedShard {
     pub(super) shard: ShardId,
     origin: PinOrigin,
     pub(super) pin: Pin,
-    /// Estimated memory usage in bytes after the pin is narrowed to its key ranges, or `None` if it is already
-    /// narrowed.
+    /// Estimated memory usage in bytes once the pinned state is reduced to the snapshot's key ranges, or `None` if it
+    /// has already been reduced.
     narrow_bytes: Option<usize>,
 }
 
 impl PinnedShard {
-    /// Returns the replica's current state, provided that it is still the state that was pinned. Otherwise returns an
-    /// error, because the pin's files may no longer exist.
+    /// Returns the live state of the replica from which this shard was pinned. Fails if the replica or its state has
+    /// been replaced since, because the pinned files may then no longer exist.
     pub(super) fn live_state<'a>(&self, replicas: &'a Replicas) -> Result<&'a ShardState, Loss> {
         let replica = replicas.get(self.shard).filter(|replica| replica.origin() == self.origin);
         replica.ok_or(Loss::Replica)?.pinnable_state()
     }
 }
 
-/// The lifecycle of a cut's pins.
+/// Creating, finding, renewing and dropping the shard states that are pinned for snapshots.
 impl Pins {
-    /// Reserves a slot for a cut's pins. Returns the estimated time to create them, in microseconds.
+    /// Reserves capacity to pin the requested shards for the snapshot `cut`. Returns the estimated time that pinning
+    /// them will take, in microseconds.
     pub(super) fn admit(
         &mut self,
         cut: CutName,
@@ -112,7 +115,7 @@ impl Pins {
         Ok((copied_bytes / COPIED_BYTES_PER_MICRO) as u64)
     }
 
-    /// Stores a new pin, or frees it if its cut has already ended.
+    /// Stores a shard's newly pinned state for the snapshot `cut`, or frees it if that snapshot has already ended.
     pub(super) fn add(
         &mut self,
         cut: CutName,
@@ -131,8 +134,8 @@ impl Pins {
         self.unpin(unwanted.into_iter().collect(), scope);
     }
 
-    /// Builds the report on a cut's pins that this node sends to the coordinator. It lists each pin's arc, log index,
-    /// transaction locks and commit list.
+    /// Builds this node's report to the coordinator of the snapshot `cut`. For each pinned shard, it lists the hash
+    /// range, the log index, the transaction locks held, and the locks that the shard has recorded as committed.
     pub(super) fn report(&self, cut: CutName, node: NodeId) -> Result<PinReport, CutRefusal> {
         let mut report = PinReport::default();
         for PinnedShard { shard, pin, .. } in self.cuts.get(&cut).ok_or(CutRefusal::NoLeader)?.shards.values() {
@@ -146,8 +149,8 @@ impl Pins {
         Ok(report)
     }
 
-    /// Makes the pins of `shards` readable, treating the writes of the `committed` locks as applied. Drops the cut's
-    /// other pins.
+    /// Makes the pinned state of `shards` readable for the snapshot `name`, and drops the other shards pinned for it.
+    /// Reads will see the pending writes of the `committed` transaction locks as applied.
     pub(super) fn settle(
         &mut self,
         name: CutName,
@@ -177,13 +180,15 @@ impl Pins {
         scope.report(name, CutStep::Settled);
     }
 
-    /// Makes a single-shard pin readable without running the cut protocol. Its transaction locks remain in doubt.
+    /// Makes a single-shard snapshot readable without coordinating with other shards. The outcome of any cross-shard
+    /// transaction that holds locks in it remains unknown.
     pub(super) fn open_unsettled(&mut self, cut: CutName) {
         self.cuts.entry(cut).and_modify(|cut| cut.is_readable = true);
     }
 
-    /// Returns the cut's pin that covers `position`, or `None` if this node has no such pin that can serve `keys`.
-    /// Fails if the cut is unknown or not readable yet.
+    /// Returns the shard that is pinned for the snapshot `name` at the hash ring position `position`. Returns `None` if
+    /// this node has no such shard, or can't serve `keys` from it. Fails if the snapshot is unknown or not readable
+    /// yet.
     pub(super) fn find(
         &mut self,
         name: CutName,
@@ -226,7 +231,7 @@ impl Pins {
         }
     }
 
-    /// Drops a cut's pins and notifies its coordinator.
+    /// Drops the state pinned for the snapshot `cut`, and notifies the snapshot's coordinator.
     pub(super) fn drop_and_notify(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.remove(cut, loss, scope);
         scope.report(cut, CutStep::Lost(loss));

@@ -23,13 +23,15 @@ impl Pins {
         self.kept
     }
 
-    /// Returns whether pins are still being narrowed to their key ranges, which needs more event loop turns.
+    /// Returns whether any pinned shard states are still waiting to be reduced to their snapshots' key ranges. That
+    /// work needs more event loop turns.
     pub(crate) fn is_narrowing(&self) -> bool {
         !self.narrowing.is_empty()
     }
 
-    /// Narrows and drops pins until the remaining pins fit in the budget alongside the memtables. Returns the number of
-    /// bytes of the memtable budget to reserve for the remaining pins.
+    /// Reduces pinned state to the snapshots' key ranges, and then evicts snapshots until the rest fit in the budget
+    /// that they share with the memtables. Returns the number of bytes of that budget to reserve for the remaining
+    /// snapshots.
     pub(crate) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         let shares = PinBudget::of(scope);
         let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.memtable_bytes());
@@ -54,8 +56,9 @@ impl Pins {
         }
     }
 
-    /// Returns whether checkpoints can't be expected to free memory for waiting writes. Even the deletes that would
-    /// free up a full disk need some memory.
+    /// Returns whether checkpoints can't be expected to free memory for waiting writes, because the disk is full or the
+    /// memtables have been full for too long. Writes need memory even on a full disk, since deletes are what frees up
+    /// space.
     fn are_checkpoints_stuck(&mut self, scope: &SnapshotScope<'_>) -> bool {
         let now = scope.time();
         let is_full = scope.cx.pressure.are_memtables_full() && !self.cuts.is_empty();
@@ -63,8 +66,8 @@ impl Pins {
         scope.cx.pressure.is_disk_full() || self.full_since.is_some_and(|since| now.micros_since(since) >= STUCK_MICROS)
     }
 
-    /// Queues the pins that would free memory by being narrowed. Does nothing while the previous batch is still in
-    /// progress.
+    /// Queues the pinned shard states that would use less memory if reduced to their snapshots' key ranges. Does
+    /// nothing while the previous batch is still in progress.
     fn plan_narrowing(&mut self, scope: &SnapshotScope<'_>) {
         if self.is_narrowing() {
             return;
@@ -98,8 +101,8 @@ impl Pins {
         self.narrowing = chosen;
     }
 
-    /// Performs one event loop turn's worth of pin narrowing. Narrowing has its own work budget, because writes may be
-    /// waiting for it.
+    /// Reduces queued pinned states to their snapshots' key ranges, up to a limit per event loop turn. This work has
+    /// its own budget, because writes may be waiting for the memory that it frees.
     fn narrow(&mut self, scope: &mut SnapshotScope<'_>) {
         let mut budget = scope.cx.settings.apply_bytes_max / 2 + 1;
         while let Some((name, position)) = self.narrowing.last() {
@@ -115,8 +118,8 @@ impl Pins {
         }
     }
 
-    /// Drops pins until `wanted_bytes` of disk space will be freed, or until no pin retains any. Returns the number of
-    /// bytes that are about to be freed.
+    /// Evicts snapshots until releasing their pinned files frees `wanted_bytes` of disk space, or until snapshots
+    /// retain no more disk space. Returns the number of bytes that are about to be freed.
     pub(crate) fn free_disk(&mut self, wanted_bytes: u64, scope: &mut SnapshotScope<'_>) -> u64 {
         loop {
             let freeing_bytes = self.freeing.values().map(|kept| kept.file_bytes).sum();
@@ -164,8 +167,8 @@ impl Pins {
     }
 }
 
-/// Returns the bytes of memory attributed to a cut's pins. A pin of a few keys isn't charged for the whole memtable
-/// that it shares with a larger pin.
+/// Returns the bytes of memory attributed to one snapshot's pinned shards. A snapshot of a few keys isn't charged for a
+/// whole memtable that it shares with a larger snapshot.
 fn memory_of(cut: &PinnedCut, scope: &SnapshotScope<'_>) -> u64 {
     let pins = cut.shards.values();
     let table_bytes: usize =
