@@ -79,7 +79,7 @@ async fn segments_that_are_rotated_on_all_nodes_are_written_back() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn segments_that_are_truncated_on_all_nodes_are_replaced_by_checkpoints() {
-    survives(|path| fs::write(path, "").unwrap(), "was shortened").await;
+    survives(|path| fs::write(path, "").unwrap(), "was truncated").await;
 }
 
 #[tokio::test]

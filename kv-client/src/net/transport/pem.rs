@@ -151,7 +151,7 @@ mod tests {
     fn an_error_names_the_cause_and_quotes_nothing() {
         let key = ONE.replace("CERTIFICATE", "PRIVATE KEY");
         for (error, cause) in [
-            (pem(&key[..35]).key().unwrap_err(), "cut short"),
+            (pem(&key[..35]).key().unwrap_err(), "truncated"),
             (pem(key.replace('\n', " ")).key().unwrap_err(), "truncated or corrupt"),
             (pem(key.replace("PRIVATE", "ENCRYPTED PRIVATE")).key().unwrap_err(), "password"),
             (pem(ONE).key().unwrap_err(), "BEGIN PRIVATE KEY"),

@@ -49,7 +49,7 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
         server.reload_certificates().is_ok()
     })
     .await;
-    until(async || server.unready().is_some_and(|reason| reason.contains("certificate has expired"))).await;
+    until(async || server.unready().is_some_and(|reason| reason.contains("certificate expired"))).await;
 
     // A new client can't connect to node 3.
     client(&cluster, "").put("key", "value").await.unwrap();
