@@ -16,7 +16,7 @@
 //! let drain = admin.drain(NodeId(2)).wait(Duration::from_secs(600));
 //! let progress = drain.on_progress(|progress| println!("{progress}")).await?;
 //! if !progress.is_done() {
-//!     println!("node 2 still holds replicas; the cluster goes on moving them");
+//!     println!("node 2 still holds replicas; the cluster keeps moving them");
 //! }
 //! # Ok(())
 //! # }

@@ -73,7 +73,7 @@ impl Pacing {
 #[derive(Default)]
 struct Gate {
     /// Queues the waiting batches. The batch at the front holds this mutex, and is the only one that waits on the
-    /// `left` notification.
+    /// `permit_released` notification.
     queue: tokio::sync::Mutex<()>,
     permit_released: Notify,
     state: Mutex<State>,

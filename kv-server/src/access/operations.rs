@@ -68,7 +68,7 @@ impl<'a> Admission<'a> {
         self.user.as_ref().map_or(UserId::NOBODY, |user| user.id)
     }
 
-    /// Rate-limits and authorizes an operation, and ties the operation's session to the user. `said` is the user id
+    /// Rate-limits and authorizes an operation, and ties the operation's session to the user. `claimed_user` is the user id
     /// claimed by the sender, and is trusted only if the sender is a cluster member.
     ///
     /// If a `PendingCharge` is returned, the caller must settle it with the operation's result to complete the quota

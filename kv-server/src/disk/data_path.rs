@@ -107,7 +107,7 @@ impl DataPath {
         let Some(held) = &self.held else { return Ok(()) };
         let successor = directory.open(OFlags::RDONLY)?;
 
-        // Use `dup2` to keep the descriptor number, which is part of every path returned by `alias`.
+        // Use `dup2` to keep the descriptor number, which is part of every path returned by `proc_fd_path`.
         let mut handle = held.handle.write().unwrap_or_else(PoisonError::into_inner);
         rustix::io::dup2(successor, &mut handle)?;
         Ok(rustix::io::fcntl_setfd(&*handle, FdFlags::CLOEXEC)?)

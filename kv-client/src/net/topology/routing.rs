@@ -184,7 +184,7 @@ impl Routing {
     /// mean that the cluster was restored.
     ///
     /// # Errors
-    /// Fails if the map is invalid, like [`take`](Self::take).
+    /// Fails if the map is invalid, like [`Self::apply_map`].
     pub(crate) fn handle_map_response(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
         if let Some(base) = &map.base {
             // The node's map is older than the client's. The node is either lagging or was restored, and only full maps

@@ -39,7 +39,7 @@ pub struct Member {
     pub(crate) wiped: Vec<Incarnation>,
     pub(crate) rng: Rng,
     pub(crate) cut_percent: u32,
-    /// Number of disk operations left before the interruption in `cut` occurs. It counts across all restarts until the
+    /// Number of disk operations left before the interruption in `interruption` occurs. It counts across all restarts until the
     /// node is running.
     pub(crate) countdown: Option<u64>,
     /// The kind of interruption that occurs when `countdown` reaches zero.

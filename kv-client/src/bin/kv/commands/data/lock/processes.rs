@@ -30,7 +30,7 @@ static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(
 struct Commands {
     /// The running child commands by process id, each with a cell that is set to its exit status when it is reaped.
     running: BTreeMap<u32, Arc<OnceLock<Termination>>>,
-    /// Number of child commands started so far. The `families` field counts the commands whose `ProcessTree` has not
+    /// Number of child commands started so far. The `live_trees` field counts the commands whose `ProcessTree` has not
     /// been dropped yet.
     started: u64,
     live_trees: usize,
