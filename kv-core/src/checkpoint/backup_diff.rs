@@ -34,7 +34,8 @@ pub struct Difference {
     pub later: Option<BackupEntry>,
 }
 
-/// Compares the keys under a prefix in two backups. Holds the transaction locks collected from both backups so far.
+/// A comparison of two backups, restricted to the keys with a given prefix. It also accumulates the transaction locks
+/// found in both backups, since a lock can hold a committed write.
 #[derive(Debug)]
 pub struct BackupDiff {
     prefix: Bytes,
@@ -58,14 +59,15 @@ impl BackupDiff {
         Self { compares_deadlines: true, ..self }
     }
 
-    /// Returns whether the shards compared so far contain any key with the prefix, in either backup.
+    /// Returns whether any key with the comparison's prefix was found so far, in either backup.
     #[must_use]
     pub fn has_keys(&self) -> bool {
         self.has_keys
     }
 
-    /// Calls `on_difference` for each difference within the later shard's arc, in key order, and verifies the file hashes and
-    /// digests of both shards. Returns a new comparison that holds the transaction locks found along the way.
+    /// Compares a shard in two backups, and calls `give` in key order for each differing key in the later shard's hash
+    /// range. Also verifies the file hashes and digests of both shards. Returns a new `BackupDiff` that holds the
+    /// transaction locks found in the two shards.
     ///
     /// # Errors
     /// Returns a human-readable description of where a backup is corrupt.
@@ -115,15 +117,15 @@ impl BackupDiff {
         Ok(Self { prefix: self.prefix.clone(), has_keys, earlier, later: later_entries.seen_locks, ..*self })
     }
 
-    /// Adds the transaction locks that were found while comparing one shard.
+    /// Merges in the result of [`Self::compare`] for one shard, including the transaction locks found in that shard.
     pub fn absorb(&mut self, other: Self) {
         self.has_keys |= other.has_keys;
         self.earlier.absorb(other.earlier);
         self.later.absorb(other.later);
     }
 
-    /// Returns whether either backup has a committed transactional write in the shard's arc that is still stored in its
-    /// lock, not yet applied to the key.
+    /// Returns whether either backup has a committed write in `later_shard`'s hash range that is still held in a
+    /// transaction lock, and has not been applied to its key yet.
     #[must_use]
     pub fn has_committed_locks(&self, later_shard: &BackupShard) -> bool {
         [&self.earlier, &self.later].iter().any(|reader| !reader.committed_locks(later_shard, &self.prefix).is_empty())

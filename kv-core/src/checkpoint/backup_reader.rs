@@ -42,7 +42,7 @@ pub const BACKUP_DIRECTORY: &str = "files";
 pub struct BackupShard {
     /// The shard's arc (hash range), or `None` for the meta shard.
     pub arc: Option<Arc>,
-    /// The shard's log time at the checkpoint that was backed up.
+    /// The time on the shard's replicated clock when the backed-up checkpoint was taken.
     pub time: LogTime,
     /// The digest of the shard's state.
     pub digest: Digest,
@@ -105,7 +105,8 @@ impl BackupReader {
         Ok(())
     }
 
-    /// Merges in the locks, commit lists, key count and users that another reader collected from other shards.
+    /// Merges in what another reader collected from other shards: the transaction locks, which of those locks are
+    /// committed, the key count and the users.
     pub fn absorb(&mut self, other: Self) {
         self.locks.extend(other.locks);
         self.commit_list.extend(other.commit_list);
@@ -115,8 +116,9 @@ impl BackupReader {
         }
     }
 
-    /// Returns the keys being written by transactions whose primary shard is `primary`. Whether those transactions
-    /// committed is known only once that shard is verified. Until then, [`Self::entries`] yields the keys' old values.
+    /// Returns the keys with pending writes from transactions whose commit decision is stored in the shard `primary`.
+    /// The decisions are known only once that shard is verified. Until then, [`Self::entries`] yields the keys' old
+    /// values.
     pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
         let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
         writes.filter(|lock| primary.owns_position(lock.owner.primary)).map(|lock| &lock.key)
@@ -139,7 +141,8 @@ impl BackupReader {
         Ok(())
     }
 
-    /// Returns the locks of committed transactions whose keys lie in the shard's arc and start with `prefix`.
+    /// Returns the locks that committed transactions hold on keys that start with `prefix` and lie in the shard's hash
+    /// range.
     pub(super) fn committed_locks(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
         // A lock is committed if and only if it is in its primary shard's commit list. Keys under any other lock keep
         // their old values.
@@ -157,9 +160,10 @@ pub(super) struct Entries<'a> {
     prefix: &'a [u8],
     records: Records,
     committed: BTreeMap<&'a Key, &'a KeyLock>,
-    /// The next stored entry, held back until the committed locks on smaller keys have been processed.
+    /// The next entry from the checkpoint files. To preserve key order, it is held back until the committed writes in
+    /// transaction locks on smaller keys have been processed.
     stored: Option<BackupEntry>,
-    /// The transaction locks and commit list entries found in the records read so far.
+    /// The transaction locks found in the records read so far, and the records that say which locks are committed.
     pub(super) seen_locks: BackupReader,
 }
 
@@ -211,8 +215,8 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// Returns the entry that results from applying a committed lock to a key whose previous TTL was `old_ttl`, or `None`
-/// if the lock deletes the key. Commit lists contain only locks that put or delete.
+/// Returns the entry written by a committed transaction lock, or `None` if the lock deletes its key. `old_ttl` is the
+/// key's previous TTL. Only locks that put or delete are ever recorded as committed.
 fn entry_written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
     let Intent::Put(value, lifetime) = &lock.intent else { return None };
     let ttl = if *lifetime == Lifetime::Kept { old_ttl } else { lifetime.ttl() };
@@ -226,13 +230,14 @@ impl BackupShard {
         later.arc.map_or(self.arc.is_none(), |arc| self.owns_position(arc.first) && self.owns_position(arc.last))
     }
 
-    /// Returns whether the shard owns a ring position. A shard's files may also contain stale records that now belong
-    /// to its split children.
+    /// Returns whether the shard owns a hash ring position. Being in a shard's files doesn't imply ownership, since the
+    /// files may contain stale records of shards that were split off.
     pub(super) fn owns_position(&self, position: Position) -> bool {
         self.arc.is_some_and(|own| own.contains(position))
     }
 
-    /// Extracts the user key from a record key, if the record is in key space `space` and belongs to this shard's arc.
+    /// Strips the key space prefix from a record key. Returns `None` if the prefix is not `space`, or if the key is
+    /// outside this shard's hash range.
     fn own_key(&self, space: u8, key: &Bytes) -> Option<Bytes> {
         (key.first() == Some(&space) && self.owns_position(ring::position(&key[1..]))).then(|| key.slice(1..))
     }

@@ -38,7 +38,8 @@ pub struct Manifest {
 pub const MANIFEST_FILES_MAX: usize = 64;
 
 impl Manifest {
-    /// Returns the id of the staging directory for this manifest, derived from its digest, index and file hashes.
+    /// Returns the id of the staging directory in which a replica receives this manifest's files. The id is a hash of
+    /// the checkpoint's digest, log index and file hashes.
     #[must_use]
     pub fn staging(&self) -> StagingId {
         let mut bytes = Vec::new();
@@ -63,14 +64,18 @@ pub enum CheckpointJob {
         replica: ReplicaId,
         /// The minimum index of a usable checkpoint. The Raft log has been truncated up to this index.
         at_least: LogIndex,
-        /// The most recent snapshot install recorded in the WAL, if any.
+        /// The most recent Raft snapshot install that the WAL records for the replica, if any.
         install: Option<Install>,
-        /// The state to start from if there is no usable checkpoint. Set only if the Raft log has never been truncated.
+        /// The replica's initial state, which is used if there is no usable checkpoint. Set only if the Raft log has
+        /// never been truncated.
         initial: Option<StateHeader>,
     },
-    /// Writes a checkpoint on top of the replica's previous one, which the worker has tracked since `Loaded`. Computes
-    /// the digest, writes the delta file, fsyncs it and reads it back (`Durable`), attaches the file to the key index
-    /// (`Inserted`), and queues a compaction if one is due. Completes with `NoSpace` if the disk is full.
+    /// Flushes a frozen memtable as a new checkpoint, on top of the replica's previous one. The replica must already be
+    /// loaded.
+    ///
+    /// The job computes the digest, writes the delta file, fsyncs it, reads it back and reports `Durable`. It then adds
+    /// the file to the key index, reports `Inserted`, and queues a compaction if one is due. If the disk is full, it
+    /// completes with `NoSpace` instead.
     Write {
         /// The shard that the replica belongs to.
         shard: ShardId,
@@ -94,17 +99,17 @@ pub enum CheckpointJob {
         /// The state digest that the quorum agreed on.
         digest: Digest,
     },
-    /// Frees a memtable on the checkpoint thread, so that the event loop doesn't spend time on it. The memtable's
-    /// records are already in the key index, or the pin that held it was released. The memtable no longer counts
-    /// towards memtable memory. Produces no event.
+    /// Deallocates a memtable on the checkpoint thread, so that the event loop doesn't spend time on it. Either the
+    /// memtable was already flushed, or the read snapshot that retained it was released. It no longer counts towards
+    /// memtable memory usage. Produces no event.
     Free {
-        /// The memtable to free. This is the last reference to it, unless a snapshot pin shares it.
+        /// The memtable to free. This is the last reference to it, unless a read snapshot still retains it.
         table: FrozenMemtable,
     },
-    /// Frees the pins (retained shard states) of a read snapshot, and removes their trees from the key index. Completes
-    /// with [`CheckpointEvent::Unpinned`].
+    /// Frees the shard states that were retained (pinned) for a read snapshot, and removes them from the key index.
+    /// Completes with [`CheckpointEvent::Unpinned`].
     Unpin {
-        /// The pins to free. Never empty.
+        /// The retained shard states to free. Never empty.
         pins: Vec<Pin>,
     },
     /// Removes all checkpoints of a replica whose state has diverged from the quorum's. The staged files of a snapshot
@@ -114,8 +119,8 @@ pub enum CheckpointJob {
         replica: ReplicaId,
     },
     /// Deletes the checkpoints, staging directories and key index of a replica that was removed from its Raft group. If
-    /// the WAL ever contained the replica, the replica's tombstone must be fsynced first. Completes with `Destroyed`,
-    /// even if there was nothing to delete.
+    /// the replica has ever had records in the WAL, the WAL record of its removal must be fsynced first. Completes with
+    /// `Destroyed`, even if there was nothing to delete.
     Destroy {
         /// The replica to delete.
         replica: ReplicaId,
@@ -140,8 +145,9 @@ pub enum CheckpointJob {
         /// The child shard that the split created.
         split_child: Box<SplitChild>,
     },
-    /// Computes the hash sum and size of a split child's records in its parent's newest confirmed checkpoint. Completes
-    /// with `ChildSummed`, preceded by `TreeFailed` if the files are corrupt.
+    /// After a shard split, sums the hashes and sizes of the child shard's records in the parent's newest confirmed
+    /// checkpoint, so that the parent can drop them. Completes with `ChildSummed`, preceded by `TreeFailed` if the
+    /// files are corrupt.
     SumChild {
         /// The parent shard of the split.
         shard: ShardId,
@@ -157,24 +163,25 @@ pub enum CheckpointJob {
         shard: ShardId,
         /// The local replica whose checkpoint is read.
         replica: ReplicaId,
-        /// The job stops early as soon as some split point leaves at least this many bytes on each side.
+        /// The scan stops early once it finds a way to split the shard that leaves at least this many bytes on each
+        /// side.
         enough_bytes: u64,
     },
-    /// Scans a replica's key index for leftover records that belong to split children. Completes with `Leftovers`,
-    /// preceded by `TreeFailed` if the key index can't be read.
+    /// Scans a replica's key index for leftover records, which belong to shards that were split off from it. Completes
+    /// with `Leftovers`, preceded by `TreeFailed` if the key index can't be read.
     FindLeftovers {
         /// The shard that the replica belongs to.
         shard: ShardId,
         /// The replica to scan.
         replica: ReplicaId,
-        /// The parts of the replica's state header that determine which records are leftovers.
+        /// The parts of the replica's state header that determine which records were left over from shard splits.
         header: Box<StateHeader>,
         /// The key at which to resume the scan, as given by the previous `Leftovers` event.
         from: Bytes,
     },
-    /// Rereads the next part of a replica's files to detect corruption. Emits `TreeFailed` if they are corrupt, and
-    /// `CompactionHeadroom` if the required headroom changed. At most one scrub job is queued at a time, and further
-    /// ones are dropped.
+    /// Rereads the next part of a replica's files to detect corruption. Emits `TreeFailed` if the files are corrupt.
+    /// Also emits `CompactionHeadroom` if the free disk space that compactions need has changed. A scrub job is dropped
+    /// if another one is already queued.
     Scrub {
         /// The shard that the replica belongs to.
         shard: ShardId,
@@ -193,22 +200,22 @@ pub enum CheckpointJob {
         shard: ShardId,
         /// The replica whose checkpoint is offered.
         replica: ReplicaId,
-        /// The id that the sender assigned to the snapshot stream.
+        /// The id that the sender assigned to the Raft snapshot transfer.
         stream: u64,
     },
-    /// Like `Offer`, but for a backup. A backup needs all shards at the same time, so the worker doesn't limit the
-    /// number of these offers. The node does.
+    /// Like `Offer`, but for a backup. A backup needs all shards at the same time, so the checkpoint worker leaves it
+    /// to the node to limit the number of these offers.
     OfferForBackup {
         /// The shard being backed up.
         shard: ShardId,
         /// The replica whose checkpoint is offered.
         replica: ReplicaId,
-        /// The id that the node assigned to the backup stream.
+        /// The id that the node assigned to this transfer of a checkpoint to a backup.
         stream: u64,
     },
     /// Reads a chunk of an offered checkpoint file. Completes with `PieceRead`.
     ReadPiece {
-        /// The id of the stream for which the file was offered.
+        /// The id of the Raft snapshot or backup transfer that is reading the file.
         stream: u64,
         /// The file's position in the manifest.
         file: u32,
@@ -217,11 +224,12 @@ pub enum CheckpointJob {
     },
     /// Releases an offered checkpoint, so that its files can be removed.
     Release {
-        /// The id of the stream for which the checkpoint was offered.
+        /// The id of the Raft snapshot or backup transfer whose files are released.
         stream: u64,
     },
-    /// Protects a replica's files up to a checkpoint from compaction, because a follow-up Raft snapshot may build on
-    /// them. Replaces the replica's previous pin, takes effect immediately, and produces no event.
+    /// Protects the files of a replica's checkpoint from compaction, because the next Raft snapshot for a lagging peer
+    /// may reuse them. A replica has only one such pin, so this replaces the previous one. Takes effect immediately,
+    /// and produces no event.
     Pin {
         /// The replica whose files are pinned.
         replica: ReplicaId,
@@ -256,7 +264,8 @@ pub enum CheckpointJob {
         replica: ReplicaId,
         /// The staging directory to verify.
         staging: StagingId,
-        /// The job's read budget: it pauses after the step that reaches this many record bytes. Must be at least 1.
+        /// The job's read budget. Verification pauses once it has read at least this many bytes of records. Must be at
+        /// least 1.
         bytes_max: u64,
     },
     /// Removes a staging directory and the files received into it.
@@ -279,7 +288,7 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
         /// The footer of the loaded checkpoint, or of the initial state if the replica has no checkpoint yet.
         footer: Footer,
-        /// Size of the user entries in the loaded state.
+        /// Total size of the users' keys and values in the loaded checkpoint, in bytes.
         data_bytes: u64,
         /// The index and digest of every checkpoint in the loaded files, in ascending order. Empty for the initial
         /// state.
@@ -319,7 +328,7 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
         /// The footer of the new checkpoint.
         footer: Footer,
-        /// Size of the user entries in the checkpointed state.
+        /// Total size of the users' keys and values in the new checkpoint, in bytes.
         data_bytes: u64,
     },
     /// The key index now serves the new checkpoint's records, so the frozen memtable can be dropped.
@@ -331,8 +340,8 @@ pub enum CheckpointEvent {
         /// The log index of the new checkpoint.
         index: LogIndex,
     },
-    /// A quorum's confirmation of the checkpoint at this index was durably recorded. The Raft log can be truncated up
-    /// to the index.
+    /// The node has durably recorded that a quorum agrees on the checkpoint at `index`. The Raft log can now be
+    /// truncated up to that index.
     Confirmed {
         /// The shard that the replica belongs to.
         shard: ShardId,
@@ -373,7 +382,7 @@ pub enum CheckpointEvent {
     },
     /// A checkpoint is ready to be streamed to a peer or to a backup.
     Offered {
-        /// The id of the stream for which the checkpoint is offered.
+        /// The id of the Raft snapshot or backup transfer that will send the checkpoint.
         stream: u64,
         /// The list of the offered checkpoint's files.
         manifest: Manifest,
@@ -382,12 +391,12 @@ pub enum CheckpointEvent {
     },
     /// No checkpoint could be offered for the stream.
     OfferFailed {
-        /// The id of the stream that requested the offer.
+        /// The id of the Raft snapshot or backup transfer that requested a checkpoint.
         stream: u64,
     },
     /// A chunk of an offered checkpoint file was read.
     PieceRead {
-        /// The id of the stream that requested the chunk.
+        /// The id of the Raft snapshot or backup transfer that requested the chunk.
         stream: u64,
         /// The file's position in the manifest.
         file: u32,
@@ -396,8 +405,8 @@ pub enum CheckpointEvent {
         /// The contents of the chunk. Empty if the file could not be read.
         bytes: Bytes,
     },
-    /// The staging directory is ready to receive files. Everything that is not listed in `missing` is already present
-    /// locally.
+    /// The staging directory is ready to receive a Raft snapshot's files. Only the files in `missing` have to be
+    /// fetched, since the others are already present locally.
     Staged {
         /// The replica that is receiving the snapshot.
         replica: ReplicaId,
@@ -407,7 +416,8 @@ pub enum CheckpointEvent {
         /// offset of its first missing byte.
         missing: Vec<(u32, u64)>,
     },
-    /// The staging directory could not be created or filled, or its contents are invalid. The directory was removed.
+    /// The staging directory for an incoming Raft snapshot could not be created or filled, or its contents are invalid.
+    /// The directory was removed.
     StageFailed {
         /// The replica that was receiving the snapshot.
         replica: ReplicaId,
@@ -436,7 +446,7 @@ pub enum CheckpointEvent {
         /// Number of record bytes that this job read.
         bytes: u64,
     },
-    /// The staging directory was fsynced, and its contents match the manifest.
+    /// The staged files of an incoming Raft snapshot were fsynced, and they match the snapshot's manifest.
     Verified {
         /// The replica that is receiving the snapshot.
         replica: ReplicaId,
@@ -468,7 +478,7 @@ pub enum CheckpointEvent {
         /// The footer of the child's first checkpoint.
         footer: Footer,
     },
-    /// The first checkpoint of a split child's replica can't be created right now. Any partial copy was removed.
+    /// Copying a parent shard's records to the child replica of a split failed for now. Any partial copy was removed.
     SplitCopyFailed {
         /// The child shard of the split.
         shard: ShardId,
@@ -477,18 +487,19 @@ pub enum CheckpointEvent {
         /// A human-readable description of why the copy failed.
         reason: String,
     },
-    /// A `SumChild` job finished summing a split child's records.
+    /// A `SumChild` job finished summing the hashes and sizes of the records that belong to a split-off child shard.
     ChildSummed {
         /// The replica of the parent shard.
         replica: ReplicaId,
-        /// The hash sum and size of the child's records, or `None` if they can't be computed right now.
+        /// The summed hashes and sizes of the child shard's records, or `None` if they can't be computed right now.
         child: Option<DroppedChild>,
     },
     /// A `SumSlices` job finished measuring how a shard's data is distributed over its arc (hash range).
     SlicesSummed {
         /// The replica whose checkpoint was measured.
         replica: ReplicaId,
-        /// The data size per slice, or `None` if it can't be computed right now.
+        /// The data size in each equal subrange of the shard's hash range, or `None` if the sizes can't be computed
+        /// right now.
         slices: Option<Box<SliceSizes>>,
     },
     /// A batch of leftover records that belong to split children, found by a `FindLeftovers` job.
@@ -497,20 +508,21 @@ pub enum CheckpointEvent {
         shard: ShardId,
         /// The replica that was scanned.
         replica: ReplicaId,
-        /// The keys of the leftover records.
+        /// The keys of the records that a shard split left behind in the parent.
         keys: Vec<Bytes>,
         /// The key at which to resume the scan, or `None` if the scan is complete.
         next: Option<Bytes>,
     },
-    /// The pins passed to an `Unpin` job were freed.
+    /// An `Unpin` job finished freeing the shard states that were retained for a read snapshot.
     Unpinned {
-        /// The tree id of the job's first pin, which identifies the job.
+        /// Identifies the `Unpin` job that finished. It is the id under which the job's first pinned state was
+        /// registered in the key index.
         first: ReplicaId,
     },
     /// The amount of free disk space that compactions need has changed.
     CompactionHeadroom {
-        /// The required headroom: the size of the largest replica's files, minus what the running compaction has
-        /// already written.
+        /// The free disk space that compactions need, in bytes: the size of the largest replica's files, minus what the
+        /// running compaction has already written.
         bytes: u64,
     },
     /// The disk failed, and the process must exit.

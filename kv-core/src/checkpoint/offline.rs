@@ -29,8 +29,8 @@ use crate::{
 pub struct CheckpointVerification {
     /// The footer of the newest checkpoint whose files are all intact, if any.
     pub newest_intact: Option<Footer>,
-    /// The corrupt checkpoints that startup would prefer to the newest intact one, each given as the path of its newest
-    /// file.
+    /// The corrupt checkpoints that the node would try on startup before the newest intact one. Each is identified by
+    /// the path of its newest file.
     pub corrupt: Vec<String>,
     /// Whether a checkpoint lies beyond the end of the Raft log, which means that the disk lost fsynced entries.
     pub is_log_truncated: bool,
@@ -97,7 +97,8 @@ pub fn verify_checkpoints(
     Ok(CheckpointVerification { newest_intact, corrupt, is_log_truncated, skipped })
 }
 
-/// Returns a message for each checkpoint above `reached` that is missing a file.
+/// Returns an error message for each checkpoint that is newer than log index `reached` and can't be used because one of
+/// its files is missing.
 fn describe_gaps(
     files: &mut dyn FileDisk,
     place: &str,
@@ -144,17 +145,17 @@ pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskE
     Ok(replicas)
 }
 
-/// Returns the possible names of a checkpoint's newest file (base or delta) and the name of its confirmation marker.
-/// None of these files is written before the checkpoint is taken.
+/// Returns the names of three files whose presence shows that a checkpoint was taken: its newest file as a base, the
+/// same file as a delta, and its confirmation marker. None of them is written before the checkpoint is taken.
 #[must_use]
 pub fn names_of(footer: &Footer) -> [String; 3] {
     let index = footer.header.index;
     [file_name(FileKind::Base, index), file_name(FileKind::Delta, index), confirmed_name(index, footer.digest)]
 }
 
-/// Removes a replica's [corrupt](CheckpointVerification::corrupt) checkpoints. Otherwise the node would trust their
-/// stored key indexes on startup, and might truncate the Raft log that could replace them before anything read the
-/// corrupt part.
+/// Removes a replica's [corrupt](CheckpointVerification::corrupt) checkpoints. If they were kept, the node would load
+/// them on startup from their saved key indexes, without reading the files. It might then truncate the Raft log entries
+/// needed to rebuild the state before it noticed the corruption.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -177,8 +178,8 @@ pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Foote
     Ok(read_confirmed(files, &set_directory(replica, set))?.contains(&(footer.header.index, footer.digest)))
 }
 
-/// Durably marks a checkpoint as confirmed because a new Raft log starts right after it. Otherwise the checkpoint could
-/// not be sent to other replicas.
+/// Durably marks a checkpoint as confirmed, for use when the replica's new Raft log starts right after that checkpoint.
+/// Only a confirmed checkpoint can be sent to other replicas.
 ///
 /// # Errors
 /// Fails on a disk error, or if the disk is full.

@@ -3,15 +3,16 @@
 
 use crate::model::{shard_map::Arc, types::Position};
 
-/// Number of equal slices into which an arc is divided. Four successive splits produce this many parts.
+/// Number of equal subranges (slices) into which a shard's hash range is divided to measure its data distribution. Four
+/// successive splits would divide a shard into this many parts.
 const SLICES: usize = 16;
 
 /// The size of a shard's data in each equal slice of its arc (hash range).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceSizes {
     pub(crate) arc: Arc,
-    /// Size of the user entries in each slice. These are only lower bounds if the shard can be split, because measuring
-    /// then stops early.
+    /// Total size of the users' keys and values in each subrange of the shard's hash range. If the shard can be split,
+    /// these are only lower bounds, because the measurement then stops early.
     bytes: [u64; SLICES],
 }
 
@@ -20,7 +21,8 @@ impl SliceSizes {
         Self { arc, bytes: [0; SLICES] }
     }
 
-    /// Adds an entry's size to the slice that contains `position`. Positions outside the arc are ignored.
+    /// Adds `bytes` to the size of the subrange that contains the hash ring position `position`. Positions outside the
+    /// shard's hash range are ignored.
     pub(crate) fn add(&mut self, position: Position, bytes: u64) {
         if self.arc.contains(position) {
             let slice_width = (self.arc.last.0 - self.arc.first.0) / SLICES as u64 + 1;
@@ -32,7 +34,8 @@ impl SliceSizes {
         self.bytes.iter().sum()
     }
 
-    /// Returns whether some split point between two slices leaves at least `bytes` on each side.
+    /// Returns whether the shard's hash range can be split at a boundary between its measured subranges, leaving at
+    /// least `bytes` of data on each side.
     pub(crate) fn can_be_split(&self, bytes: u64) -> bool {
         let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
         (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))

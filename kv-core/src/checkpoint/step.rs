@@ -3,10 +3,11 @@
 use super::job::CheckpointEvent;
 use crate::storage::disk::{DiskError, DiskErrorKind, StoreError};
 
-/// Maximum number of records processed in one step.
+/// Maximum number of records that the checkpoint worker processes in one step.
 pub const STEP_RECORDS_MAX: usize = 256;
 
-/// Number of record bytes after which a step stops. A single record can exceed this limit.
+/// Number of record bytes after which the checkpoint worker ends a step. This is a soft limit, since a single record
+/// can be larger.
 pub const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The result of one step of the checkpoint worker.
@@ -14,7 +15,7 @@ pub const STEP_BYTES_MAX: usize = 1024 * 1024;
 pub struct StepReport {
     /// The events to deliver to the node, in order.
     pub events: Vec<CheckpointEvent>,
-    /// Whether the worker has no work left until the next job is submitted.
+    /// Whether the checkpoint worker has no work left until the next job is submitted.
     pub idle: bool,
     /// Number of records read or written in this step.
     pub records: usize,
@@ -69,7 +70,7 @@ pub(crate) enum Progress {
     Done,
 }
 
-/// An error for an unreadable or corrupt file, with a human-readable message that says where the problem is.
+/// An error for an unreadable or corrupt checkpoint file. The message is human-readable, and says where reading failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CorruptFile(pub(crate) String);
 
@@ -85,8 +86,8 @@ pub(crate) enum TaskError {
 }
 
 impl TaskError {
-    /// Converts the error to a human-readable message. A disk error is returned as `Err` instead, which terminates the
-    /// process.
+    /// Converts the error to a human-readable message. Disk errors are fatal to the process, so they are returned as
+    /// `Err` instead.
     pub(crate) fn reason(self) -> Result<String, DiskError> {
         match self {
             Self::Disk(error) => Err(error),
@@ -95,8 +96,8 @@ impl TaskError {
         }
     }
 
-    /// Like `reason`, but also converts a full disk to a message, so that only the task fails. Used for tasks that
-    /// nothing depends on yet.
+    /// Like [`Self::reason`], but a full disk also yields a message instead of a fatal error. Used for tasks that can
+    /// safely fail, because nothing depends on their output yet.
     pub(crate) fn reason_even_if_full(self) -> Result<String, DiskError> {
         match self {
             Self::Disk(error) if error.kind == DiskErrorKind::Full => Ok(error.message),

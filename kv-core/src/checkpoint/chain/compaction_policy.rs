@@ -37,10 +37,10 @@ pub const COMPACTION_WIDTH: usize = 8;
 /// Number of deltas at which the smallest adjacent ones are compacted even if their sizes differ.
 pub const COMPACTION_TRIGGER_FILES: usize = 32;
 /// Maximum number of checkpoint files per replica. At this limit, the replica writes no new checkpoint until some files
-/// are compacted, because a longer chain could not be offered to a peer.
+/// are compacted, because a checkpoint with many more files could not be sent to a peer as a Raft snapshot.
 pub const FILES_MAX: usize = 60;
-/// Maximum number of files that a long-running task should pin, leaving enough slots for checkpoints and minor
-/// compactions to continue above them.
+/// Maximum number of a replica's files that a long-running task should pin (protect from compaction). This is far
+/// enough below [`FILES_MAX`] that new checkpoints and minor compactions can continue while the task runs.
 const PINNED_FILES_MAX: usize = FILES_MAX - 2 * COMPACTION_WIDTH;
 /// Minimum size of the deltas or obsolete records for which a major compaction is worth its fsyncs.
 const MAJOR_COMPACTION_BYTES_MIN: u64 = 4 * MIB;
@@ -56,34 +56,39 @@ const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// its own value from this range, so that evenly loaded shards don't all compact at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
-/// Multiplier for the obsolete data threshold of a compressed base under sustained writes. A base counts as compressed
-/// if it takes at most half its logical size, so its chain still uses less disk space than an uncompressed one.
+/// Under sustained writes, a compressed base file tolerates this many times more obsolete data before a major
+/// compaction. A base counts as compressed only if it takes at most half its uncompressed size, so the replica's files
+/// still use less disk space than they would without compression.
 const COMPRESSED_DEFERRAL_FACTOR: u64 = 2;
 /// Upper limit of [`busy_deferral_factor`]. At this factor, a major compaction waits until about half of the chain is
 /// obsolete.
 const BUSY_DEFERRAL_FACTOR_MAX: u64 = 4;
 /// Approximate limit on the obsolete bytes that deferring major compactions may accumulate on a node.
 const BUSY_OBSOLETE_BYTES_MAX: u64 = 1_024 * MIB;
-/// Minimum size of the deltas, as a percentage of the state, before a node at rest compacts them to save disk space.
-/// Without this minimum, the better a base compresses, the more often a trickle of writes would rewrite it.
+/// Minimum total size of a replica's delta files for which a node without sustained writes compacts them to save disk
+/// space, as a percentage of the replica's live data. Without this minimum, a trickle of writes would often rewrite a
+/// base file that compresses well.
 const AT_REST_DELTAS_PERCENT: u64 = 10;
 /// The amount of obsolete data that triggers a major compaction while the disk is too full to accept puts, as a
 /// percentage of the state's size.
 const FULL_DISK_PERCENT: u64 = 5;
-/// The amount of obsolete data that triggers a major compaction even though files are pinned, as a percentage of the
-/// state's size. If writes arrive at a quarter of a replica move's transfer rate, about half of this amount accumulates
-/// before the move finishes.
+/// The amount of obsolete data that forces a major compaction even while files are pinned, for example by a replica
+/// move, as a percentage of the replica's live data. If writes arrive at a quarter of a move's transfer rate, about
+/// half of this amount accumulates before the move finishes.
 const PINNED_PERCENT: u64 = 200;
-/// For each step of this many percentage points beyond [`OBSOLETE_PERCENT`], checkpoint writes yield one more turn on
-/// the checkpoint thread to an overdue major compaction. Memtables then fill up and gradually throttle clients.
-/// Yielding all turns immediately would nearly stall a shard whose compaction is only slightly late.
+/// Controls how quickly an overdue major compaction gains priority over checkpoint writes. For every this many
+/// percentage points of obsolete data beyond [`OBSOLETE_PERCENT`], a checkpoint write yields the thread one more time
+/// between its steps.
+///
+/// Slower checkpoints let the memtables fill up, which gradually throttles clients. Giving the compaction full priority
+/// immediately would nearly stall a shard whose compaction is only slightly late.
 const URGENCY_STEP_PERCENT: u64 = 3;
-/// Maximum number of turns on the checkpoint thread that a checkpoint write yields to compactions per turn of its own.
-/// This is about twice the work that compactions do per record, so they catch up.
+/// Maximum number of times that a checkpoint write yields the thread to compactions between two of its own steps. This
+/// is about twice the share that compactions need to keep pace with the writes, so a backlog shrinks.
 const URGENCY_MAX: u64 = 15;
 
-/// The file counts at which compactions are due: [`COMPACTION_TRIGGER_FILES`] and [`FILES_MAX`], or fewer in
-/// simulations.
+/// The per-replica file counts that trigger compactions: [`COMPACTION_TRIGGER_FILES`] and [`FILES_MAX`], or lower
+/// values in simulations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
     deltas: usize,
@@ -105,37 +110,42 @@ pub(crate) enum DiskState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CompressionState {
     Off,
-    /// Sustained writes recently caused a delta to be written uncompressed.
+    /// The node is under sustained writes: it recently skipped compression for a large delta file.
     UnderLoad,
-    /// The node has not written an uncompressed delta for a while. `free_bytes` is the free space on its disk.
+    /// The node is not under sustained writes: it has not skipped compression for a large delta file in a while.
+    /// `free_bytes` is the free space on its disk.
     AtRest {
         free_bytes: u64,
     },
 }
 
-/// Controls how long a replica's major compaction is deferred under sustained writes of large values.
+/// Controls how much longer than usual a replica's major compaction is deferred while the replica receives sustained
+/// writes of large values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionDeferral {
-    /// The multiplier for the obsolete data threshold, from the node's [`busy_deferral_factor`].
+    /// How many times more obsolete data than usual may accumulate before a major compaction, as computed by
+    /// [`busy_deferral_factor`].
     pub(crate) factor: u64,
     /// Whether the replica is receiving sustained writes of large values.
     pub(crate) is_busy: bool,
 }
 
-/// The compactions that are due for a replica, as index ranges into [`ReplicaFiles::files`].
+/// The compactions that are due for a replica. Each is given as the range of its input files in
+/// [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct DueCompactions {
-    /// The inputs of a long-running compaction: either a major compaction, or a compaction of deltas so large that
-    /// minor compactions must continue concurrently.
+    /// The input files of the long-running compaction that is due, if any. That is either a major compaction, or a
+    /// compaction of very large delta files, during which minor compactions must keep running.
     pub(crate) long: Option<Range<usize>>,
     pub(crate) minor: Option<Range<usize>>,
-    /// Number of turns on the checkpoint thread that a checkpoint write yields to the major compaction per turn of its
-    /// own, so that the disk doesn't fill up.
+    /// The priority of the major compaction: how many times a checkpoint write yields the thread to it between steps,
+    /// so that the disk doesn't fill up.
     pub(crate) urgency: u32,
 }
 
 impl CompactionThresholds {
-    /// Creates thresholds that trigger a compaction at `deltas` deltas, with the file limit scaled in proportion.
+    /// Creates thresholds that trigger a compaction once a replica has `deltas` delta files. The limit on the total
+    /// number of files is scaled in proportion.
     pub(crate) fn of(deltas: usize) -> Self {
         let deltas = deltas.clamp(2, COMPACTION_TRIGGER_FILES);
         // Simulations never produce files as large as the usual threshold.
@@ -143,8 +153,8 @@ impl CompactionThresholds {
         Self { deltas, large_bytes, files_max: (deltas * FILES_MAX).div_ceil(COMPACTION_TRIGGER_FILES) }
     }
 
-    /// Returns the compactions that are due for a replica. `pin` is the newest checkpoint whose files are pinned, if
-    /// any.
+    /// Returns the compactions that are due for a replica. `pin` is the log index of the newest checkpoint whose files
+    /// are in use and should be protected from compaction, if any.
     pub(crate) fn due(
         self,
         replica: ReplicaId,
@@ -262,20 +272,20 @@ impl CompactionThresholds {
         }
     }
 
-    /// Returns the number of turns on the checkpoint thread that a checkpoint write yields to compactions per turn of
-    /// its own, while a chain of `files` files is waiting for compaction.
+    /// Returns the priority of compactions for a replica with `files` checkpoint files: how many times a checkpoint
+    /// write yields the thread to them between steps.
     ///
-    /// A growing shard has no obsolete data, so [`DueCompactions::urgency`] stays 0, yet compactions rewrite each of
-    /// its bytes several times. With only every other turn, they would fall behind until a full chain stalled the
-    /// shard's writes.
+    /// A shard that only grows has no obsolete data, so [`DueCompactions::urgency`] stays 0, yet compactions rewrite
+    /// each of its bytes several times. If compactions got only every other step, they would fall behind until the
+    /// replica reached its file limit and writes stalled.
     pub(crate) fn chain_urgency(self, files: usize) -> u32 {
         let usual_files = self.deltas + 1;
         let excess = files.clamp(usual_files, self.files_max) - usual_files;
         (URGENCY_MAX as usize * excess / (self.files_max - usual_files)) as u32
     }
 
-    /// Returns the inputs of a minor compaction among the deltas up to the checkpoint `passed`, if one is due. The
-    /// checkpoint itself is preserved.
+    /// Returns the input files of a minor compaction, if one is due among the deltas up to log index `passed`, which a
+    /// shard split has already copied. The checkpoint at `passed` still exists after the compaction.
     pub(crate) fn due_up_to(self, replica_files: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
         let files = replica_files.confirmed_files();
         let end = files.partition_point(|file| file.index <= passed);
@@ -292,8 +302,8 @@ impl CompactionThresholds {
         self.deltas.min(COMPACTION_WIDTH)
     }
 
-    /// Returns the runs of adjacent files that are long enough to compact and in which no file is much larger than the
-    /// rest, oldest first.
+    /// Returns the candidate inputs for a compaction, oldest first. Each is a run of adjacent files that has enough
+    /// files to compact, none of them much larger than the others.
     fn similar_sized_runs(self, files: &[ChainFile], within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
         within.clone().filter_map(move |start| {
             let mut sum = 0;
@@ -315,8 +325,8 @@ impl CompactionThresholds {
         })
     }
 
-    /// Returns the run of adjacent files with the fewest bytes. If the chain is full, so that the replica is blocked on
-    /// a compaction, a run of two files is enough.
+    /// Returns the run of adjacent files that is cheapest to compact, meaning the one with the fewest bytes. If the
+    /// replica is blocked at its file limit (`is_full`), a run may be as short as two files.
     fn cheapest_run(self, files: &[ChainFile], within: Range<usize>, is_full: bool) -> Option<Range<usize>> {
         let width = if is_full { within.len().clamp(2, self.width()) } else { self.width() };
         let runs = within.clone().map(|start| start..start + width).filter(|run| run.end <= within.end);
@@ -324,24 +334,26 @@ impl CompactionThresholds {
     }
 }
 
-/// Returns the factor by which major compactions are deferred under sustained writes of large values, given the node's
-/// data size, memory and free disk space. The factor decreases in steps as the data grows or the disk fills, and
-/// reaches 1 before the data outgrows memory.
+/// Returns how many times more obsolete data than usual may accumulate before a major compaction, under sustained
+/// writes of large values. The factor decreases in steps as the node's data grows or its disk fills, and reaches 1
+/// before the data outgrows memory.
 pub(crate) fn busy_deferral_factor(live_bytes: u64, memory_bytes: u64, free_bytes: u64) -> u64 {
     let obsolete_bytes_max = BUSY_OBSOLETE_BYTES_MAX.min(memory_bytes / 4).min(free_bytes / 8);
     let usual_bytes = (live_bytes / 4).max(1);
     (obsolete_bytes_max / usual_bytes).clamp(1, BUSY_DEFERRAL_FACTOR_MAX)
 }
 
-/// Returns the total uncompressed size of `files`. State sizes are uncompressed too, so comparing them with stored
-/// sizes would hide the obsolete data in compressed files.
+/// Returns the total uncompressed size of `files`. The result is compared with the size of the live data, which is also
+/// uncompressed. Using on-disk sizes would hide the obsolete data in compressed files.
 fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
 }
 
-/// Returns whether a chain takes at least `percent` percent more disk space than a base with only its live data would.
-/// The estimate assumes that the deltas compress as well as the old base. This compaction is optional, so it must leave
-/// half of the free space unused even if the deltas don't compress at all.
+/// Returns whether a major compaction is worthwhile just to save disk space. The files must take at least `percent`
+/// percent more space than the new base file would, assuming that the deltas compress as well as the old base.
+///
+/// Such a compaction is optional, so it must also leave half of the free space unused, even if the deltas don't
+/// compress at all.
 fn frees_enough_disk_space(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
     let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
@@ -558,8 +570,8 @@ mod tests {
         assert!(!is_due(51, DiskState::Ample));
     }
 
-    /// Returns a model with a 900 MiB base that takes `stored_mib` on disk, plus an uncompressed delta of `delta_mib`
-    /// of overwrites.
+    /// Returns a model of a shard with two files: a base with 900 MiB of data that is compressed to `stored_mib` MiB,
+    /// and an uncompressed delta with `delta_mib` MiB of overwrites.
     fn overwritten(stored_mib: u64, delta_mib: u64) -> Model {
         let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(900 * MIB) };
         model.checkpoint(delta_mib * MIB);

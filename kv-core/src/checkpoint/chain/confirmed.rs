@@ -22,8 +22,8 @@ pub(crate) fn confirmed_name(index: LogIndex, digest: Digest) -> String {
     format!("{PREFIX}{index}-{:032x}", digest.0)
 }
 
-/// Parses the name of a confirmation marker into its checkpoint's index and digest. Returns `None` for any other file
-/// name.
+/// Parses the name of a marker file that records a checkpoint as confirmed, and returns the checkpoint's index and
+/// digest. Returns `None` for any other file name.
 fn parse(name: &str) -> Option<(LogIndex, Digest)> {
     let (index, digest) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let parsed = (LogIndex(index.parse().ok()?), Digest(u128::from_str_radix(digest, 16).ok()?));

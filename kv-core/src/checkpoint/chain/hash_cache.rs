@@ -25,8 +25,8 @@ pub(crate) struct HashedRecord {
 }
 
 impl HashedRecord {
-    /// Encodes the record as a cache entry with a checksum. Entries may stay in memory for months, and a flipped bit
-    /// would corrupt every later digest.
+    /// Encodes the record's hash and size as a cache entry, with a checksum. Entries may stay in memory for months, and
+    /// an undetected bit flip would corrupt the digest of every later checkpoint.
     fn encode(self, key: &[u8]) -> [u8; 24] {
         let mut entry = [0; 24];
         entry[..16].copy_from_slice(&self.hash.to_le_bytes());
@@ -53,8 +53,8 @@ pub(crate) fn is_large_value(key: &[u8], value_bytes: usize, factor: usize) -> b
 #[derive(Clone, Debug)]
 pub(crate) struct HashCache {
     entries: Memtable,
-    /// The threshold for caching a record, as a multiple of its cache entry's size: [`LARGE_VALUE_FACTOR`], or less in
-    /// simulations.
+    /// A record's hash is cached only if its value is at least this many times the size of the cache entry. Equals
+    /// [`LARGE_VALUE_FACTOR`], or less in simulations.
     factor: usize,
 }
 
@@ -63,7 +63,8 @@ impl HashCache {
         Self { entries: Memtable::with_seed(seed), factor }
     }
 
-    /// Records a key's new record, or its deletion if `new` is `None`. Returns the old record on a cache hit.
+    /// Updates the cache after `key` was written, or deleted if `new` is `None`. Returns the hash and size of the key's
+    /// previous record on a cache hit.
     pub(crate) fn replace(&mut self, key: &[u8], new: Option<HashedRecord>) -> Option<HashedRecord> {
         let entry = self.entries.offset_of(key).and_then(|place| self.entries.record(place).1);
         let had_entry = entry.is_some();
@@ -77,8 +78,8 @@ impl HashCache {
         old
     }
 
-    /// Returns whether the cache is within the maximum size expected for a state of `live_bytes`. Entries of deleted
-    /// keys are not freed, so a queue workload eventually exceeds that size.
+    /// Returns whether the cache is within the maximum size expected for a replica with `live_bytes` of data. The
+    /// entries of deleted keys are never freed, so a queue workload eventually exceeds that size.
     pub(crate) fn fits(&self, live_bytes: u64) -> bool {
         (self.entries.bytes() * self.factor) as u64 <= live_bytes
     }

@@ -42,8 +42,8 @@ pub(crate) struct ChainFile {
     pub(crate) digest: Digest,
     /// The size of the state at this file's checkpoint. Always known for the newest file of a loaded replica.
     pub(crate) size: Option<StateSize>,
-    /// Number of split children whose records were dropped as of this checkpoint. `dropped_bytes` is the space that
-    /// those records took in a base file.
+    /// Number of split-off child shards whose records this replica had dropped as of this checkpoint. The field
+    /// `dropped_bytes` is the space that those records took in a base file.
     pub(crate) dropped_children: usize,
     pub(crate) dropped_bytes: u64,
 }
@@ -89,7 +89,7 @@ pub fn newest_footers(files: &mut dyn FileDisk) -> Result<BTreeMap<ReplicaId, Fo
     newest_checkpoints(files).map(|(footers, _)| footers)
 }
 
-/// Like [`newest_footers`], but also returns the total size of the largest replica's files, in bytes.
+/// Like [`newest_footers`], but also returns the number of bytes that the largest replica's files take on disk.
 ///
 /// # Errors
 /// Fails in the same cases as [`newest_footers`].

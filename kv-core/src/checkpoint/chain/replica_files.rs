@@ -19,15 +19,15 @@ pub(crate) struct ReplicaFiles {
     pub(crate) footer: Footer,
     /// The log index of the newest checkpoint known to be confirmed by a quorum, or 0 if there is none.
     pub(crate) confirmed: LogIndex,
-    /// The checkpoint that was loaded from stored key indexes without reading its files. Cleared once the files have
-    /// been read and match its digest.
+    /// The log index of the loaded checkpoint, if the load reused key indexes saved on disk instead of reading the
+    /// checkpoint's files. Cleared once the files have been read and match the checkpoint's digest.
     pub(crate) unverified: Option<LogIndex>,
     /// Whether the key index is serving reads from these files, with no known corruption.
     pub(crate) is_loaded: bool,
-    /// Whether the last attempt to load a checkpoint from this file set failed.
+    /// Whether the last attempt to load a checkpoint from the replica's current files failed.
     pub(crate) has_failed: bool,
-    /// The cached hashes of the replica's large records. `None` while a checkpoint is being written, or if the node has
-    /// no memory to spare.
+    /// The cached hashes of the replica's large records, used to update the state digest without rereading them. `None`
+    /// while a checkpoint is being written, or if the node has no memory to spare.
     pub(crate) hashes: Option<HashCache>,
     /// Whether [large values](super::hash_cache::is_large_value) make up most of the bytes written by the newest
     /// checkpoint.
@@ -39,13 +39,13 @@ impl ReplicaFiles {
         set_directory(replica, self.set)
     }
 
-    /// Returns the size of the state at the newest checkpoint.
+    /// Returns the size of the replica's state at its newest checkpoint.
     pub(crate) fn size(&self) -> StateSize {
         self.files.last().and_then(|newest| newest.size).unwrap_or_default()
     }
 
-    /// Returns the size of the state at the newest confirmed checkpoint, or at the newest checkpoint if the former is
-    /// unknown.
+    /// Returns the size of the replica's state at its newest quorum-confirmed checkpoint. If that size is unknown,
+    /// falls back to the size at the newest checkpoint.
     pub(crate) fn confirmed_size(&self) -> StateSize {
         self.confirmed_files().last().and_then(|newest| newest.size).unwrap_or(self.size())
     }
@@ -57,7 +57,7 @@ impl ReplicaFiles {
         newest.map_or(&[], |newest| &self.files[..=newest])
     }
 
-    /// Records that all files up to the checkpoint at `index` were read and match its digest.
+    /// Marks the checkpoint at `index` as verified: all its files were read, and their contents match its digest.
     pub(crate) fn record_verified(&mut self, index: LogIndex) {
         self.unverified.take_if(|loaded| *loaded <= index);
     }

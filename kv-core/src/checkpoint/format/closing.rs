@@ -55,13 +55,14 @@ impl ClosingFile {
         Self { plan: Some(store.plan(description.bytes)), ..Self::new(writer, description) }
     }
 
-    /// Returns whether the file has been read back, so that the next step renames it to its final name.
+    /// Returns whether the written file has been read back and verified, so that the rename to its final name comes
+    /// next.
     pub(crate) fn is_read_back(&self) -> bool {
         matches!(self.steps.front(), Some(CloseStep::Rename))
     }
 
-    /// Stores the file's key index if the read-back just finished, so that on startup every file with a final name has
-    /// an index. Must be called before each step.
+    /// Saves the file's key index if the file has just been read back and verified. This precedes the rename, so that
+    /// on startup every file with a final name has an index. Must be called before each call to [`Self::step`].
     pub(crate) fn store_index(&mut self, store: &dyn FileTrees, tree: ReplicaId, size: Option<StateSize>) {
         if let Some(index) = self.reader.as_mut().and_then(|reader| reader.take_index(size)) {
             index.store(store, tree);

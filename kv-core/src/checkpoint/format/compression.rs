@@ -63,7 +63,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns how many compression attempts are skipped after `incompressible` blocks of incompressible data.
+    /// Feeds `incompressible` blocks of noise to the compressor, and returns how many of the following blocks it skips
+    /// without trying to compress them.
     fn skips_after(incompressible: usize) -> usize {
         let mut compression = Compression::new(COMPRESSED_BLOCK_BYTES);
         let noise = Vec::from_iter((0..250_u64).flat_map(|number| xxh3_64(&number.to_le_bytes()).to_le_bytes()));

@@ -81,8 +81,8 @@ pub(crate) struct FileReader {
     block: Reader,
     head: Option<(Bytes, Option<Bytes>)>,
     records: u64,
-    /// The footer's [`FileFooter::saved_bytes`], minus the bytes saved by the blocks read so far. Always 0 in format 1,
-    /// which therefore can't contain compressed blocks.
+    /// The compression savings that the footer declares ([`FileFooter::saved_bytes`]), minus the savings of the blocks
+    /// read so far. Always 0 in file format 1, which therefore can't contain compressed blocks.
     saved_bytes_left: u64,
     is_verified: bool,
     index: Option<Box<IndexBuilder>>,
@@ -134,8 +134,8 @@ impl FileReader {
         Some(StoredIndex { file_hash: self.trailer.description.hash, index, size })
     }
 
-    /// Reads and discards records until the work budget `budget` is used up. Returns `true` once the end is reached and
-    /// the file is verified.
+    /// Reads and discards records until the work budget `slice` is used up. Returns `true` once the whole file has been
+    /// read and verified.
     pub(crate) fn skip(&mut self, files: &mut dyn FileSource, budget: &mut StepBudget) -> Result<bool, CorruptFile> {
         while !budget.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
@@ -237,11 +237,11 @@ impl FileReader {
         Ok(taken)
     }
 
-    /// Consumes `count` bytes when the buffer holds fewer, by reading more from the file. The surplus becomes the new
-    /// buffer.
+    /// Returns the next `count` bytes when the buffer holds fewer than that, by reading more from the file. Any extra
+    /// bytes that were read become the new buffer.
     ///
-    /// Only the returned bytes are copied. No byte is read twice, since that would download it again from a backup
-    /// store.
+    /// Only the returned bytes are copied. No byte is read twice, because the file may be in a backup store, where that
+    /// would download it again.
     fn refill_and_take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let missing = count - self.buffer.len();
         let left = usize::try_from(self.trailer.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);

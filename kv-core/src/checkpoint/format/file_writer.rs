@@ -54,8 +54,8 @@ pub(crate) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Creates a writer for the checkpoint described by `header`. If the header's cluster level supports compression,
-    /// records are compressed in blocks of `compressed_block_bytes`. A size of 0 disables compression.
+    /// Creates a writer for the checkpoint described by `header`. If the feature level in the header supports
+    /// compression, records are compressed in blocks of `compressed_block_bytes`. A size of 0 disables compression.
     pub(crate) fn new(
         directory: String,
         header: &StateHeader,

@@ -62,8 +62,8 @@ impl MergedReader {
         self.size
     }
 
-    /// Checks that the records read match the digest in the newest footer. The reader must cover a whole chain and have
-    /// reached its end.
+    /// Checks the records that were read against the state digest in the newest file's footer. The reader must have
+    /// been opened on a base file and all its deltas, and read to the end.
     pub(crate) fn verify(&self) -> Result<(), CorruptFile> {
         match self.footer() {
             Some(footer) if self.digest(&footer.header) != footer.digest => {
@@ -83,8 +83,8 @@ impl MergedReader {
         &self.readers
     }
 
-    /// Appends live records to `live` until the work budget `read_batch` is used up. Returns `true` once the end is reached
-    /// and all files are verified.
+    /// Appends the next batch of live records to `live`, stopping when the work budget `slice` is used up. Returns
+    /// `true` once all files have been read and verified.
     pub(crate) fn read_batch(
         &mut self,
         files: &mut dyn FileSource,
@@ -97,8 +97,8 @@ impl MergedReader {
         Ok(is_end)
     }
 
-    /// Appends records to `records` until the work budget `read_batch` is used up, including tombstones for keys whose
-    /// newest version is a deletion. Returns `true` once the end is reached and all files are verified.
+    /// Appends the next batch of records to `records`, stopping when the work budget `slice` is used up. A deleted key
+    /// appears as a tombstone. Returns `true` once all files have been read and verified.
     pub(crate) fn read_batch_with_tombstones(
         &mut self,
         files: &mut dyn FileSource,
@@ -148,8 +148,8 @@ impl MergedReader {
         self.readers[number].head().map(|(key, _)| &key[..])
     }
 
-    /// Inserts a reader at its sorted position in `order`, unless it is exhausted. Most records come from the largest
-    /// file, whose position is found with a single comparison.
+    /// Inserts the file reader at index `number` into `order`, which is sorted by each reader's next key. An exhausted
+    /// reader is left out. Most records come from the largest file, so its reader usually needs only one comparison.
     fn insert_in_order(&mut self, number: usize) {
         let key @ Some(_) = self.key(number) else { return };
         let later = self.order.iter().rposition(|other| (self.key(*other), number) > (key, *other));

@@ -51,8 +51,8 @@ pub(crate) const TAIL_BYTES: usize = 32;
 pub(crate) const HASH_BYTES: usize = 16;
 /// Target size of an uncompressed block. The block is closed once it reaches this size.
 pub(crate) const BLOCK_BYTES: usize = 64 * 1024;
-/// Exclusive upper bound on the bytes that compression can plausibly save in one file. Sums of smaller values don't
-/// overflow.
+/// Exclusive upper bound on the compression savings that a checkpoint file can plausibly declare, in bytes. The bound
+/// keeps sums of these values from overflowing.
 const SAVED_BYTES_LIMIT: u64 = 1 << 48;
 
 /// Whether a checkpoint file is a base or a delta.

@@ -32,10 +32,10 @@ const RECORD_OVERHEAD_BYTES: usize = 4;
 /// The size of a replica's state at a checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateSize {
-    /// Size of the user entries, in bytes.
+    /// Total size of the users' keys and values in bytes, excluding internal records.
     pub(crate) data_bytes: u64,
-    /// Size of an uncompressed base file that holds the state. A major compaction frees everything that the files hold
-    /// beyond this.
+    /// The size in bytes that the replica's live records would have as one uncompressed base file. Anything that the
+    /// files hold beyond this is obsolete, and a major compaction frees it.
     pub(crate) live_bytes: u64,
 }
 
@@ -80,8 +80,8 @@ impl StateSize {
 pub(crate) struct StoredIndex {
     pub(crate) file_hash: u128,
     pub(crate) index: FileIndex,
-    /// The size of the state at this file's checkpoint, if known. Reading a whole chain yields the size only for its
-    /// newest file.
+    /// The size of the replica's state at this file's checkpoint, if known. When a base and its deltas are indexed in
+    /// one pass, only the newest file gets a size.
     pub(crate) size: Option<StateSize>,
 }
 

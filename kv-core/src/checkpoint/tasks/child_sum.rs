@@ -30,7 +30,7 @@ pub(crate) struct ChildSumTask {
 struct SumProgress {
     reader: ConfirmedReader,
     sum: RecordSum,
-    /// The count and size of the child's records read so far.
+    /// The number and total size of the split-off child shard's records that were read so far.
     child: DroppedChild,
 }
 
@@ -39,7 +39,8 @@ impl ChildSumTask {
         Self { shard, replica, child, reading: None, result: None }
     }
 
-    /// Returns the index of the checkpoint being read, whose files must be protected from compaction.
+    /// Returns the log index of the checkpoint that the task is reading. Compaction must leave that checkpoint's files
+    /// alone.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         self.reading.as_ref()?.reader.pin()
     }

@@ -36,7 +36,8 @@ pub(crate) struct CompactionTask {
     replica: ReplicaId,
     directory: String,
     inputs: Vec<ChainFile>,
-    /// The index and digest of the state that the oldest input is based on, or `None` for a major compaction.
+    /// The log index and digest of the checkpoint that the oldest input file is a delta against. `None` for a major
+    /// compaction, whose oldest input is the base.
     based_on: Option<(LogIndex, Digest)>,
     /// The size of the state at the newest input's checkpoint, if known.
     size: Option<StateSize>,
@@ -84,7 +85,8 @@ impl CompactionTask {
         }
     }
 
-    /// Returns whether a split child's records were dropped between the oldest and the newest input file.
+    /// Returns whether the replica dropped the records of a split-off child shard between the compaction's oldest and
+    /// newest input files.
     pub(crate) fn follows_a_drop(&self) -> bool {
         self.inputs[0].dropped_children < self.inputs[self.inputs.len() - 1].dropped_children
     }
@@ -130,7 +132,8 @@ impl CompactionTask {
         Ok(Progress::More)
     }
 
-    /// Replaces the input files with the output file, on disk, in the chain and in the tree.
+    /// Replaces the compaction's input files with its output file: on disk, in the replica's file list, and in the key
+    /// index.
     fn replace_inputs(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
 

@@ -38,7 +38,7 @@ impl ConfirmedReader {
         Ok(Some((Self { replica, set: replica_files.set, files, reader }, header)))
     }
 
-    /// Returns the index of the checkpoint being read, whose files must be protected from compaction.
+    /// Returns the log index of the checkpoint being read. Compaction must leave that checkpoint's files alone.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         Some(self.files.last()?.index)
     }

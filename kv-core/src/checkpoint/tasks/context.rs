@@ -25,8 +25,8 @@ use crate::{
     },
 };
 
-/// Number of scrub jobs (one per second) after the last uncompressed delta before the node counts as at rest. This is
-/// longer than a shard's default checkpoint interval.
+/// How long a node still counts as being under sustained writes after it wrote a large, uncompressed delta file.
+/// Measured in scrub jobs, which arrive once per second. This is longer than a shard's default checkpoint interval.
 const SCRUBS_BEFORE_REST: u32 = 90;
 
 /// Describes a split child's state that was copied from the parent.
@@ -34,7 +34,7 @@ const SCRUBS_BEFORE_REST: u32 = 90;
 pub(crate) struct CopiedState {
     /// The parent replica that the state was copied from.
     pub(crate) from: ReplicaId,
-    /// The index and digest of the parent checkpoint that the state was copied from.
+    /// The log index and digest of the parent shard's checkpoint from which the child's records were copied.
     pub(crate) source: (LogIndex, Digest),
     /// Number of times the copy was brought up to date with a newer parent checkpoint.
     pub(crate) catch_ups: u32,
@@ -45,7 +45,8 @@ pub(crate) struct CopiedState {
 /// The state shared by the checkpoint worker's tasks: the file disk, the key index, and the worker's view of their
 /// contents.
 pub(crate) struct WorkerContext {
-    /// Maximum number of records processed in one step: [`STEP_RECORDS_MAX`], or fewer in simulations.
+    /// Maximum number of records that the checkpoint worker processes in one step: [`SLICE_RECORDS_MAX`], or fewer in
+    /// simulations.
     pub(crate) step_records_max: usize,
     /// Maximum uncompressed size of a compressed block in new files. 0 disables compression.
     pub(crate) compressed_block_bytes: usize,
@@ -54,10 +55,11 @@ pub(crate) struct WorkerContext {
     scrubs_before_rest: u32,
     /// The memory budget for key indexes and caches.
     pub(crate) memory_bytes: u64,
-    /// The threshold for a value to count as large, as a multiple of its hash cache entry's size:
-    /// [`LARGE_VALUE_FACTOR`], or less in simulations.
+    /// A value counts as large if it is at least this many times the size of the cache entry that would hold its hash.
+    /// Equals [`LARGE_VALUE_FACTOR`], or less in simulations.
     pub(crate) large_value_factor: usize,
-    /// The total size of all replicas' states, as of the last scrub job.
+    /// Total size of the live data in all of the node's replicas, in bytes. Refreshed with each scrub job, once per
+    /// second.
     live_bytes: u64,
 
     pub(crate) files: Box<dyn FileDisk>,
@@ -73,7 +75,8 @@ pub(crate) struct WorkerContext {
 }
 
 impl WorkerContext {
-    /// Returns the replica's newest pinned checkpoint: one that a snapshot receiver or a split child is building on.
+    /// Returns the log index of the replica's newest checkpoint that is protected from compaction because a Raft
+    /// snapshot transfer or a shard split depends on its files.
     pub(crate) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let copied = self.prepared.values().filter(|base| base.from == replica).map(|base| base.source.0);
         self.offers.pins(replica).chain(copied).max()
@@ -99,13 +102,15 @@ impl WorkerContext {
         }
     }
 
-    /// Records that a delta was written uncompressed because of its size, which indicates sustained writes.
+    /// Records that a delta file was too large to compress. Large deltas are a sign that the node is under sustained
+    /// writes.
     pub(crate) fn record_raw_delta(&mut self) {
         self.scrubs_before_rest = SCRUBS_BEFORE_REST;
     }
 
-    /// Advances the at-rest countdown and refreshes the total data size. Drops the hash caches if memory is short.
-    /// Called for every scrub job, which serves as the worker's clock.
+    /// Performs the worker's periodic housekeeping: advances the timer that detects the end of sustained writes,
+    /// recomputes the total data size, and drops the record hash caches if memory is short. Called for every scrub job,
+    /// since those arrive once per second and serve as the worker's clock.
     pub(crate) fn count_scrub(&mut self) {
         self.scrubs_before_rest = self.scrubs_before_rest.saturating_sub(1);
 
@@ -115,8 +120,9 @@ impl WorkerContext {
         }
     }
 
-    /// Returns whether the node's data is smaller than its memory budget. If so, the hash caches take at most about a
-    /// sixth of the budget, which the key indexes don't need for that little data.
+    /// Returns whether there is enough memory to cache record hashes, which is the case if the node's data is smaller
+    /// than its memory budget. The caches then take at most about a sixth of the budget, and with so little data the
+    /// key indexes don't need that memory.
     pub(crate) fn has_memory_for_hashes(&self) -> bool {
         self.live_bytes < self.memory_bytes
     }
@@ -178,8 +184,8 @@ impl WorkerContext {
         })
     }
 
-    /// Removes all of a replica's checkpoint file sets. If a crash leaves some sets behind, the replica will detect
-    /// again that its state has diverged.
+    /// Removes all checkpoints of a replica whose state has diverged from the quorum's. If a crash leaves some of them
+    /// behind, the replica will detect the divergence again.
     pub(crate) fn remove_checkpoints(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         self.offers.drop_replica(replica);
         self.scrubs.remove(&replica);
@@ -217,8 +223,8 @@ impl WorkerContext {
         Ok(())
     }
 
-    /// Removes a replica's tree, which holds files open, and its stored key indexes. Failures are ignored, since the
-    /// next startup retries.
+    /// Removes a replica from the key index, which releases its open files, and deletes its saved per-file indexes.
+    /// Failures are ignored, since the next startup retries.
     pub(crate) fn remove_tree(&self, replica: ReplicaId) {
         let _left = self.store.remove(replica);
         self.store.retain_indexes(replica, &|_| false);

@@ -13,17 +13,19 @@ use crate::{
     storage::disk::{Span, StoreError},
 };
 
-/// Maximum number of leftover keys per report. A single log entry discards all keys of a report.
+/// Maximum number of keys in one `Leftovers` event, which reports records that a shard split left behind. A single Raft
+/// log entry deletes all the keys of an event.
 const LEFTOVERS_MAX: usize = 1_024;
 
-/// Total key size at which a report of leftover records is cut off.
+/// Limit on the total size of the keys in one `Leftovers` event, which reports records that a shard split left behind.
+/// The event is emitted once it reaches this many bytes.
 const LEFTOVERS_BYTES_MAX: usize = 64 * 1024;
 
 /// A task that scans a replica's key index for leftover records of split children.
 pub(crate) struct LeftoverTask {
     shard: ShardId,
     replica: ReplicaId,
-    /// The parts of the state header that determine which records are leftovers.
+    /// The parts of the replica's state header that determine which records were left over from shard splits.
     header: Box<StateHeader>,
     from: Bytes,
     keys: Vec<Bytes>,
@@ -39,7 +41,7 @@ impl LeftoverTask {
         self.replica
     }
 
-    /// Returns an event with the leftover keys found so far and the key at which to resume the scan.
+    /// Returns a `Leftovers` event for an unfinished scan, with the keys found so far and the key at which to resume.
     pub(crate) fn partial_report(&self) -> CheckpointEvent {
         let next = Some(self.from.clone());
         CheckpointEvent::Leftovers { shard: self.shard, replica: self.replica, keys: self.keys.clone(), next }

@@ -43,7 +43,8 @@ use crate::{
     },
 };
 
-/// Maximum number of times that a load rebuilds the tree after key index errors before the load is deferred.
+/// Maximum number of times that a checkpoint load rebuilds the replica's key index after an index error. After that,
+/// the load is deferred.
 const REBUILDS_MAX: u32 = 3;
 
 /// The parameters of a `CheckpointJob::Load`.
@@ -77,25 +78,28 @@ pub(crate) struct LoadTask {
 /// How far a load can trust the checkpoint files without reading them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileTrust {
-    /// The files are not trusted, and must all be read and verified.
+    /// The checkpoint files are not trusted, and must all be read and verified.
     None,
-    /// An earlier process verified the files and stored their key indexes.
+    /// The checkpoint files were verified before the last restart, and the key indexes saved at that time can be
+    /// reused.
     Stored,
-    /// This process has already verified the files.
+    /// The checkpoint files were already verified since this process started.
     Verified,
 }
 
 enum Phase {
     Begin,
-    /// Picks the next candidate checkpoint to try.
+    /// Picks the next checkpoint to try loading.
     Next,
-    /// Clears the replica's tree in the key index.
+    /// Clears the replica's part of the key index.
     Reset,
     /// Reads all files to verify them and build their key indexes.
     Verify(MergedReader),
-    /// Attaches the file at this chain position to the tree, using its stored index.
+    /// Adds the checkpoint file with this position (oldest first) to the replica's key index, reusing the file's saved
+    /// index.
     Attach(usize),
-    /// Reads the file at this chain position to rebuild its index, because the stored index is missing or too large.
+    /// Reads the checkpoint file with this position (oldest first) to rebuild its key index, because the saved index is
+    /// missing or too large.
     Reindex(usize, Box<FileReader>),
     /// Reads the sessions and other memory-resident records.
     Resident,
@@ -144,8 +148,8 @@ impl LoadTask {
         }
     }
 
-    /// Records that no checkpoint is usable, and returns the `LoadFailed` event. All files are kept, though a snapshot
-    /// install may replace them.
+    /// Records that the replica has no usable checkpoint, and returns the `LoadFailed` event. All files are kept,
+    /// though a Raft snapshot may replace them later.
     pub(crate) fn failed(&self, cx: &mut WorkerContext, reason: &str) -> CheckpointEvent {
         let LoadRequest { shard, replica, .. } = self.request;
         let known = ReplicaFiles { set: self.set, has_failed: true, ..ReplicaFiles::default() };
@@ -177,8 +181,8 @@ impl LoadTask {
         Ok(Progress::More)
     }
 
-    /// Switches to the staged files of a pending snapshot install, if there is one, and lists the candidate
-    /// checkpoints.
+    /// Starts loading a replica. If a received Raft snapshot is waiting to be installed, first switches to that
+    /// snapshot's files. Then lists the checkpoints that the load can try.
     fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         let replica = self.request.replica;
 
@@ -357,7 +361,8 @@ impl LoadTask {
         self.attach(cx.store.as_ref(), number, index)
     }
 
-    /// Attaches the file at chain position `number` to the tree, and advances the load to the next file or phase.
+    /// Adds the checkpoint file at position `number` to the replica's key index, and advances the load to the next file
+    /// or phase.
     fn attach(&mut self, store: &dyn FileTrees, number: usize, stored: StoredIndex) -> Result<(), TaskError> {
         let file = &self.chain.files[number].description;
         let path = format!("{}/{}", self.directory(), file.name);
@@ -370,8 +375,8 @@ impl LoadTask {
         Ok(())
     }
 
-    /// Reads the next batch of memory-resident records, such as locks and sessions. They are read from the checkpoint
-    /// files, because the index store could silently lose one.
+    /// Reads the next batch of the records that a replica keeps in memory, such as locks and sessions. They are read
+    /// from the checkpoint files rather than saved with the key indexes, whose store could silently lose a record.
     fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let mut budget = cx.step_budget();
 
