@@ -28,14 +28,15 @@ use crate::{
     },
 };
 
-/// Maximum number of files read in one scrub step. Each of them has to be reopened.
+/// Maximum number of checkpoint files read in one scrub step. The limit exists because the step has to reopen each
+/// file.
 const STEP_FILES_MAX: usize = 16;
 
 /// Maximum duration of a scrub pass: six days, which leaves one day of slack for dropped scrub jobs.
 const PASS_SECONDS: u64 = 6 * 24 * 3_600;
 
-/// Returns how many slices (bounded reads) to scrub per job so that a pass over the replica finishes in time. On a node
-/// with `replicas` replicas, each replica gets a scrub job once every `replicas` seconds.
+/// Returns how many bounded reads each scrub job must perform to cover all of a replica's files within
+/// [`PASS_SECONDS`]. On a node with `replicas` replicas, each replica gets a scrub job once every `replicas` seconds.
 pub(crate) fn slices_due(replica_files: &ReplicaFiles, replicas: usize) -> u64 {
     let bytes: u64 = replica_files.files.iter().map(|file| file.description.bytes).sum();
     bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * STEP_BYTES_MAX as u64) + 1
@@ -62,7 +63,8 @@ impl Scrub {
         Self { files, part: FileProgress::default() }
     }
 
-    /// Scrubs the next slice of the replica's files. Returns `true` once the pass is complete.
+    /// Rereads the next part of the replica's files to check for corruption. Returns `true` once the scrub pass is
+    /// complete.
     pub(crate) fn step(
         &mut self,
         files: &mut dyn FileDisk,

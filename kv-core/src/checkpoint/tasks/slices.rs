@@ -14,9 +14,10 @@ use crate::{
 pub(crate) struct SlicesTask {
     shard: ShardId,
     pub(crate) replica: ReplicaId,
-    /// The task stops early as soon as some split point leaves at least this many bytes on each side.
+    /// The scan stops early once it finds a way to split the shard that leaves at least this many bytes on each side.
     enough_bytes: u64,
-    /// The checkpoint reader and the slice sizes measured so far, or `None` until the checkpoint is opened.
+    /// The checkpoint reader, and the data sizes measured so far for each subrange of the shard's hash range. `None`
+    /// until the checkpoint is opened.
     reading: Option<(ConfirmedReader, SliceSizes)>,
 }
 

@@ -38,26 +38,29 @@ use crate::{
     storage::disk::DiskError,
 };
 
-/// Maximum number of times that a split's advance copy catches up with a newer parent checkpoint. Each catch-up adds a
-/// file.
+/// Maximum number of times that the data copied ahead of a shard split is brought up to date with a newer checkpoint of
+/// the parent. Each update adds a delta file.
 const CATCH_UPS_MAX: u32 = 24;
-/// Number of initial copy rounds that may be throttled. Later rounds are short, and have to outpace the writes.
+/// Number of initial rounds that may be throttled when a shard's data is copied ahead of a split. Later rounds copy
+/// only the recent changes, and have to outpace client writes.
 const THROTTLED_COPIES: u32 = 3;
 
 pub(crate) struct SplitCopyTask {
     /// The parent replica to copy from.
     from: ReplicaId,
-    /// The child replica being created.
+    /// The child shard's replica that the split copy creates.
     to: ReplicaId,
     goal: CopyGoal,
     phase: Phase,
 }
 
-/// Which state of a split child a copy task should produce.
+/// The goal of a task that copies a parent shard's records to the child of a split: an advance copy, or the child's
+/// first checkpoint.
 pub(crate) enum CopyGoal {
-    /// An advance copy from the parent's newest confirmed checkpoint, made before the split happens.
+    /// An advance copy of the future child shard's records, taken from the parent's newest confirmed checkpoint while
+    /// the split is only planned.
     Base(Box<Split>),
-    /// The child's initial state, as of the split.
+    /// The child shard's first checkpoint, which holds its state at the moment of the split.
     First(Box<SplitChild>),
 }
 
@@ -72,7 +75,8 @@ struct CopyProgress {
     writer: FileWriter,
     sum: RecordSum,
     split_child: SplitChild,
-    /// Whether the copy writes a delta, because the child replica already has a base.
+    /// Whether the split copy writes a delta file, because the child replica already has a base file from an earlier
+    /// round.
     is_delta: bool,
     copied: CopiedState,
 }
@@ -95,8 +99,8 @@ impl SplitCopyTask {
         }
     }
 
-    /// Returns whether the copy may be throttled. That is true for the first rounds of an advance copy, which no client
-    /// is waiting for.
+    /// Returns whether this split copy may be throttled. That is true for the first few rounds of copying ahead of the
+    /// split, because no client is waiting for them.
     pub(crate) fn can_be_throttled(&self) -> bool {
         let copied = match &self.phase {
             Phase::Begin => return false,
@@ -137,7 +141,7 @@ impl SplitCopyTask {
         Ok(Progress::More)
     }
 
-    /// Aborts the copy, and removes the child replica's files and tree.
+    /// Aborts the split copy, and removes the child replica's files and key index.
     pub(crate) fn abandon(&self, cx: &mut WorkerContext) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
         cx.copied.remove(&self.to);

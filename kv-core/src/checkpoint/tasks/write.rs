@@ -38,11 +38,11 @@ use crate::{
 /// together.
 pub(crate) const LOOKUP_RECORDS_MAX: usize = 16;
 
-/// Maximum total size of keys and values for which a new delta is compressed. Larger deltas stay uncompressed until
-/// they are compacted.
+/// Maximum size of a new delta file that is written compressed, counting its keys and values. Larger deltas stay
+/// uncompressed until they are compacted.
 ///
-/// Only sustained writes produce large deltas. All but the last few are compacted soon, so compressing them would waste
-/// CPU just when it is scarce. A small delta is cheap to compress, and may stay on disk for a long time.
+/// Only sustained writes produce large deltas, and nearly all of those are compacted soon, so compressing them would
+/// waste CPU just when it is scarce. A small delta is cheap to compress, and may stay on disk for a long time.
 const COMPRESSED_DELTA_BYTES_MAX: usize = 512 * 1024;
 
 pub(crate) struct WriteTask {
@@ -52,16 +52,16 @@ pub(crate) struct WriteTask {
     /// The offsets of the memtable's records, sorted by key. Computed when the write begins.
     order: Vec<RecordOffset>,
     header: StateHeader,
-    /// The size of the state, including the records written so far.
+    /// The size of the replica's state at the previous checkpoint, adjusted for the records written so far.
     size: StateSize,
-    /// The replica's hash cache, updated with the records written so far.
+    /// The replica's cache of record hashes, updated with the records written so far.
     hashes: Option<HashCache>,
-    /// Total size of the large values written so far.
+    /// Total size in bytes of the values written so far that count as large for the record hash cache.
     large_value_bytes: usize,
     phase: Phase,
 }
 
-/// A changed key from the memtable, with its old and new record.
+/// A key that changed in the memtable, with its new value and the hashes of its old and new records.
 struct Change<'a> {
     key: &'a [u8],
     value: Option<&'a [u8]>,
@@ -189,8 +189,9 @@ impl WriteTask {
         Ok(())
     }
 
-    /// Returns whether the records to write exceed [`COMPRESSED_DELTA_BYTES_MAX`]. The memtable's own size can't be
-    /// used, because it includes overwritten records, and replicas with the same records must write identical files.
+    /// Returns whether the records to write are larger in total than [`COMPRESSED_DELTA_BYTES_MAX`]. This sums the
+    /// records instead of using the memtable's size, which includes overwritten records. Replicas with the same records
+    /// must write identical files.
     fn is_large(&self) -> bool {
         let mut bytes = 0;
         self.order.iter().any(|place| {
@@ -287,7 +288,8 @@ fn hashed(sum: &mut RecordSum, key: &[u8], value: &[u8]) -> HashedRecord {
     HashedRecord { hash: sum.record_hash(key, value), value_bytes: value.len() }
 }
 
-/// Fills in the old record of each change that missed the hash cache, by looking the key up in the tree.
+/// Fills in the previous record's hash for each change that had a miss in the hash cache, by looking the key up in the
+/// replica's key index.
 fn read_old_records(
     changes: &mut [Change<'_>],
     sum: &mut RecordSum,

@@ -56,7 +56,8 @@ pub(crate) struct CorruptOfferedFile {
 /// Size of the hash at the end of a checkpoint file, which covers all preceding bytes.
 const HASH_BYTES: u64 = 16;
 
-/// The checkpoints currently offered to peers and backups, and the files retained for them.
+/// Tracks the checkpoints that are being streamed to peers or backups, and keeps their files on disk until the streams
+/// finish.
 #[derive(Debug)]
 pub(crate) struct Offers {
     /// Maximum size of a file chunk returned by one read.
@@ -64,7 +65,8 @@ pub(crate) struct Offers {
     offers: BTreeMap<u64, Offer>,
     /// The paths of obsolete files that are retained only because an offer still uses them.
     unneeded: BTreeSet<String>,
-    /// The checkpoint of each replica that stays pinned between streams, because a follow-up snapshot may build on it.
+    /// For each replica, the checkpoint that stays protected from compaction between Raft snapshot transfers, because
+    /// the next snapshot may reuse its files.
     pins: BTreeMap<ReplicaId, LogIndex>,
 }
 
@@ -80,8 +82,8 @@ impl Default for Offers {
 }
 
 impl Offers {
-    /// Offers a replica's newest confirmed checkpoint for streaming. Unconfirmed checkpoints never leave the node,
-    /// because a wrong state that spread could outvote the correct one.
+    /// Makes a replica's newest quorum-confirmed checkpoint available for streaming. Unconfirmed checkpoints never
+    /// leave the node: if a wrong state were copied to other replicas, it could outvote the correct one.
     pub(crate) fn offer(
         &mut self,
         disk: &mut dyn FileDisk,
@@ -118,8 +120,9 @@ impl Offers {
         CheckpointEvent::Offered { stream, manifest, header }
     }
 
-    /// Reads a chunk of an offered file. If the read fails, the chunk is empty, which terminates the stream. Also
-    /// returns an error if this read revealed that the file is corrupt.
+    /// Reads a chunk of a checkpoint file that is being streamed. If the read fails, the returned event has an empty
+    /// chunk, which terminates the stream. If the read reveals that the file is corrupt, an error is returned alongside
+    /// the event.
     pub(crate) fn read(
         &mut self,
         files: &mut dyn FileDisk,
@@ -151,14 +154,14 @@ impl Offers {
         self.remove_unless_offered(files, unneeded)
     }
 
-    /// Returns the indexes of the replica's checkpoints that receivers depend on, either through an offer or through a
-    /// pin.
+    /// Returns the log indexes of the replica's checkpoints that must be protected from compaction: those being
+    /// streamed, and the one retained for a follow-up Raft snapshot.
     pub(crate) fn pins(&self, replica: ReplicaId) -> impl Iterator<Item = LogIndex> {
         let offered = self.offers.values().filter(move |offer| offer.replica == replica).map(|offer| offer.index);
         offered.chain(self.pins.get(&replica).copied())
     }
 
-    /// Cancels all offers of a replica whose files are about to change.
+    /// Cancels all outgoing checkpoint transfers of a replica, because its files are about to change.
     pub(crate) fn drop_replica(&mut self, replica: ReplicaId) {
         // A load may fall back to files that were retained only for these offers, so a later release must not remove
         // them. The load removes them itself if it doesn't need them.
@@ -238,7 +241,7 @@ impl std::fmt::Debug for FileProgress {
     }
 }
 
-/// Returns the log index of the checkpoint that an offered file completes, parsed from the file's name.
+/// Returns the log index of the checkpoint whose newest file is `file`, parsed from the file's name.
 pub(crate) fn index_of(file: &FileDescription) -> Option<LogIndex> {
     parse_file_name(&file.name).map(|(_, index)| index)
 }

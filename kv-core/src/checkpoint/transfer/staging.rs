@@ -38,17 +38,18 @@ use crate::{
     },
 };
 
-/// Number of received chunks after which a staged file is fsynced, which amounts to 2 MiB. A WAL fsync may have to wait
-/// for all the data that is flushed to the device in one go.
+/// Number of chunks (2 MiB in total) after which a file of an incoming Raft snapshot is fsynced. The limit keeps each
+/// flush small, because a WAL fsync may have to wait behind it at the device.
 const UNSYNCED_PIECES_MAX: u32 = 8;
 
-/// The state of a staging directory that this process created to receive a checkpoint.
+/// The progress of receiving a peer's checkpoint into a staging directory that this process created.
 #[derive(Debug)]
 pub(super) struct Staging {
     pub(super) manifest: Manifest,
-    /// For each file in the manifest, the number of contiguous bytes received from its start.
+    /// For each file in the manifest, how many bytes have been received so far, without gaps.
     pub(super) received: Vec<u64>,
-    /// Number of leading files that were linked from the previous snapshot round without being reread.
+    /// Number of files at the start of the manifest that were reused from the previous Raft snapshot, by hard-linking
+    /// them without rereading them.
     pub(super) kept: usize,
     /// Number of chunks written since the last fsync.
     unsynced_pieces: u32,
@@ -56,8 +57,8 @@ pub(super) struct Staging {
     pub(super) is_verified: bool,
 }
 
-/// Converts a disk error that occurred during staging. A full disk or a missing file only aborts the staging directory,
-/// whereas an I/O error terminates the process.
+/// Converts a disk error that occurred while receiving a Raft snapshot's files. A full disk or a missing file only
+/// aborts the transfer, whereas an I/O error terminates the process.
 pub(super) fn stage_failure(error: DiskError) -> TaskError {
     match error.kind {
         // Running out of space for a peer's files must not terminate the process.
@@ -66,8 +67,8 @@ pub(super) fn stage_failure(error: DiskError) -> TaskError {
     }
 }
 
-/// Converts an fsync error that occurred during staging. A missing file only aborts the stream. Any other failure
-/// remains a disk error, which terminates the process unless the disk is merely full.
+/// Converts an fsync error that occurred while receiving a Raft snapshot's files. A missing file only aborts the
+/// transfer. Any other failure remains a disk error, which terminates the process unless the disk is merely full.
 pub(super) fn staging_sync_error(error: DiskError) -> TaskError {
     if error.kind == DiskErrorKind::NotFound { stage_failure(error) } else { error.into() }
 }
@@ -76,8 +77,8 @@ pub(super) fn staging_sync_error(error: DiskError) -> TaskError {
 #[derive(Debug, Default)]
 pub(crate) struct Stagings {
     pub(super) directories: BTreeMap<(ReplicaId, StagingId), Staging>,
-    /// The replicas that are still catching up after a snapshot install. Their next snapshot is a follow-up round,
-    /// which reuses local files without rereading them.
+    /// The replicas that are still catching up after installing a Raft snapshot. If they need another snapshot, it
+    /// reuses their local files without rereading them.
     catching_up: BTreeSet<ReplicaId>,
 }
 
@@ -93,16 +94,16 @@ impl Stagings {
         self.directories.keys().any(|(of, id)| *of == replica && staging_name(*id) == name)
     }
 
-    /// Stops tracking a staging directory that a load renamed to a file set. Returns whether this process verified the
-    /// directory.
+    /// Stops tracking a staging directory whose files were installed as the replica's current checkpoint. Returns
+    /// whether this process verified those files.
     pub(crate) fn installed(&mut self, replica: ReplicaId, staging: StagingId) -> bool {
         let is_verified = self.directories.remove(&(replica, staging)).is_some_and(|staging| staging.is_verified);
         self.catching_up.extend(is_verified.then_some(replica));
         is_verified
     }
 
-    /// Ends a replica's follow-up snapshot rounds, because it caught up or its files are suspect. Its next snapshot
-    /// rereads every local file that it reuses.
+    /// Makes a replica's next Raft snapshot reread every local file that it reuses, instead of trusting the files of
+    /// the previous snapshot. Called when the replica has caught up, or its files may be corrupt.
     pub(crate) fn end_rounds(&mut self, replica: ReplicaId) {
         self.catching_up.remove(&replica);
     }
@@ -179,14 +180,16 @@ pub(crate) struct StageTask {
     has_begun: bool,
 }
 
-/// The progress of reusing a local file in a staging directory. The file's hash is checked as it is read.
+/// The progress of copying or hard-linking a local checkpoint file into a staging directory, instead of fetching it
+/// from the peer. The file's hash is checked as it is read.
 struct LocalCopy {
-    /// The path of the file to copy, or `None` if it was hard-linked and only needs to be checked.
+    /// The path of the local file to copy, or `None` if the file was hard-linked and only its hash needs to be checked.
     from: Option<String>,
     to: String,
     offset: u64,
     hasher: XxHash3_128,
-    /// The hash stored at the end of the file, which can itself be corrupt.
+    /// The hash stored at the end of the file, as read from disk. It is checked too, since these bytes can be corrupt
+    /// like any others.
     tail: Vec<u8>,
 }
 
@@ -256,8 +259,9 @@ impl StageTask {
         Ok(Progress::More)
     }
 
-    /// Creates the staging directory, keeping any files from an earlier stream of the same checkpoint. Registers the
-    /// directory immediately, so that a concurrent load doesn't remove it as unused.
+    /// Creates the staging directory for an incoming checkpoint, keeping any files from an interrupted transfer of the
+    /// same checkpoint. The directory is registered immediately, so that a concurrent checkpoint load doesn't remove it
+    /// as unused.
     fn begin(&mut self, files: &mut dyn FileDisk, stagings: &mut Stagings) -> Result<(), TaskError> {
         let directory = staging_directory(self.replica, self.staging);
 
@@ -295,8 +299,8 @@ impl StageTask {
             .insert(self.id(), Staging { manifest, received, kept, unsynced_pieces: 0, is_verified: false });
     }
 
-    /// Moves reusable files from the staging directory of another, partially received checkpoint into this one, and
-    /// then removes that directory.
+    /// Moves reusable files into this task's staging directory from `other`, which holds a different, partially
+    /// received checkpoint. Then removes `other`.
     fn take_over(
         &mut self,
         files: &mut dyn FileDisk,

@@ -26,22 +26,23 @@ use crate::{
     },
 };
 
-/// Maximum number of replaced records looked up per batch. Each value can be up to 1 MiB.
+/// Maximum number of old records looked up per batch when computing a digest incrementally. The batch is small because
+/// each value can be up to 1 MiB.
 const REPLACED_RECORDS_MAX: usize = 16;
 
 pub(crate) struct StagingVerificationTask {
     replica: ReplicaId,
     staging: StagingId,
-    /// Number of staged files fsynced so far.
+    /// Number of the received checkpoint files that were fsynced so far.
     synced: usize,
     reader: Option<MergedReader>,
-    /// The running digest sum of an incremental verification, which reads only the new deltas. `None` if all files are
-    /// read.
+    /// The running digest and size for an incremental verification, which reads only the newly received delta files.
+    /// `None` if the verification reads all files.
     increment: Option<IncrementalSum>,
 }
 
-/// The digest sum and size of the replica's own state, updated with the records read so far from the newly received
-/// deltas.
+/// The running digest and size for an incremental verification. They start from the replica's current state, and are
+/// updated as the newly received delta files are read.
 struct IncrementalSum {
     sum: RecordSum,
     size: StateSize,
@@ -116,7 +117,8 @@ impl StagingVerificationTask {
         Ok(Progress::Done)
     }
 
-    /// Fsyncs the next staged file. Once all are fsynced, opens the files that have to be read for verification.
+    /// Fsyncs the next file in the staging directory. Once all files are fsynced, opens those that verification has to
+    /// read.
     fn prepare(
         &mut self,
         files: &mut dyn FileDisk,

@@ -26,13 +26,13 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
-/// Number of scrub jobs for a replica after which a compaction that ran out of disk space is retried. On a node with
-/// `n` replicas, each replica gets a scrub job every `n` seconds.
+/// The backoff before retrying a compaction that ran out of disk space, measured in the replica's scrub jobs. On a node
+/// with `n` replicas, each replica gets a scrub job every `n` seconds.
 const NO_SPACE_RETRY_SCRUBS: u32 = 16;
 /// Minimum gain in free disk space that triggers an early retry of a compaction that ran out of space.
 const GAINED_BYTES_MIN: u64 = 64 * 1024;
-/// Number of scrub jobs (one per second) for which verifications are delayed after a load, leaving the disk to other
-/// loads and to log replay.
+/// The delay between loading a checkpoint and verifying its files in the background, which leaves the disk to other
+/// loads and to log replay. Measured in scrub jobs, which arrive once per second.
 const SCRUBS_BEFORE_VERIFICATION: u32 = 4;
 
 enum Task {
@@ -53,14 +53,14 @@ struct RunningTask {
 /// The state size and free disk space, which together determine whether a compaction fits on the disk.
 #[derive(Clone, Copy)]
 struct SpaceUsage {
-    /// The size of the replica's state at its confirmed checkpoint.
+    /// The size of the replica's live data at its newest confirmed checkpoint, in bytes.
     live_bytes: u64,
-    /// The free disk space, not counting the task's own output file. This is the minimum observed since the task
-    /// started.
+    /// The lowest free disk space observed since the task started, in bytes. The space taken by the task's own output
+    /// file counts as free.
     free_bytes: u64,
 }
 
-/// Runs one compaction or verification at a time, and queues the replicas that may need the next one.
+/// Holds at most one running compaction or checkpoint verification, and a queue of the replicas that may need one next.
 #[derive(Default)]
 struct Slot {
     queued: VecDeque<(ShardId, ReplicaId)>,
@@ -99,16 +99,17 @@ pub(super) struct CompactionLane {
     pub(super) thresholds: CompactionThresholds,
     minor: Slot,
     long: Slot,
-    /// Whether the previous step worked on the long-running task rather than the minor compaction.
+    /// Whether the previous step went to the long-running compaction or verification, which takes turns with the minor
+    /// compaction.
     was_long: bool,
     /// The replicas whose loaded checkpoints are waiting for verification, with their shards.
     unverified: BTreeMap<ReplicaId, ShardId>,
-    /// Whether the previous long-running task was a verification. Verifications alternate with long-running
-    /// compactions.
+    /// Whether the previous long-running task was a checkpoint verification rather than a compaction. The two kinds
+    /// alternate.
     was_verification: bool,
     scrubs_before_verification: u32,
-    /// The replicas whose compaction ran out of disk space and needs a retry. There may be no new checkpoint to trigger
-    /// the compaction again, since the node rejects puts while its disk is full.
+    /// The replicas whose compaction ran out of disk space and must be retried. They are tracked explicitly because the
+    /// node rejects puts while its disk is full, so no new checkpoint may come along to trigger the compaction again.
     awaiting_space: BTreeMap<ReplicaId, NoSpaceRetry>,
     /// Whether the node is rejecting puts because its disk is full.
     pub(super) is_disk_full: bool,
@@ -119,11 +120,13 @@ pub(super) struct CompactionLane {
 /// The conditions for retrying a compaction that ran out of disk space. Any one of them is sufficient.
 struct NoSpaceRetry {
     shard: ShardId,
-    /// Number of scrub jobs remaining until the compaction is retried unconditionally.
+    /// The remaining backoff, measured in the replica's periodic scrub jobs. When it expires, the compaction is retried
+    /// even if no disk space was freed.
     scrubs_left: u32,
-    /// The compaction is retried early if deletes shrink the confirmed state below this size, since it may then fit.
+    /// The compaction is retried early if deletes shrink the replica's live data below this size, since the output may
+    /// then fit on the disk. The data is measured at the newest confirmed checkpoint.
     retry_below_bytes: u64,
-    /// The compaction is retried early if the free disk space rises above this amount.
+    /// A compaction that ran out of disk space is retried early if the free space rises above this many bytes.
     retry_above_free_bytes: u64,
 }
 
@@ -146,7 +149,8 @@ impl NoSpaceRetry {
         }
     }
 
-    /// Returns whether a retry has a better chance of fitting on the disk than the attempt that failed.
+    /// Returns whether a compaction that ran out of disk space is worth retrying, because the data has shrunk or the
+    /// free space has grown.
     fn may_fit(&self, replica_files: &ReplicaFiles, free_bytes: u64) -> bool {
         let has_shrunk = replica_files.confirmed_size().live_bytes < self.retry_below_bytes;
         has_shrunk || free_bytes > self.retry_above_free_bytes
@@ -173,8 +177,8 @@ impl CompactionLane {
         self.minor.has_work() || self.long.has_work() || self.next_verification().is_some()
     }
 
-    /// Returns whether the lane's work may be throttled: it is either idle, or only compacting away the dropped half of
-    /// a split shard.
+    /// Returns whether compactions may be throttled. That is the case if there is no work, or if the only work is a
+    /// compaction that discards the records of a split-off child shard.
     pub(super) fn can_be_throttled(&self) -> bool {
         let is_deferrable =
             |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
@@ -198,9 +202,11 @@ impl CompactionLane {
         }
     }
 
-    /// Returns the number of turns on the checkpoint thread that a checkpoint write yields to this lane per turn of its
-    /// own, so that neither the disk nor a file chain fills up. Only the chains of `growing` replicas can fill up, and
-    /// extra turns help only replicas that have work in this lane.
+    /// Returns the priority of compactions: how many times a checkpoint write yields the thread to them between steps,
+    /// so that the disk doesn't fill up and no replica reaches its file limit.
+    ///
+    /// Only the replicas in `growing` can reach the file limit. Their file counts raise the priority only if they have
+    /// a task running or queued here, since yielding wouldn't help them otherwise.
     pub(super) fn urgency(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
         let mut urgency = self.long.running.as_ref().map_or(0, |running| running.urgency);
         for replica in growing {
@@ -212,8 +218,8 @@ impl CompactionLane {
         urgency
     }
 
-    /// Returns the free disk space that a major compaction of the largest replica may need. Long-running compactions
-    /// run one at a time, so the bytes that the current one has written count towards that headroom.
+    /// Returns the free disk space that a major compaction of the largest replica may need. Only one long-running
+    /// compaction runs at a time, so the bytes that it has already written are subtracted.
     pub(super) fn headroom_bytes(&self, cx: &WorkerContext) -> u64 {
         // The new base is at most about as large as its inputs. If compression is disabled, compressed inputs grow back
         // to their logical size.
@@ -241,7 +247,8 @@ impl CompactionLane {
         self.minor.has(replica) || self.long.has(replica)
     }
 
-    /// Runs one step of a compaction or verification, or starts the next one. Returns whether there was any work.
+    /// Runs one step of a compaction or checkpoint verification, or starts the next such task. Returns whether there
+    /// was any work.
     pub(super) fn step(
         &mut self,
         cx: &mut WorkerContext,
@@ -333,8 +340,8 @@ impl CompactionLane {
         self.unverified.keys().next().copied().filter(|_| self.scrubs_before_verification == 0)
     }
 
-    /// Dequeues the next replica that is waiting for a long-running task, and starts the task if it is still due.
-    /// Returns `false` if no replica is waiting.
+    /// Dequeues the next replica that is waiting for a long-running compaction or a checkpoint verification, and starts
+    /// that task if it is still needed. Returns `false` if no replica is waiting.
     fn begin_long(&mut self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         // A split's copy is blocked on the verification of its parent, so that verification goes first. Other
         // verifications alternate with long compactions, so that neither kind starves.
@@ -365,8 +372,8 @@ impl CompactionLane {
         true
     }
 
-    /// Returns the replica's newest checkpoint whose files are needed by a snapshot receiver, a split or the
-    /// long-running task.
+    /// Returns the log index of the replica's newest checkpoint whose files are in use by a Raft snapshot transfer, a
+    /// shard split, or a long-running compaction or verification.
     fn pin(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
         let long = self.long.running_for(replica).map(|long| match &long.task {
             Task::Compaction(task) => task.sources().1,
@@ -413,8 +420,9 @@ impl CompactionLane {
         self.scrubs_before_verification = SCRUBS_BEFORE_VERIFICATION;
     }
 
-    /// Advances the lane's timers, and queues compactions that no checkpoint will trigger: those that were delayed by a
-    /// pin, a restart, a full disk or sustained writes. Called for every scrub job, which serves as the worker's clock.
+    /// Advances the compaction timers, and queues compactions that were postponed by pinned files, a restart, a full
+    /// disk or sustained writes, since no new checkpoint may trigger them. Called for every scrub job, because those
+    /// arrive once per second and serve as the worker's clock.
     pub(super) fn count_scrub(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         self.scrubs_before_verification = self.scrubs_before_verification.saturating_sub(1);
 

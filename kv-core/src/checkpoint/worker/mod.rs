@@ -48,11 +48,12 @@ pub struct Worker {
     states: StateLane,
     compactions: CompactionLane,
     splits: SplitLane,
-    /// The index of the lane that runs next in the round-robin.
+    /// The index of the work queue (lane) that the round-robin scheduler serves next.
     turn: usize,
-    /// The pending scrub job: the replica to read, and the number of slices still to read.
+    /// The pending scrub job: the shard and replica to scrub, and the number of bounded reads that remain.
     scrub: Option<(ShardId, ReplicaId, u64)>,
-    /// Number of steps of other work that ran while the pending scrub job waited for its next step.
+    /// Number of worker steps spent on other jobs since the pending scrub last ran. Used to keep the scrub from
+    /// starving.
     scrub_waited: u32,
     /// The headroom reported in the most recent [`CheckpointEvent::CompactionHeadroom`].
     compaction_headroom_bytes: Option<u64>,
@@ -63,7 +64,7 @@ pub struct Worker {
 }
 
 const LANES: usize = 5;
-/// Maximum number of steps that a pending scrub waits for other work before it runs.
+/// Maximum number of worker steps spent on other jobs before a pending scrub gets to run.
 const SCRUB_WAITS_STEPS_MAX: u32 = 64;
 
 impl Worker {
@@ -102,8 +103,8 @@ impl Worker {
         self
     }
 
-    /// Sets the number of deltas that triggers a compaction. Used only by simulations, which are too short to produce
-    /// [`COMPACTION_TRIGGER_FILES`](super::COMPACTION_TRIGGER_FILES) deltas.
+    /// Sets the number of delta files that triggers a compaction. Used only by simulations, whose runs are too short to
+    /// reach the default of [`COMPACTION_TRIGGER_FILES`](super::COMPACTION_TRIGGER_FILES).
     #[must_use]
     pub fn with_compaction_trigger(mut self, deltas: usize) -> Self {
         self.compactions.thresholds = CompactionThresholds::of(deltas);
@@ -118,8 +119,9 @@ impl Worker {
         self
     }
 
-    /// Sets the memory budget for key indexes and caches. While the data is smaller than the budget, the worker trades
-    /// some memory and disk space for fewer reads and rewrites of large values. The default is 0.
+    /// Sets the memory budget for key indexes and caches. The default is 0. While the node's data is smaller than the
+    /// budget, the worker caches the hashes of large values and defers their compaction. That costs some memory and
+    /// disk space, but saves reads and rewrites.
     #[must_use]
     pub fn with_memory(mut self, bytes: u64) -> Self {
         self.cx.memory_bytes = bytes;
@@ -238,8 +240,8 @@ impl Worker {
         self.is_stopped || !has_work
     }
 
-    /// Handles a report that a file was deleted or corrupted, which the scrub might take days to detect. Returns a
-    /// `FileLost` event if a loaded replica needs the file.
+    /// Handles a report that a checkpoint file was deleted or corrupted, so that the node doesn't have to wait days for
+    /// the scrub to notice. Returns a `FileLost` event if a loaded replica needs the file.
     pub fn file_lost(&mut self, path: &str) -> Option<CheckpointEvent> {
         let (directory, name) = path.rsplit_once('/')?;
         let (&replica, known) = self.cx.replicas.iter_mut().find(|(replica, known)| {
@@ -251,8 +253,8 @@ impl Worker {
         Some(CheckpointEvent::FileLost { replica, reason: format!("another program has destroyed {path}") })
     }
 
-    /// Returns whether the only remaining work is a split's background tasks. No client is waiting for those, so the
-    /// thread may throttle them by pausing between steps.
+    /// Returns whether all remaining work is background work for shard splits. No client is waiting for it, so the
+    /// checkpoint thread may throttle it by pausing between steps.
     #[must_use]
     pub fn can_be_throttled(&self) -> bool {
         (self.compactions.has_work() || self.splits.has_work())
@@ -281,7 +283,7 @@ impl Worker {
         self.cx.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_none())
     }
 
-    /// Runs one step of the given lane. Returns whether the lane had any work.
+    /// Runs one step of the work queue with index `lane`. Returns whether that queue had any work.
     fn step_lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
         let Self { cx, stagings, states, compactions, splits, .. } = self;
         match lane {
@@ -355,8 +357,9 @@ impl Worker {
         Ok(true)
     }
 
-    /// Removes the stored key indexes of replicas that have no checkpoint files. A crash can bring back the indexes of
-    /// a deleted split copy, which no tombstone covers. Failures are ignored, since the next startup retries.
+    /// Removes the saved key indexes of replicas that have no checkpoint files. After a crash, the indexes of an
+    /// abandoned split copy can reappear, and the WAL has no removal record that would clean them up. Failures are
+    /// ignored, since the next startup retries.
     fn remove_trees_without_files(&mut self) {
         let trees = self.cx.store.trees();
         if !trees.is_empty()
@@ -369,7 +372,8 @@ impl Worker {
         }
     }
 
-    /// Durably records that a checkpoint was confirmed by a quorum, if the replica still has that checkpoint.
+    /// Durably records that a quorum has confirmed a checkpoint. Does nothing if the replica no longer has that
+    /// checkpoint.
     fn record_confirmed(
         &mut self,
         shard: ShardId,

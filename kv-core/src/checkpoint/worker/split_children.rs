@@ -24,7 +24,8 @@ enum Task {
     Leftovers(LeftoverTask),
 }
 
-/// A task that reads a replica's whole checkpoint to compute totals for a split.
+/// A task that reads a replica's whole checkpoint for a shard split. It either sums up a child shard's records, or
+/// measures how the data is distributed over the hash range.
 enum SumTask {
     Child(Box<ChildSumTask>),
     Slices(Box<SlicesTask>),
@@ -50,13 +51,14 @@ impl SumTask {
 pub(super) struct SplitLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<Task>,
-    /// The queued sum tasks, at most two per replica. They yield to all other tasks in this lane, since clients may be
-    /// waiting for a split copy.
+    /// The queued tasks that read a whole checkpoint to sum up its records, at most two per replica. They run only when
+    /// there is no other split work, since clients may be waiting for a split's data to be copied.
     sums: VecDeque<SumTask>,
 }
 
 impl SplitLane {
-    /// Runs one step of the current split task, or starts the next one. Returns whether there was any work.
+    /// Runs one step of the current task for a shard split, or starts the next task. Returns whether there was any
+    /// work.
     pub(super) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<bool, DiskError> {
         let Some(task) = &mut self.task else {
             // The child's first load trusts the copy and skips verification, so the copy must wait until the parent is
@@ -133,21 +135,23 @@ impl SplitLane {
         self.task.is_some() || !self.jobs.is_empty() || !self.sums.is_empty()
     }
 
-    /// Returns whether the lane's work may be throttled, because no client is waiting for it.
+    /// Returns whether the pending work for shard splits may be throttled, because no client is waiting for it.
     pub(super) fn can_be_throttled(&self) -> bool {
         let is_deferrable = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_be_throttled());
         self.jobs.is_empty() && self.task.as_ref().is_none_or(is_deferrable)
     }
 
-    /// Returns the newest checkpoint of `replica` that a split task is currently copying or summing, if any.
+    /// Returns the log index of the newest checkpoint of `replica` that is currently being read for a shard split, if
+    /// any.
     pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let summed = self.sums.front().filter(|task| task.replica() == replica).and_then(SumTask::pin);
         let Some(Task::SplitCopy(task)) = &self.task else { return summed };
         task.pin().filter(|_| task.from() == replica).max(summed)
     }
 
-    /// Returns the checkpoint up to which split children have already copied a replica's files. Returns `None` if there
-    /// is no such copy, or if a split task or snapshot receiver still reads those files.
+    /// Returns the log index up to which a parent replica's checkpoint files have been copied for all of its planned
+    /// splits. Returns `None` if nothing has been copied, or if a split task or Raft snapshot transfer still needs
+    /// those files.
     pub(super) fn copied_up_to(&self, cx: &WorkerContext, replica: ReplicaId) -> Option<LogIndex> {
         // A child's first copy reads all of the parent's files. Later copies read only the deltas after the last copied
         // checkpoint.
@@ -165,7 +169,8 @@ impl SplitLane {
         self.jobs.iter().filter_map(parent)
     }
 
-    /// Cancels the split copies and leftover scans that read from or write to a removed replica.
+    /// Cancels the split tasks that involve a removed replica: copies from or to the replica, and scans for its
+    /// leftover records.
     pub(super) fn drop_replica(
         &mut self,
         cx: &mut WorkerContext,

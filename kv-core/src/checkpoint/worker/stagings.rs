@@ -118,7 +118,7 @@ impl StagingLane {
         }
     }
 
-    /// Cancels all staging jobs and tasks of a removed replica.
+    /// Cancels all queued and running work that receives or verifies a Raft snapshot for a removed replica.
     pub(super) fn drop_replica(&mut self, replica: ReplicaId) {
         self.jobs.retain(|job| match job {
             CheckpointJob::Stage { replica: of, .. }

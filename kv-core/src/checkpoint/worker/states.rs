@@ -37,12 +37,12 @@ pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     load: Option<(Box<LoadTask>, LoadInfo)>,
     write: Option<Box<WriteTask>>,
-    /// Number of turns on the checkpoint thread that the checkpoint write yields to other work before its next step.
+    /// How many more times the running checkpoint write yields the thread to other work before it takes its next step.
     turns_to_yield: u32,
 }
 
-/// The other worker lanes, whose work on a replica's files must wait or be cancelled when the state lane replaces those
-/// files.
+/// The checkpoint worker's other work queues (lanes). Their work on a replica's files must wait or be cancelled when
+/// those files are reloaded or removed.
 pub(super) struct OtherLanes<'a> {
     pub(super) compactions: &'a mut CompactionLane,
     pub(super) splits: &'a mut SplitLane,
@@ -188,7 +188,7 @@ impl StateLane {
     }
 
     /// Returns the queue position of the first job that can start. A checkpoint write that is waiting for a compaction
-    /// doesn't block other replicas.
+    /// is skipped, so that it doesn't block the jobs of other replicas.
     fn next_job(&self, cx: &WorkerContext, compactions: &CompactionLane) -> Option<usize> {
         let replica = |job: &CheckpointJob| match job {
             CheckpointJob::Load { replica, .. }
@@ -218,8 +218,8 @@ impl StateLane {
     }
 }
 
-/// Defers a load, and returns the `LoadDeferred` event. Resets the worker's view of the replica's files except for
-/// `has_failed`, which the next load needs.
+/// Postpones loading a replica's checkpoint, and returns the `LoadDeferred` event. Clears the worker's cached view of
+/// the replica's files, but keeps the `has_failed` flag for the next attempt.
 fn defer_load(cx: &mut WorkerContext, loading: LoadInfo, reason: String) -> CheckpointEvent {
     let LoadInfo { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);

@@ -19,15 +19,16 @@ use crate::{
 /// The newest data directory format that this version can read and write. It is incremented when the on-disk data
 /// changes.
 pub const DATA_FORMAT: u32 = 5;
-/// The identity file format of a node that takes part in bootstrapping its cluster. Nodes that join later use the next
-/// format, so that release 0.1.0, which doesn't support them, rejects their directories without modifying them.
+/// The identity file's format number for a node that takes part in bootstrapping its cluster. Nodes that join later use
+/// [`JOINER_FORMAT`]. Release 0.1.0 doesn't support joining, and thus rejects their data directories without modifying
+/// them.
 pub(super) const INITIAL_MEMBER_FORMAT: u32 = 1;
-/// The identity file format of a node that joins an existing cluster. Release 0.1.1 can read it, so the node can be
-/// downgraded until the cluster level is raised.
+/// The identity file's format number for a node that joins an existing cluster. Release 0.1.1 can read this format, so
+/// the node can be downgraded until the cluster's feature level is raised.
 pub(super) const JOINER_FORMAT: u32 = 2;
-/// The identity file format for both initial and joining members if the bootstrap record uses zone-aware placement. A
-/// byte before the content distinguishes the two. Release 0.1.1 rejects the directory because of this format number,
-/// instead of reporting the record as corrupt.
+/// The identity file's format number in a cluster that was bootstrapped with zone-aware placement. An extra byte before
+/// the content says whether the node is an initial member or joined later. The separate number makes release 0.1.1
+/// report an unsupported format, rather than a corrupt bootstrap record.
 const FORMAT_BY_ZONES: u32 = 3;
 /// The path of the identity file, relative to the data directory.
 pub const IDENTITY_PATH: &str = "identity";
@@ -43,8 +44,8 @@ pub struct IdentityFile {
     pub node: NodeId,
     /// The data directory's incarnation: a random id that distinguishes it from the node's earlier directories.
     pub incarnation: Incarnation,
-    /// The incarnation of the lowest-id member that this node is bound to, or `None` if it isn't bound yet. The node
-    /// accepts a bootstrap record only from that incarnation.
+    /// The incarnation (data directory id) of the lowest-id member, which coordinates the bootstrap. This node has
+    /// promised to accept a bootstrap record only from that incarnation. `None` if it hasn't made that promise yet.
     pub lowest: Option<Incarnation>,
     /// The cluster's bootstrap record, or `None` until the cluster is bootstrapped.
     pub record: Option<BootstrapRecord>,
@@ -99,9 +100,10 @@ impl IdentityFile {
 }
 
 impl IdentityFile {
-    /// Reads the identity file from `node`'s data directory, or returns `None` if there is none. Also fsyncs the file
-    /// and its directory: if the previous process was killed, the OS may show data that is not on disk yet, and
-    /// everything the node does from now on depends on that data.
+    /// Reads the identity file from `node`'s data directory, or returns `None` if there is none.
+    ///
+    /// Also fsyncs the file and its directory. If the previous process was killed, the contents may exist only in the
+    /// OS page cache, and everything the node does from now on depends on them.
     ///
     /// # Errors
     /// Fails on a disk error, or if the file is corrupt, has an unsupported format or belongs to another node.
@@ -229,8 +231,9 @@ pub fn lost_directory_advice(node: NodeId) -> String {
     format!("If it is lost or was refused too, replace the node. {}", replacement_advice(&node))
 }
 
-/// Returns operator advice for a node whose peers accepted an older copy of its data directory. That copy may have
-/// voted since, so the peers now treat the newer directory as outdated too.
+/// Returns the advice shown to an operator when a node was started on a stale copy of its data directory, and its peers
+/// accepted that copy. The node may have voted since then, so the peers would now reject the original directory as
+/// outdated too.
 #[must_use]
 pub fn accepted_copy_advice(node: NodeId) -> String {
     format!(
@@ -239,8 +242,8 @@ pub fn accepted_copy_advice(node: NodeId) -> String {
     )
 }
 
-/// Returns operator advice on how to replace a node. It covers both command line styles (with and without `--peers`),
-/// since a peer can't know which one the node uses.
+/// Returns the advice shown to an operator on how to replace a node. It covers nodes started both with and without
+/// `--peers`, because the peer that gives the advice can't know how the node was started.
 #[must_use]
 pub fn replacement_advice(node: &dyn std::fmt::Display) -> String {
     format!(

@@ -8,16 +8,17 @@ use crate::model::{
     types::{ClusterId, Incarnation},
 };
 
-/// A message of the bootstrap protocol. The sender or the receiver, or both, are not bootstrapped yet.
+/// A message of the cluster bootstrap protocol. At least one of the two nodes that exchange it is not bootstrapped yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMessage {
     /// Announces that the sender has no bootstrap record yet.
     Announcement(Announcement),
     /// Offers the bootstrap record to a member that the record lists.
     Offer(BootstrapRecord),
-    /// Rejects the receiver's attempt to take part in the cluster.
+    /// Informs a node that is trying to bootstrap that the existing cluster rejects it.
     Refusal {
-        /// The data directory incarnation being rejected. A receiver with a different incarnation ignores the message.
+        /// The random id of the rejected node's data directory. A receiver whose directory has a different id ignores
+        /// the rejection.
         incarnation: Incarnation,
         /// The reason for the rejection.
         reason: BootstrapRefusal,
@@ -31,14 +32,18 @@ pub struct Announcement {
     pub incarnation: Incarnation,
     /// The digest of the sender's bootstrap settings.
     pub digest: ConfigurationDigest,
-    /// The incarnation of the lowest-id member that the sender is bound to, or `None` if it isn't bound yet.
+    /// The incarnation (data directory id) of the lowest-id member, which coordinates the bootstrap. The sender has
+    /// promised to accept a bootstrap record only from that incarnation. `None` if it hasn't made that promise yet.
     pub lowest: Option<Incarnation>,
-    /// When sent by the member with the lowest id, asks the receiver to bind to the sender's incarnation. It is set
-    /// once all other members have announced that they are not bootstrapped.
+    /// A flag whose meaning depends on the sender.
     ///
-    /// When sent by any other member, indicates that the sender supports [zone-aware
-    /// placement](super::Placement::ByZones). Releases 0.1.0 and 0.1.1 neither set nor read the flag in that direction,
-    /// and would reject a message with an additional field.
+    /// From the member with the lowest id, it asks the receiver to *bind* to the sender, meaning to accept a bootstrap
+    /// record only from the sender's current data directory. It is set once all other members have announced that they
+    /// are not bootstrapped.
+    ///
+    /// From any other member, it means that the sender supports [zone-aware placement](super::Placement::ByZones). The
+    /// flag is reused because releases 0.1.0 and 0.1.1 neither set nor read it in that direction, and would reject a
+    /// message with an additional field.
     pub bind: bool,
     /// The sender's failure domain.
     pub zone: String,
@@ -46,7 +51,7 @@ pub struct Announcement {
     pub weight: u32,
 }
 
-/// The reason why a bootstrapped member rejects a node that is still trying to bootstrap.
+/// The reason why a member of an already bootstrapped cluster rejects a node that is still trying to bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapRefusal {
     /// The cluster knows this node under a different incarnation, so its data directory was wiped or replaced.

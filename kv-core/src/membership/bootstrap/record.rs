@@ -98,8 +98,8 @@ impl BootstrapSettings {
 }
 
 impl ConfigurationDigest {
-    /// Extends the digest with a list of addresses. Used for nodes whose ids are their positions in that list, so that
-    /// all members must also agree on the list.
+    /// Mixes a list of peer addresses into the digest. Used when node ids are positions in that list, since all members
+    /// must then agree on the list too.
     pub(super) fn with_addresses<'a>(self, addresses: impl Iterator<Item = &'a String>) -> Self {
         Self(addresses.fold(self.0, |digest, address| xxh3_64_with_seed(address.as_bytes(), digest)))
     }
@@ -138,7 +138,7 @@ pub struct Member {
     pub incarnation: Incarnation,
     /// The member's peer address at the time of the bootstrap.
     pub peer_address: String,
-    /// The member's failure domain. An empty zone means that the node is its own failure domain.
+    /// The name of the member's zone (failure domain). If empty, the member is treated as the only node in its zone.
     pub zone: String,
     /// The member's share of the load relative to the other nodes. At least 1.
     pub weight: u32,
@@ -148,12 +148,12 @@ pub struct Member {
 /// format number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
-    /// Balances the load using [`place`]. No node gets more than its share, even if that puts a quorum of some shard in
-    /// a single zone.
+    /// Places replicas with [`place`], which puts load balance first. No node gets more than its share of the replicas,
+    /// even if that leaves a quorum of some shard in a single zone.
     #[default]
     ByLoad,
-    /// Spreads replicas across zones using [`place_by_zones`]. All initial members must support
-    /// [`Level::ZONE_PLACEMENT`](crate::model::level::Level::ZONE_PLACEMENT).
+    /// Spreads each shard's replicas across zones using [`place_by_zones`]. All initial members must support the
+    /// feature level [`Level::ZONE_PLACEMENT`](crate::model::level::Level::ZONE_PLACEMENT).
     ByZones,
 }
 
@@ -194,11 +194,11 @@ impl BootstrapRecord {
         Some(&self.members[index])
     }
 
-    /// Returns the cluster's initial shard map (version 0). It contains the meta shard, and data shards numbered from 1
-    /// that cover the ring's arcs in ascending order.
+    /// Returns the cluster's initial shard map (version 0). It contains the meta shard and the data shards, which are
+    /// numbered from 1 in the order of their hash ranges.
     ///
     /// Replica ids are numbered from 1 across all shards, so each is unique. Within a shard, the preferred leader's
-    /// replica comes first. [`configuration`] derives a shard's Raft configuration from its row.
+    /// replica comes first. [`configuration`] derives a shard's Raft configuration from its row in the map.
     #[must_use]
     pub fn layout(&self) -> ShardMap {
         let nodes: Vec<_> = self.members.iter().map(description).collect();
@@ -351,7 +351,7 @@ pub(crate) mod tests {
     use crate::model::shard_map::CheckedMap;
     use proptest::prelude::*;
 
-    /// Returns a bootstrap record with members `1..=count`, all with equal weight and each its own failure domain.
+    /// Returns a bootstrap record with members `1..=count`, all with equal weight and no zone.
     pub(crate) fn record(count: u64, shards: u32, replication: u32) -> BootstrapRecord {
         let members = (1..=count)
             .map(|id| Member {
@@ -373,8 +373,8 @@ pub(crate) mod tests {
         BootstrapRecord { placement: Placement::ByZones, ..record }
     }
 
-    /// Checks the shard layouts of both record formats against golden values. The layout is recomputed on every start,
-    /// so it must never change.
+    /// Checks the initial shard layout against golden values, for both load-based and zone-aware placement. Nodes
+    /// recompute the layout on every start, so it must never change.
     #[test]
     fn golden_layouts_with_zones() {
         let layout = |record: BootstrapRecord| {

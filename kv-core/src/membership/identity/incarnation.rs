@@ -13,7 +13,8 @@ use std::fmt;
 pub struct ClusterIncarnation {
     /// Number of recoveries that led up to this incarnation.
     pub number: u64,
-    /// A random number that distinguishes two independent recoveries of the same cluster. 0 for the first incarnation.
+    /// A random number chosen during a recovery from quorum loss, which distinguishes two independent recoveries of the
+    /// same cluster. 0 if the cluster was never recovered.
     pub run: u64,
 }
 

@@ -11,8 +11,8 @@
 
 use crate::model::types::ClusterId;
 
-/// How long a listed node waits for handshakes from an existing cluster before it may bootstrap. A member can take up
-/// to four seconds to notice that its connection is dead.
+/// How long a node started with `--peers` waits for handshakes from an existing cluster before it may bootstrap a new
+/// one. A member of that cluster can take up to four seconds to notice that its old connection to the node is dead.
 const LISTEN_MICROS: u64 = 5_000_000;
 
 #[derive(Clone, Debug)]

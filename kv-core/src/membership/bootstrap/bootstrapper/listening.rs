@@ -7,12 +7,12 @@
 
 use crate::model::types::ClusterId;
 
-/// How long a sole initial member waits for handshakes from an existing cluster. Members redial a lost peer at least
-/// twice a second, and may cycle through several addresses. Scripts use a new node immediately, so the wait must stay
-/// well within the deadline of their first request.
+/// How long a node waits for handshakes from an existing cluster before it bootstraps a single-node cluster. Members
+/// redial a lost peer at least twice a second, and may cycle through several addresses. Scripts use a new node
+/// immediately, so the wait must stay well within the deadline of a script's first request.
 const SINGLE_MEMBER_WAIT_MICROS: u64 = 1_500_000;
-/// How long to wait for handshakes from an existing cluster if there are several initial members. They rarely all lose
-/// their disks, so the wait covers only one connection attempt.
+/// How long a node waits for handshakes from an existing cluster before it bootstraps a multi-node cluster. It is rare
+/// for all initial members to lose their disks, so the wait covers only one connection attempt.
 const MULTI_MEMBER_WAIT_MICROS: u64 = 600_000;
 
 #[derive(Clone, Debug)]

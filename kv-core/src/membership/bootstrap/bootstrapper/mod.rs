@@ -75,11 +75,11 @@ pub struct BootstrapParams {
     pub node: NodeId,
     /// The cluster settings, which must be the same on all initial members.
     pub settings: BootstrapSettings,
-    /// The node's failure domain. An empty zone means that the node is its own failure domain.
+    /// The name of the node's zone (failure domain). If empty, the node is treated as the only node in its zone.
     pub zone: String,
     /// The node's share of the load relative to the other nodes. Must be at least 1.
     pub weight: u32,
-    /// The highest cluster level (feature version) that the node's binary supports.
+    /// The highest cluster feature level that the node's binary supports.
     pub level: Level,
     /// The identity file found in the data directory, or `None` if the directory is empty.
     pub on_disk: Option<IdentityFile>,
@@ -97,7 +97,7 @@ pub struct Bootstrapper {
     incarnations_generated: u64,
     /// The latest announcement received from each other member. Used only by the member with the lowest id.
     announcements: BTreeMap<NodeId, Announcement>,
-    /// The members that were started with a different configuration than this node.
+    /// The initial members that were started with bootstrap settings that differ from this node's.
     misconfigured: BTreeSet<NodeId>,
     is_misconfigured: bool,
     waiting: String,
@@ -107,7 +107,8 @@ pub struct Bootstrapper {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The identity file is being written. Incoming messages are ignored in the meantime, since members resend them.
+    /// The node's identity file is being written. Incoming bootstrap messages are ignored in the meantime, since their
+    /// senders resend them.
     Persisting,
     Unbootstrapped,
     Bootstrapped,
@@ -116,7 +117,7 @@ enum Phase {
 }
 
 impl Bootstrapper {
-    /// Starts the bootstrap protocol, and returns the bootstrapper with its initial outputs.
+    /// Starts the bootstrap protocol, and returns the bootstrapper with the first actions for the caller to perform.
     ///
     /// # Errors
     /// Returns `Invalid`, with advice for the operator, if the settings are out of range, don't include this node, or
@@ -125,8 +126,8 @@ impl Bootstrapper {
         Self::begin(start, None, None)
     }
 
-    /// Like [`Bootstrapper::new`], but the node first waits briefly for handshakes from an existing cluster, and stops
-    /// rather than bootstrap a second one.
+    /// Like [`Bootstrapper::new`], but the node first waits briefly for handshakes from an existing cluster. If it
+    /// receives one, it stops instead of bootstrapping a second cluster.
     ///
     /// # Errors
     /// Fails in the same cases as [`Bootstrapper::new`].
@@ -135,8 +136,8 @@ impl Bootstrapper {
         Self::begin(start, None, Some(listening))
     }
 
-    /// Like [`Bootstrapper::new`], but for a [listed] node, whose id is its position in a shared address list. If
-    /// `cluster` is given, the node never bootstraps a different cluster.
+    /// Like [`Bootstrapper::new`], but for a [listed] node: one whose id is its position in an address list that all
+    /// nodes share. If `cluster` is given, the node never bootstraps a different cluster.
     ///
     /// # Errors
     /// Fails in the same cases as [`Bootstrapper::new`].
@@ -216,7 +217,8 @@ impl Bootstrapper {
         outputs
     }
 
-    /// Records that a member of `cluster` sent a handshake to this node, regardless of which node it expected to reach.
+    /// Records that this node received a handshake from a member of the existing cluster `cluster`, even if the
+    /// handshake was addressed to a different node id.
     pub fn record_handshake(&mut self, cluster: ClusterId) {
         if let Some(listed) = &mut self.listed {
             listed.record_handshake(cluster);
@@ -226,8 +228,9 @@ impl Bootstrapper {
         }
     }
 
-    /// Returns whether a listed node found that its cluster already exists without this data directory. The node has
-    /// then left the bootstrap protocol, and must join the cluster with a new incarnation.
+    /// Returns whether a node started with `--peers` found that its cluster already exists, and that this data
+    /// directory is not part of it. The node has then left the bootstrap protocol, and must join the cluster with a new
+    /// data directory id (incarnation).
     #[must_use]
     pub fn must_join(&self) -> bool {
         self.phase == Phase::Joining
@@ -277,7 +280,8 @@ impl Bootstrapper {
         outputs
     }
 
-    /// Returns the data directory's identity file. Valid only once it has been persisted.
+    /// Returns the contents of the data directory's identity file. The result is valid only after the file has been
+    /// persisted.
     #[must_use]
     pub fn identity(&self) -> &IdentityFile {
         &self.file
@@ -290,8 +294,8 @@ impl Bootstrapper {
         self.is_misconfigured
     }
 
-    /// Returns whether a [`BootstrapOutput::Waiting`] is only the brief wait for handshakes from an existing cluster.
-    /// That wait is part of every first start, so it doesn't indicate a problem.
+    /// Returns whether the node is only in its brief initial wait for handshakes from an existing cluster. That wait is
+    /// part of every first start, so a [`BootstrapOutput::Waiting`] during it doesn't indicate a problem.
     #[must_use]
     pub fn is_in_initial_wait(&self) -> bool {
         if let Some(listed) = self.listed.as_ref().filter(|listed| !listed.may_bootstrap()) {
@@ -302,7 +306,8 @@ impl Bootstrapper {
         listens && self.is_lowest() && self.others().iter().all(|node| self.announcements.contains_key(node))
     }
 
-    /// Continues the protocol from the state in the identity file that is now on disk.
+    /// Continues the bootstrap protocol once the identity file is on disk. If the file has a bootstrap record, the
+    /// bootstrap is complete. If not, the node announces itself to the other members.
     fn proceed(&mut self, outputs: &mut Vec<BootstrapOutput>) {
         match self.file.record.clone() {
             None => {
@@ -371,8 +376,8 @@ impl Bootstrapper {
         self.report_waiting(outputs);
     }
 
-    /// Handles an announcement from a node with a different configuration. Of the two nodes, the one with the higher id
-    /// stops, so that the lowest member, which bootstraps the cluster, keeps running.
+    /// Handles an announcement from a node with different bootstrap settings. Of the two nodes, the one with the higher
+    /// id stops. The member with the lowest id, which coordinates the bootstrap, therefore keeps running.
     fn handle_configuration_mismatch(&mut self, from: NodeId, outputs: &mut Vec<BootstrapOutput>) {
         if from < self.start.node {
             point!(BootstrapSettingsDiffered);
@@ -412,8 +417,8 @@ impl Bootstrapper {
         }
     }
 
-    /// Responds to an announcement after this node is bootstrapped. Offers the record if it lists the sender, and
-    /// otherwise rejects the sender with a reason.
+    /// Responds to a peer that announces that it is not bootstrapped, when this node already is. Sends the peer the
+    /// bootstrap record if the record lists it, and a rejection with the reason if not.
     fn answer_as_bootstrapped(&self, from: NodeId, other: &Announcement, outputs: &mut Vec<BootstrapOutput>) {
         let Some(record) = &self.file.record else { return };
         let cluster = record.cluster_id();

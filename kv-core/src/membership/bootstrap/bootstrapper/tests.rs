@@ -365,8 +365,8 @@ fn settings_that_differ_from_the_data_directory_are_rejected() {
     assert!(Bootstrapper::new(moved).is_ok(), "addresses may change");
 }
 
-/// Restarts a node as the member with the lowest id, after it was first started with settings in which it wasn't.
-/// `lowest` is the binding in its identity file.
+/// Restarts node 1 as the member with the lowest id, as if its earlier settings had included a lower id. `lowest` is
+/// the incarnation of the lowest-id member that the node had already accepted as its bootstrap coordinator, if any.
 fn restart_as_lowest_member(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<BootstrapOutput>), Error> {
     let file = IdentityFile { node: NodeId(1), incarnation: Incarnation(7), lowest, record: None };
     Bootstrapper::new(start(NodeId(1), 3, Some(file), 1))
@@ -428,8 +428,9 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
     assert!(stopped > 1_000, "{bootstrapped} founded, {stopped} stopped: the worlds are too tame");
 }
 
-/// Checks that only one bootstrap record takes effect if the lowest member is wiped while its record is in flight.
-/// Without binding to an incarnation, there would be two records.
+/// Checks that only one bootstrap record takes effect if the lowest-id member's disk is wiped while the record that it
+/// created is in flight. There would be two records if members didn't commit to one specific data directory
+/// (incarnation) of that member.
 #[test]
 fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     let mut world = World::new(3, 0);
@@ -491,8 +492,8 @@ fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone()
 }
 
 /// Bootstraps `count` members that first check for an existing cluster, using 100 ms ticks. The node `contacted`, if
-/// any, receives a handshake from such a cluster. Returns the number of ticks until the lowest member has a record, or
-/// the message with which it stopped.
+/// any, receives a handshake from an existing cluster. Returns the number of ticks until the lowest-id member is
+/// bootstrapped, or its error message if it stops instead.
 fn listen(count: u64, contacted: Option<NodeId>) -> Result<u64, String> {
     let mut bootstrappers = BTreeMap::new();
     let mut outputs = VecDeque::new();
