@@ -9,8 +9,8 @@ use super::{
     level::Level,
 };
 
-/// Minimum non-zero value of the replica move rate (bytes per second) and of the split size (bytes). At a lower rate, a
-/// transfer would time out between two chunks.
+/// Minimum non-zero value of two settings: the replica transfer rate in bytes per second, and the shard size in bytes
+/// that triggers a split. At a lower rate, a transfer would time out between two chunks.
 pub const MOVED_BYTES_MIN: u64 = 65_536;
 /// The default value of [`Setting::RepairMinutes`].
 pub const REPAIR_MINUTES_DEFAULT: u32 = 10;
@@ -21,8 +21,8 @@ pub const SLOW_MS_DEFAULT: u64 = 10;
 /// The names of the leader placement modes. The value of [`Setting::Leaders`] is an index into this array.
 pub const LEADER_MODES: [&str; 2] = ["spread", "gathered"];
 
-/// Number of settings that exist at feature level 3. The encoding always includes these, and includes later settings
-/// only up to the last one that is set.
+/// Number of settings that exist at cluster feature level 3. These are always encoded. Settings that were added later
+/// are encoded only up to the last one that has a value.
 const SETTINGS_OF_LEVEL_3: usize = 7;
 
 /// Hashes a zone name to the number that represents it in [`Setting::LeaderZone`].
@@ -41,16 +41,16 @@ pub enum Setting {
     MoveBytesPerSecond,
     /// The size in bytes above which a shard is split. 0 disables splitting by size.
     SplitBytes,
-    /// Target number of shards per node. A cluster that has grown splits shards until it reaches this number.
+    /// Target number of shards per node. When nodes are added, the cluster splits shards until it reaches this number.
     ShardsPerNode,
-    /// Number of minutes within the last hour that a node must be unreachable to be declared dead.
+    /// A node is declared dead once it has been unreachable for this many minutes within the last hour.
     RepairMinutes,
     /// Set to 1 to pause automatic repair, so that no node is declared dead.
     RepairPaused,
     /// The logging verbosity, as an index into [`LOG_LEVELS`].
     LogLevel,
-    /// Minimum number of milliseconds by which a node must be slower than the peers it shares shards with to be
-    /// considered slow. 0 disables slow node detection.
+    /// A node is considered slow if its latency exceeds that of its peers by at least this many milliseconds. Only
+    /// peers that share a shard with the node are compared. 0 disables slow node detection.
     SlowMs,
     /// The zone in which leaders should be placed, as the [`zone_hash`] of its name.
     LeaderZone,

@@ -227,8 +227,8 @@ impl Reader {
         self.items(count, count_max, item)
     }
 
-    /// Reads the items of a list whose `count` was already read, decoding each with `item`. Fails if `count` exceeds
-    /// `count_max`.
+    /// Reads `count` list items, decoding each with `item`. The caller has already read the count from the input. Fails
+    /// if `count` exceeds `count_max`.
     pub(crate) fn items<T>(
         &mut self,
         count: u64,

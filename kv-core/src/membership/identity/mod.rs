@@ -85,7 +85,7 @@ pub struct Hello {
 pub enum LocalNodeState<'a> {
     /// The local node has no bootstrap record yet.
     Unbootstrapped(NodeId),
-    /// The local node is bootstrapped, but only knows about the cluster's initial members.
+    /// The local node is bootstrapped but has no shard map yet, so it only knows the cluster's initial members.
     Bootstrapped {
         /// The local node's identity.
         own: Identity,
@@ -108,8 +108,8 @@ pub enum LocalNodeState<'a> {
 pub enum Admission {
     /// All messages are accepted, since both nodes belong to the same bootstrapped cluster.
     Member,
-    /// Only bootstrap messages are accepted. Once the local node is bootstrapped, it closes the connection, so that the
-    /// peer has to pass a new handshake.
+    /// Only bootstrap messages are accepted on this connection. The local node closes the connection once it is
+    /// bootstrapped, which forces the peer to repeat the handshake.
     BootstrapOnly,
 }
 
@@ -201,11 +201,11 @@ pub fn check_identity(
     }
 }
 
-/// Checks the handshake of a peer that is not bootstrapped and derived its id from its position in a peer list. Call
-/// this before [`check_handshake`].
+/// Checks the handshake of an unbootstrapped peer whose id is its position in the `--peers` list. Call this before
+/// [`check_handshake`].
 ///
-/// Once nodes have been replaced, list positions no longer match member ids. This check lets whichever member the peer
-/// reaches inform it that it has to join instead.
+/// Once nodes have been replaced, list positions no longer match member ids. With this check, any member that the peer
+/// reaches can reply that the peer must join the cluster instead of bootstrapping it.
 ///
 /// # Errors
 /// Fails if the local node is bootstrapped and the peer is not, unless the peer is an initial member that is still

@@ -43,7 +43,7 @@ pub enum Refusal {
         /// The cluster id of the connecting node.
         theirs: ClusterId,
     },
-    /// The connecting node has no bootstrap record yet. Only bootstrap messages are accepted from it.
+    /// The connecting node is not bootstrapped yet, so only bootstrap messages are accepted from it.
     #[error("you have not been bootstrapped yet; wait for the bootstrap record")]
     Unfounded,
     /// The cluster was recovered from quorum loss, and the connecting node was not part of the recovery.
@@ -55,7 +55,8 @@ pub enum Refusal {
         /// The id of the connecting node.
         node: NodeId,
     },
-    /// The connecting node belongs to a later or a competing recovery of the same cluster.
+    /// The connecting node took part in a different recovery of this cluster from quorum loss: either a later recovery,
+    /// or a competing one.
     #[error(
         "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery \
          running"
@@ -102,8 +103,8 @@ pub enum Refusal {
         /// The node id that both nodes use.
         node: NodeId,
     },
-    /// The connecting node's incarnation differs from the one the cluster has on record, so its disk was wiped or
-    /// replaced.
+    /// The id (incarnation) of the connecting node's data directory differs from the one that the cluster has on
+    /// record, so the node's disk was wiped or replaced.
     #[error(
         "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that very \
          directory back, after moving this one away. {}",
@@ -113,8 +114,8 @@ pub enum Refusal {
         /// The id of the connecting node.
         node: NodeId,
     },
-    /// The connecting node runs on a stale copy of its data directory: the directory's start history doesn't include
-    /// the node's last known start.
+    /// The connecting node runs on a stale copy of its data directory. The directory has no record of the node's most
+    /// recent startup that this peer knows of.
     #[error(
         "this data directory of node {node} is an older copy: another one was used since, and this one has forgotten \
          what the node acknowledged with that. Put that very directory back, after moving this one away. {}",
@@ -124,8 +125,8 @@ pub enum Refusal {
         /// The id of the connecting node.
         node: NodeId,
     },
-    /// A process that was started earlier on the connecting node's data directory, or on a copy of it, is still
-    /// responding.
+    /// Another process is still running as the connecting node. That process was started earlier, on the same data
+    /// directory or on a copy of it.
     #[error(
         "another process runs as node {node} with this data directory or a copy of it; leave only that one running"
     )]
@@ -151,17 +152,17 @@ pub enum Refusal {
 /// The category of a handshake rejection, which determines how the rejected node reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// The cluster doesn't have the rejected node as a member, or has it on record with a different disk. Only members
-    /// of the rejected node's own cluster send this.
+    /// The rejected node is not a member of the cluster, or its data directory is not the one on record. Only a peer in
+    /// the same cluster sends this kind of rejection.
     Banned,
-    /// A newer copy of the rejected node's data directory has been used in the cluster. Only members of the rejected
-    /// node's own cluster send this.
+    /// The rejected node runs on a stale copy of its data directory, and a newer copy has been used in the cluster.
+    /// Only a peer in the same cluster sends this kind of rejection.
     OlderCopy,
     /// The rejecting node belongs to a different cluster.
     OtherCluster,
-    /// The rejecting node still gets responses from another process that uses the rejected node's data directory.
+    /// Another process is using the rejected node's data directory, and is still responding to the rejecting peer.
     StillRuns,
-    /// A transient rejection, for any other reason. It may clear up while both nodes keep running.
+    /// A transient rejection that fits none of the other categories. It may clear up while both nodes keep running.
     Passing,
 }
 
@@ -189,10 +190,10 @@ impl Refusal {
 }
 
 impl RefusalKind {
-    /// Adjusts the rejection kind for a node that joined after bootstrap: a ban is treated as transient if the
-    /// rejecting node's shard map predates the join.
+    /// Adjusts the rejection kind for a node that joined after bootstrap. `Banned` becomes transient if the rejecting
+    /// peer's shard map predates the join, since that peer doesn't know the new node yet.
     ///
-    /// `admitted` is the version of the map that admitted the new node, and `theirs` is the rejecting node's map
+    /// `admitted` is the version of the map that admitted the new node, and `theirs` is the rejecting peer's map
     /// version.
     #[must_use]
     pub fn of_a_newcomer(self, admitted: MapVersion, theirs: MapVersion) -> Self {

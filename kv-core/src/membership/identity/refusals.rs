@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::RefusalKind;
 use crate::model::types::{NodeId, Time};
 
-/// How long a node must keep being rejected with [`RefusalKind::StillRuns`] before its data directory is considered a
-/// copy, in microseconds. A killed process stops counting as responsive within three seconds, even if its machine is
-/// gone.
+/// How long peers must keep rejecting a node with [`RefusalKind::StillRuns`] before the node concludes that its data
+/// directory is a copy, in microseconds. This is well above the three seconds that peers need to notice that a process
+/// was killed, even if its machine is gone.
 pub const STILL_RUNS_MICROS: u64 = 10_000_000;
-/// Maximum gap between two `StillRuns` rejections that count as one unbroken series, in microseconds. After a longer
-/// gap, the rejecting node may have been paused, and may not have detected yet that the other process is gone.
+/// Maximum gap between two `StillRuns` (duplicate process) rejections for them to count as one unbroken series, in
+/// microseconds. A longer gap may mean that the rejecting peer was paused, and has not yet noticed that the duplicate
+/// process exited.
 const REFUSAL_GAP_MICROS_MAX: u64 = 3_000_000;
 
 /// The decision that a node must shut down because its peers reject it.
@@ -24,20 +25,20 @@ pub struct Expulsion {
 
 /// Tracks the handshake rejections that a node has received, and decides whether the node must shut down.
 ///
-/// A single peer that belongs to another cluster may itself be at the wrong address, so that kind of rejection is only
-/// trusted from a majority of the members.
+/// A "wrong cluster" rejection causes a shutdown only if a majority of the members send it, because a single peer from
+/// another cluster may itself be the one at the wrong address.
 #[derive(Clone, Debug, Default)]
 pub struct RefusalTracker {
     /// The configured members that reported belonging to another cluster. Each member counts once.
     other_cluster: BTreeSet<NodeId>,
-    /// The members that still get responses from another process running as this node, with the times of each member's
-    /// first and latest rejection.
+    /// The members that reject this node because another process with the same node id is still responding to them.
+    /// Each maps to the times of its first and latest rejection.
     still_runs: BTreeMap<NodeId, (Time, Time)>,
 }
 
 impl RefusalTracker {
-    /// Records that peer `by` rejected this node's handshake with the message `words`. Returns an `Expulsion` if the
-    /// node must shut down. `members` is the number of configured members.
+    /// Records that peer `by` rejected this node's handshake, with `words` as the error message. `members` is the
+    /// number of configured members. Returns an `Expulsion` if the node must shut down.
     pub fn record_refusal(
         &mut self,
         now: Time,

@@ -32,39 +32,44 @@ use std::collections::BTreeMap;
 use super::{ClusterIncarnation, Refusal};
 use crate::model::{level::Level, types::NodeId};
 
-/// Maximum number of earlier starts that a data directory keeps in its history. The oldest are dropped first.
+/// Maximum number of earlier node startups that a data directory keeps in its history. The oldest are dropped first.
 pub const EARLIER_STARTS_MAX: usize = 64;
-/// Maximum number of peers whose last known start a data directory stores. Beyond that, the peer with the lowest id is
+/// Maximum number of peers for which a node stores the last known startup. Beyond that, the peer with the lowest id is
 /// evicted.
 pub const PEERS_MAX: usize = Level::NEWEST.members_max();
-/// Maximum number of peers in a `starts` file that earlier releases can read. They reject a file with more.
+/// Maximum number of peers that earlier releases accept in the `starts` file, which records each peer's last known
+/// startup. Those releases reject a file with more.
 pub(super) const RELEASED_PEERS_MAX: usize = 100;
-/// Interval at which a running node increments its start number, in microseconds.
+/// Interval at which a running node increments its startup counter, in microseconds. The increments make a copy of its
+/// data directory fall behind, so that peers can detect the copy.
 pub const INCREMENT_INTERVAL_MICROS: u64 = 60_000_000;
 
-/// Identifies one start of a node on a data directory.
+/// Identifies one startup of a node process on a data directory. Peers compare startups to detect stale copies of the
+/// directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Start {
-    /// The start's sequence number, including the periodic increments since the start. It is 0 if the disk was too full
-    /// to store the count, or if the build doesn't count starts.
+    /// The data directory's startup counter, which grows at each startup and periodically while the node runs. It is 0
+    /// if the disk was too full to store the counter, or if the build doesn't count startups.
     ///
-    /// A forged number saturates instead of wrapping to 0, so peers reject the next start.
+    /// If the counter was tampered with and reaches its maximum, it saturates instead of wrapping to 0, so peers reject
+    /// the next startup.
     pub number: u64,
-    /// A random id chosen at startup, or 0 if the build doesn't count starts.
+    /// A random id chosen when the node process starts, or 0 if the build doesn't track startups.
     pub run: u64,
 }
 
-/// A data directory's current start and start history, as a node sends them in its handshake.
+/// The startup history that a node sends in its handshake, so that peers can detect a stale copy of its data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// The current start of the data directory.
+    /// The node's current startup on this data directory.
     pub start: Start,
-    /// The directory's earlier starts, oldest first, each with the last number it reached. Holds at most
-    /// [`EARLIER_STARTS_MAX`] starts.
+    /// The node's earlier startups on this data directory, oldest first, each with the last counter value that it
+    /// reached. Holds at most [`EARLIER_STARTS_MAX`] entries.
     pub earlier: Vec<Start>,
 }
 
-/// The start history stored in a data directory: the directory's own starts, and the last known start of each peer.
+/// The startup history stored in a data directory: the node's own startups, and the last known startup of each peer. It
+/// is used to detect nodes that run on a stale copy of their directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Starts {
     pub(super) own: Introduction,
@@ -75,14 +80,15 @@ pub struct Starts {
 }
 
 impl Starts {
-    /// Creates the start history for a directory whose disk is too full to store one. Until it can be stored, the node
-    /// sends start number 0.
+    /// Creates the startup history for a data directory whose disk is too full to store one. Until the history can be
+    /// stored, the node reports a startup counter of 0.
     #[must_use]
     pub fn uncounted(run: u64) -> Self {
         Self { own: Introduction { start: Start { number: 0, run }, earlier: Vec::new() }, ..Self::default() }
     }
 
-    /// Records a new start with the random id `run`. The start must be persisted before it is sent to any peer.
+    /// Records a new startup of this node, with the random id `run`. The history must be persisted before it is sent to
+    /// any peer.
     pub fn begin(&mut self, run: u64) {
         let before = self.own.start;
         if before.number > 0 {
@@ -94,13 +100,13 @@ impl Starts {
         assert!(self.own.earlier.len() <= EARLIER_STARTS_MAX, "a file with more starts would not decode");
     }
 
-    /// Increments the start number. A running node calls this every [`INCREMENT_INTERVAL_MICROS`]. The new number must
-    /// be persisted before it is sent to any peer.
+    /// Increments the node's startup counter, so that any copy of its data directory falls behind. A running node calls
+    /// this every [`INCREMENT_INTERVAL_MICROS`]. The new value must be persisted before it is sent to any peer.
     pub fn count_up(&mut self) {
         self.own.start.number = self.own.start.number.saturating_add(1);
     }
 
-    /// Returns this node's current start and start history, to be sent in its handshake.
+    /// Returns this node's current and earlier startups, to be sent in its handshake.
     #[must_use]
     pub fn own(&self) -> &Introduction {
         &self.own
@@ -113,8 +119,9 @@ impl Starts {
         self.refused_by
     }
 
-    /// Marks this data directory as a copy that peer `by` rejected. The flag is stored in the start history, so it
-    /// needs no extra disk space, and it disappears when the correct directory is copied over this one.
+    /// Marks this data directory as a copy, after peer `by` rejected it as one. The flag is stored in the existing
+    /// startup history file, so it needs no extra disk space. It disappears when an operator overwrites this directory
+    /// with the correct one.
     pub fn mark_as_copy(&mut self, by: NodeId) {
         self.refused_by = Some(by);
     }
@@ -143,8 +150,9 @@ impl Starts {
         self.is_recovering
     }
 
-    /// Starts a cluster recovery under a new cluster incarnation. Starts are only compared within one incarnation, so
-    /// this clears the peers' known starts and any rejection of this directory as a copy.
+    /// Marks the beginning of a recovery from quorum loss, which gives the cluster a new incarnation. Node startups are
+    /// only compared within one cluster incarnation, so this also clears the peers' last known startups, and the flag
+    /// that marks this data directory as a copy.
     pub fn begin_recovery(&mut self, cluster_incarnation: ClusterIncarnation) {
         *self =
             Self { own: std::mem::take(&mut self.own), cluster_incarnation, is_recovering: true, ..Self::default() };
@@ -155,16 +163,16 @@ impl Starts {
         self.is_recovering = false;
     }
 
-    /// Returns the last known start of a peer, if any.
+    /// Returns the most recent startup of `peer` that this node has recorded, if any.
     #[must_use]
     pub fn known(&self, peer: NodeId) -> Option<Start> {
         self.peers.get(&peer).copied()
     }
 
-    /// Checks the start that a peer sent in its handshake, and records it if it is new. `known_answers` is whether the
-    /// process of the peer's last known start is still responding.
+    /// Checks the startup history that a peer sent in its handshake, and records the peer's current startup if it is
+    /// new. `known_answers` is whether the peer's previously known process is still responding.
     ///
-    /// Returns `true` if the start history changed, in which case it must be persisted before any message from the peer
+    /// Returns `true` if the local history changed, in which case it must be persisted before any message from the peer
     /// is accepted.
     ///
     /// # Errors
@@ -224,16 +232,16 @@ impl Starts {
         Ok(true)
     }
 
-    /// Drops the starts of peers that are no longer members, if recording one more peer would make the `starts` file
-    /// grow.
+    /// Drops the recorded startups of peers that are no longer members. Does nothing unless recording one more peer
+    /// would make the `starts` file grow.
     pub fn make_room(&mut self, is_member: impl Fn(NodeId) -> bool) {
         if self.peers.len() >= RELEASED_PEERS_MAX {
             self.peers.retain(|peer, _| is_member(*peer));
         }
     }
 
-    /// Returns whether `start` was superseded by a later start of the same peer. Messages from a superseded start must
-    /// be ignored.
+    /// Returns whether the peer has restarted since the startup `start`. Messages from the superseded process must be
+    /// ignored.
     #[must_use]
     pub fn is_over(&self, peer: NodeId, start: Start) -> bool {
         start.number > 0 && self.known(peer).is_some_and(|known| known.run != start.run)

@@ -31,24 +31,26 @@ use crate::{
 pub const STARTS_PATH: &str = "starts";
 /// The temporary path at which a new `starts` file is written before it is renamed into place.
 const TEMP_PATH: &str = "starts.new";
-/// Magic number at the beginning of each half of the `starts` file.
+/// Magic number at the beginning of each of the two redundant copies in the startup history file.
 const MAGIC: u64 = u64::from_le_bytes(*b"kvstarts");
 const FORMAT: u8 = 1;
-/// Size of each half of the `starts` file in bytes, enough for [`RELEASED_PEERS_MAX`] peers.
+/// Size in bytes of each of the two redundant copies in the startup history file, enough for [`RELEASED_PEERS_MAX`]
+/// peers.
 const HALF_BYTES: usize = 4096;
-/// Size of each half of an enlarged `starts` file in bytes, enough for [`PEERS_MAX`] peers.
+/// Size in bytes of each of the two redundant copies in the startup history file, once the file was enlarged for a big
+/// cluster. Enough for [`PEERS_MAX`] peers.
 const LARGE_HALF_BYTES: usize = 32 << 10;
 
 impl Starts {
-    /// Records and persists a new start of the data directory, with the random id `run`. The start may then be sent to
-    /// peers.
+    /// Adds a new startup with the random id `run` to the data directory's startup history, and persists the history.
+    /// It may then be sent to peers.
     ///
-    /// If the directory has no start history yet and the disk is full, the node starts anyway and stores its count
-    /// later, since the node may be needed to free up space. `is_used` is whether the directory has an identity. If it
-    /// doesn't, any stored starts belong to a cluster that no longer exists, and are ignored.
+    /// If the directory has no history yet and the disk is full, the node starts anyway and stores the history later,
+    /// since the node may be needed to free up space. `is_used` is whether the directory has an identity file. Without
+    /// one, any stored history belongs to a cluster that no longer exists, and is ignored.
     ///
     /// # Errors
-    /// Fails if the start history can't be read or stored.
+    /// Fails if the history can't be read or stored.
     pub fn start(disk: &mut impl FileDisk, is_used: bool, run: u64) -> Result<Self, IdentityError> {
         let found = if is_used { Self::load(disk)? } else { None };
         let is_first = found.is_none();

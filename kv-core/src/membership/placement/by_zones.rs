@@ -43,9 +43,9 @@ pub fn place_by_zones(
     placed.into_iter().chain([(META_SHARD, choose(&zones, &all, zones.meta_replicas_max(&all)))]).collect()
 }
 
-/// Assigns `nodes`, which must be sorted by zone, round-robin to `count` groups, and places each shard within one
-/// group. Returns `None` if that would put more of a shard's replicas in one zone than necessary, or load the nodes of
-/// a zone unevenly.
+/// Divides `nodes` round-robin into `count` groups, and places all replicas of each shard within one group. `nodes`
+/// must be sorted by zone. Returns `None` if the result would put more of a shard's replicas in one zone than
+/// necessary, or load the nodes of a zone unevenly.
 fn place_in_groups(
     nodes: &[NodeDescription],
     count: usize,

@@ -144,11 +144,11 @@ pub enum Step {
     },
 }
 
-/// Returns the next step from the current placement towards the target given by [`place`] and [`place_meta`], or `None`
-/// if the target is reached.
+/// Returns the next change that moves the current placement towards the target given by [`place`] and [`place_meta`],
+/// or `None` if the target is reached.
 ///
 /// Shards are moved one at a time, replica by replica, and a new replica is added before an old one is removed. Every
-/// step reduces the number of missing replicas, surplus replicas or wrong preferred leaders, so the sequence
+/// change reduces the number of missing replicas, surplus replicas or wrong preferred leaders, so the sequence
 /// terminates.
 #[must_use]
 pub fn next_step(nodes: &[NodeDescription], rows: &[ShardRow], replication: u32) -> Option<Step> {
@@ -214,26 +214,27 @@ impl<'a> NodeRing<'a> {
         order
     }
 
-    /// Returns whether two nodes are in the same zone. A node with an empty zone name counts as its own zone.
+    /// Returns whether two nodes are in the same zone. A node with an empty zone name shares its zone with no other
+    /// node.
     fn share_zone(&self, left: usize, right: usize) -> bool {
         let zone = &self.nodes[left].zone;
         left == right || (!zone.is_empty() && *zone == self.nodes[right].zone)
     }
 }
 
-/// Returns how many *wide* nodes must be chosen for the next shard. A node is wide if it has capacity for a replica of
-/// every remaining shard.
+/// Returns how many of the next shard's replicas must go to *wide* nodes, meaning nodes with enough spare capacity for
+/// a replica of every remaining shard.
 ///
-/// A wide node loses usable capacity each time it is skipped. If that happened too often, there would be too few nodes
-/// below their bound left for the last shards.
+/// A node holds at most one replica per shard, so each time a wide node is skipped, some of its capacity becomes
+/// unusable. If that happened too often, too few nodes with spare capacity would be left for the last shards.
 fn wide_nodes_needed(capacities: &[usize], shards_left: usize, replication: usize) -> usize {
     let wide = capacities.iter().filter(|capacity| **capacity >= shards_left).count();
     let total: usize = capacities.iter().map(|capacity| capacity.min(&shards_left)).sum();
     wide.saturating_sub(total.saturating_sub(shards_left * replication)).min(replication)
 }
 
-/// Adds nodes that satisfy `fits` to `chosen` until it has `count` nodes, preferring nodes in zones that are not used
-/// yet. Returns the chosen nodes in `walk` order.
+/// Extends `chosen` to `count` nodes, taking candidates from `walk` that satisfy `fits`. Candidates in a zone that has
+/// no chosen node yet are preferred. The result is in the same order as `walk`.
 fn choose(
     ring: &NodeRing<'_>,
     walk: &[usize],
@@ -252,12 +253,12 @@ fn choose(
     walk.iter().copied().filter(|node| chosen.contains(node)).collect()
 }
 
-/// Chooses each shard's preferred leader and moves it to the front of the shard's node list. The preferred leader is
-/// the first node that is still below its bound in `preferred_max`.
+/// Chooses each shard's preferred leader and moves it to the front of the shard's node list. The choice is the first
+/// node that leads fewer shards than its limit in `preferred_max`.
 ///
-/// If all of a shard's nodes are at their bound, one of them hands the leadership of another shard to a different
-/// replica, if necessary through a chain of several shards. If that fails too, because weights differ, the node that
-/// exceeds its bound the least is chosen.
+/// If all of a shard's nodes are at their limit, one of them frees up capacity by passing another shard's leadership to
+/// a different node, which may have to do the same in turn. With unequal weights this can fail, and the node that
+/// exceeds its limit the least is then chosen.
 fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize]) {
     let mut preferred = vec![0; preferred_max.len()];
     for shard in 0..placed.len() {
@@ -279,8 +280,8 @@ fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize
 }
 
 /// Tries to find a preferred leader for `shard`, reassigning other shards' leaders if necessary, and returns whether it
-/// succeeded. The shards before index `settled` already have a preferred leader. Each node is visited at most once, as
-/// tracked in `asked`, which bounds the recursion.
+/// succeeded. The shards before index `settled` already have a preferred leader. `asked` tracks the visited nodes, so
+/// that the recursion visits each at most once.
 fn find_preferred_leader(
     placed: &mut [Vec<usize>],
     shard: usize,
@@ -316,8 +317,8 @@ fn find_preferred_leader(
     false
 }
 
-/// Returns each node's load bound: its fair share of `total` by weight, rounded up, plus one. A node whose share would
-/// exceed `each_max` is capped at `each_max`, and the excess is divided among the other nodes.
+/// Returns the maximum load for each node: its weighted share of `total`, rounded up, plus one. A node whose share
+/// would exceed `each_max` is capped at `each_max`, and the excess is divided among the other nodes.
 fn bounds(weights: &[u64], total: usize, each_max: usize) -> Vec<usize> {
     let mut full = vec![false; weights.len()];
     loop {

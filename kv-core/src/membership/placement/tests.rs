@@ -72,8 +72,8 @@ fn whole(nodes: &[NodeDescription], count: u32, replication: u32) -> Placed {
     placed
 }
 
-/// Pins the placement output. Changing it would move replicas in clusters that are bootstrapped but haven't reached
-/// their target placement yet.
+/// Checks the placement algorithm's output against golden values. A change would move replicas in clusters that are
+/// bootstrapped but haven't reached their target placement yet.
 #[test]
 fn golden_placement() {
     let leaders: Vec<u64> = place(&nodes(1..=3), &shards(12), 3).values().map(|nodes| nodes[0].0).collect();
@@ -83,7 +83,7 @@ fn golden_placement() {
 }
 
 /// Placement statistics over several sets of node ids: the worst load imbalance, and the average fraction of replicas
-/// that move on a join or leave.
+/// that move when a node joins or leaves.
 #[derive(Default)]
 struct Figures {
     replicas_worst: f64,

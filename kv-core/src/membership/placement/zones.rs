@@ -12,7 +12,8 @@ use crate::model::{
     types::{META_SHARD, NodeId, ShardId},
 };
 
-/// Maps nodes to their zones (failure domains). An unknown node, or a node without a zone name, counts as its own zone.
+/// Maps nodes to their zones (failure domains). A node that is unknown or has no zone name is treated as the only node
+/// in its zone.
 #[derive(Clone, Debug, Default)]
 pub struct Zones {
     /// Maps each node in a named zone to the first node of that zone, which serves as the zone's id.
@@ -61,14 +62,14 @@ impl Zones {
         nodes.iter().map(|node| self.count_in_same_zone(*node, nodes)).max().unwrap_or(0)
     }
 
-    /// Returns the largest number of nodes in any single zone after adding `node` to `nodes`.
+    /// Returns how many nodes the most crowded zone would have if `node` were added to `nodes`.
     #[must_use]
     pub fn crowding_with(&self, node: NodeId, nodes: &[NodeId]) -> usize {
         self.crowding(nodes).max(self.count_in_same_zone(node, nodes) + 1)
     }
 
-    /// Returns the lowest crowding (largest number of replicas in any one zone) that can be achieved by choosing
-    /// `replicas` of `nodes`. If there are fewer nodes than that, returns the crowding of all of them.
+    /// Returns the lowest possible number of replicas in the most crowded zone, when `replicas` replicas are placed on
+    /// `nodes`. If there are fewer nodes than replicas, every node is assumed to get one replica.
     ///
     /// `nodes` must contain only one node per host.
     #[must_use]
@@ -85,17 +86,18 @@ impl Zones {
         2 * self.crowding(voters) < voters.len()
     }
 
-    /// Returns the maximum number of replicas that the meta shard should have on `nodes`, given as one node per host.
-    /// That is three if three replicas would survive the loss of any zone but more would not, and `META_REPLICAS_MAX`
-    /// otherwise.
+    /// Returns the maximum number of replicas that the meta shard should have when placed on `nodes`, which must
+    /// contain one node per host. This is normally `META_REPLICAS_MAX`. It is three if three replicas would survive the
+    /// loss of any zone, but more would not.
     #[must_use]
     pub fn meta_replicas_max(&self, nodes: &[NodeId]) -> usize {
         let survive = |replicas: usize| replicas <= nodes.len() && 2 * self.crowding_min(nodes, replicas) < replicas;
         if survive(3) && !survive(META_REPLICAS_MAX.min(nodes.len())) { 3 } else { META_REPLICAS_MAX }
     }
 
-    /// Returns the replica count and crowding (largest number of replicas in any one zone) that a shard on `voters`
-    /// would have after its next move between zones. `nodes` are the candidates, one per host.
+    /// Computes the next improvement in zone diversity for a shard whose replicas are on `voters`. Returns the
+    /// resulting replica count, and the resulting number of replicas in the most crowded zone. `nodes` are the
+    /// candidates, one per host.
     ///
     /// Returns `None` if the shard can't be spread any better on `nodes`, or if there are too few candidates for its
     /// current replica count.

@@ -9,13 +9,18 @@ use crate::model::{
     types::{META_SHARD, NodeId, ShardId},
 };
 
-/// The ranking of a candidate replica move, where greater is better. In order of priority: the shard is in the
-/// receiver's slice of the ring, the donor has a high load, the move adds few new partners (nodes that share a shard),
-/// the leadership ends up where it is wanted, and the shard id is low.
+/// The score of a candidate replica move, where greater is better. The criteria, in order of priority:
+///
+/// 1. The shard is in the part of the hash ring that the target node prefers.
+/// 2. The source node has a high load.
+/// 3. The move creates few new pairs of nodes that share a shard.
+/// 4. The shard's preferred leader ends up on the desired node.
+/// 5. The shard id is low.
 type Rank = ((bool, usize), Reverse<usize>, bool, Reverse<ShardId>);
 
 impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
-    /// Plans replica moves to the nodes in the `Filling` state, starting with the node that has the fewest replicas.
+    /// Plans replica moves to the nodes that are still waiting for their share of the replicas (state `Filling`),
+    /// starting with the node that has the fewest.
     pub(super) fn balance_replicas(&mut self) {
         let mut receivers = self.filling();
         while self.plans_left > 0 {
@@ -33,8 +38,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
     }
 
-    /// Emits `MarkFilled` for each filling node that has received its share of the replicas. A node without enough free
-    /// space for its share remains in the `Filling` state.
+    /// Emits `MarkFilled` for each node in the `Filling` state that has now received its share of the replicas. A node
+    /// without enough free space for its share remains in that state.
     pub(super) fn record_filled(&mut self) {
         let map = self.context.map;
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
@@ -56,7 +61,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
     }
 
-    /// Returns whether a shard is a data shard (not the meta shard) with no move or split in progress or just planned.
+    /// Returns whether the planner may change a shard: it is not the meta shard, and no move or split is in progress or
+    /// was just planned for it.
     pub(super) fn is_stable_data_shard(&self, row: &ShardRow) -> bool {
         row.shard != META_SHARD && self.is_stable(row)
     }
@@ -69,8 +75,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         map.nodes.iter().filter(|node| is_filling(node.node)).collect()
     }
 
-    /// Finds the best move that brings `receiver` closer to its share of the replicas, considering only shards that
-    /// satisfy `fits`. Returns the shard and its node list after the move.
+    /// Finds the best replica to move to `receiver` to bring that node closer to its fair share, considering only
+    /// shards that satisfy `fits`. Returns the shard, and the shard's node list after the move.
     fn next_move(
         &self,
         receiver: &NodeDescription,
@@ -156,8 +162,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         (is_in_slice || !(self.splits_are_due() || map.shards.iter().any(is_awaited))).then_some((row, nodes))
     }
 
-    /// Returns the nodes that should give `receiver` a replica, with each node's load. A host with few members may have
-    /// to hold more than its share, in which case its members divide those replicas among themselves.
+    /// Returns the nodes that should give `receiver` a replica, with each node's load. A host (server process) that
+    /// runs few nodes may have to hold more than its share of the replicas. The nodes on that host then balance those
+    /// replicas among themselves.
     fn donors(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
         let map = self.context.map;
         let own = self.loads[&receiver.node].replicas;

@@ -13,9 +13,9 @@ use crate::model::{
 pub struct ShardSize {
     /// Total size of the shard's user data in bytes.
     pub bytes: u64,
-    /// The hash ring arc that contains all the measured data. `None` means that the shard must not be split for its
-    /// size: the size may still include data of a shard that was split off, or it isn't known that a split would divide
-    /// the data.
+    /// The hash range that contains all the measured data. `None` means that the shard must not be split because of
+    /// this size. Either the size may still include data of a shard that was split off, or it isn't known whether a
+    /// split would divide the data.
     pub arc: Option<Arc>,
 }
 
@@ -38,11 +38,11 @@ pub struct PlannerInput {
     pub bytes: BTreeMap<ShardId, u64>,
     /// The shards that have been above the split size for a while.
     pub oversized: BTreeSet<ShardId>,
-    /// The nodes that have been unreachable for long enough to be declared dead, even if a `RepairHold` currently
-    /// prevents that.
+    /// The nodes that have been unreachable for long enough to be declared dead, even if that is currently suspended,
+    /// for example because repair is paused.
     pub long_unreachable: BTreeSet<NodeId>,
-    /// Whether shards with more replicas than the replication factor should drop the surplus. True if an administrator
-    /// set the replication factor explicitly.
+    /// Whether shards with more replicas than the replication factor should drop their extra replicas. True if an
+    /// administrator set the replication factor explicitly.
     pub lowers_replicas: bool,
     /// Minimum number of data shards. The planner splits shards until the cluster has this many.
     pub shards_min: usize,

@@ -36,7 +36,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
     }
 
-    /// Returns whether a node should also become the preferred leader of some of the shards whose replicas move to it.
+    /// Returns whether a node that receives replicas during rebalancing should also become the preferred leader of some
+    /// of those shards.
     pub(super) fn should_receive_leaders(&self, node: &NodeDescription) -> bool {
         let input = self.context.planner_input;
         !input.gathers_leaders && (input.leader_zone.is_none() || self.is_in_leader_zone(node))
@@ -58,7 +59,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             .filter(|row| !planner_input.operator_chosen_leaders.contains(&row.shard) && self.is_stable_data_shard(row))
     }
 
-    /// Returns the candidates for a shard's preferred leader: those of its nodes that are active or filling.
+    /// Returns the candidates for a shard's preferred leader: the nodes that hold one of its replicas and are in the
+    /// `Active` or `Filling` state.
     fn candidates(&self, row: &'a ShardRow) -> impl Iterator<Item = &'a NodeDescription> {
         let map = self.context.map;
         let nodes = row.replicas.iter().filter_map(|place| map.node(place.node));
@@ -70,8 +72,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         planner_input.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node.node)))
     }
 
-    /// Finds a shard whose preferred leader is not its highest-ranked node, and returns it with that node. Used when
-    /// leaders are gathered on a few nodes.
+    /// Finds a shard whose preferred leader should change in the mode that concentrates leaders on a few nodes. Returns
+    /// the shard and its new leader, which is the highest-ranked of its nodes. Nodes are ranked by whether they are in
+    /// the leader zone, then by weight, then by a hash of their id.
     fn next_gathered(&self) -> Option<(&'a ShardRow, NodeId)> {
         // Breaking ties by hash scatters the leading members across the hosts.
         let rank =
@@ -85,8 +88,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         })
     }
 
-    /// Finds a shard whose preferred leader is outside the leader zone although it has a replica inside, and returns it
-    /// with the least loaded reachable node in that zone.
+    /// Finds a shard whose preferred leader is outside the configured leader zone, even though the shard has a replica
+    /// in that zone. Returns the shard and its new leader: the least loaded of the shard's reachable nodes in that
+    /// zone.
     fn next_into_zone(&self) -> Option<(&'a ShardRow, NodeId)> {
         self.context.planner_input.leader_zone?;
 
@@ -99,9 +103,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         })
     }
 
-    /// Finds a leadership move that evens out the preferred leaders, and returns the shard with its new leader. The new
-    /// leader must lead at least two fewer shards than the current one, adjusted for weight. The node that leads the
-    /// most shards gives one up first.
+    /// Finds a change of preferred leader that spreads the leaders more evenly, and returns the shard with its new
+    /// leader. The new leader must lead at least two fewer shards than the current leader, adjusted for weight.
+    /// Leaderships are taken first from the node that has the most.
     fn next_spread(&self) -> Option<(&'a ShardRow, NodeId)> {
         let map = self.context.map;
         let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;

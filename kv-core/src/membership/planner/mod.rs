@@ -53,8 +53,8 @@ use crate::{
 
 /// Maximum number of new replicas being transferred to one node concurrently.
 const INCOMING_MAX: usize = 2;
-/// Maximum number of plans started in one planning round. It is also the limit on plans in progress, except that a
-/// larger cluster may run one plan per active node.
+/// Maximum number of replica placement plans started in one planning round. It also limits the plans in progress,
+/// except that a larger cluster may run one plan per active node.
 const PLANS_MAX: usize = 8;
 
 /// All the inputs from which the planner derives its commands.
@@ -63,13 +63,14 @@ pub struct PlannerContext<'a, F> {
     pub map: &'a ShardMap,
     /// The replication factor: the number of replicas that each data shard should have.
     pub replication: usize,
-    /// Returns whether a given node is currently reachable.
+    /// A callback that returns whether a given node is currently reachable.
     pub is_reachable: F,
     /// Free disk space, shard sizes, long-unreachable nodes and the placement settings.
     pub planner_input: &'a PlannerInput,
 }
 
-/// The load that a node will have once all pending plans have been carried out.
+/// The number of replicas and preferred leaders that a node will have once all pending placement plans have been
+/// carried out, and its incoming transfers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     replicas: usize,
@@ -85,7 +86,7 @@ struct Planner<'a, F> {
     loads: BTreeMap<NodeId, Load>,
     /// The nodes that accept new replicas: those in the `Active` or `Filling` state.
     active: Vec<NodeId>,
-    /// The hosts that run at least one node that accepts new replicas.
+    /// The hosts (server processes) with at least one node that accepts new replicas.
     active_hosts: Vec<NodeId>,
     zones: Zones,
     partners: Partners<'a>,
@@ -125,10 +126,10 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> 
     planner.commands
 }
 
-/// Returns the commands that remove leaving nodes that no longer hold any replicas.
+/// Returns the commands that complete the removal of each leaving node that no longer holds any replicas.
 ///
-/// A reachable node must first delete its former replicas, because it receives no more updates once it is not a member.
-/// A host's first member is only removed after the host's other members.
+/// A reachable node must first delete its former replicas from disk, because it receives no more updates after its
+/// removal. If a server process runs several nodes, its first node is removed last.
 fn removals(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
     let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
     let places = map.shards.iter().flat_map(|row| &row.replicas).chain(plans);
@@ -197,16 +198,17 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         row.replicas.iter().filter(|place| (self.context.is_reachable)(place.node)).count()
     }
 
-    /// Returns whether a node has free space for `bytes` more, in addition to the replicas already being transferred to
-    /// its host.
+    /// Returns whether a node's disk has space for another `bytes` bytes, on top of the replicas that are already being
+    /// transferred to nodes on the same host.
     fn has_free_space(&self, node: NodeId, bytes: u64) -> bool {
         let free_space = self.context.planner_input.free_space.get(&node);
         let incoming = self.partners.on_host_of(node).iter().map(|member| self.loads[member].incoming_bytes);
         free_space.is_none_or(|free_space| *free_space > incoming.fold(bytes, u64::saturating_add))
     }
 
-    /// Returns a shard's node list without its lost nodes, if dropping them improves fault tolerance. For example,
-    /// three live replicas out of five tolerate no further failure, while three out of three tolerate one.
+    /// Returns a shard's node list without the unreachable nodes that are dead or leaving, if dropping them improves
+    /// fault tolerance. For example, three live replicas out of five tolerate no further failure, while three out of
+    /// three tolerate one.
     ///
     /// The meta shard drops a long-unreachable node without waiting for it to be declared dead, since every repair
     /// depends on the meta shard.
@@ -224,8 +226,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (tolerates_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
     }
 
-    /// Returns the nodes on which a shard should have its replicas, or `None` if nothing should or can change right
-    /// now.
+    /// Returns the nodes to which a shard's replicas should be assigned, or `None` if the placement needs no change or
+    /// can't be changed right now.
     fn nodes_for(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let members = &self.context.map.members;
         let plan = members.plans.get(&row.shard);
@@ -311,10 +313,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
     }
 
-    /// Returns how many replicas a shard should have once the `departing` nodes are gone, and how many failures it must
-    /// still tolerate unless an operator is removing those nodes. `before` is the shard's current or planned replica
-    /// count, whichever is higher. For a data shard, the caller caps it at the replication factor if an administrator
-    /// set one.
+    /// Returns how many replicas a shard should have after the nodes in `going` give up theirs, and how many failures
+    /// the shard must still tolerate. The second number doesn't apply if an operator is removing those nodes.
+    ///
+    /// `before` is the shard's current or planned replica count, whichever is higher. For a data shard, the caller caps
+    /// `before` at the replication factor if an administrator set that explicitly.
     fn replica_target(&self, shard: ShardId, before: usize, departing: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than the replication factor keeps those that add to its fault tolerance.
@@ -337,7 +340,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         row.shard != META_SHARD && row.replicas.len() == 1 && self.context.replication > 1
     }
 
-    /// Returns the nodes that may still hold a replica of the shard that its current plan is going to remove.
+    /// Returns the nodes whose replicas the shard's current placement plan removes, and which may still hold those
+    /// replicas.
     fn leftovers(&self, shard: ShardId) -> Vec<NodeId> {
         let plan = self.context.map.members.plans.get(&shard);
         plan.into_iter().flat_map(|plan| &plan.others).map(|place| place.node).collect()
@@ -357,9 +361,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (possible - usize::from(is_even_between && possible > 0)).max(present.min(most))
     }
 
-    /// Chooses the node for an additional replica of a shard that already has replicas on `nodes`. Prefers the node
-    /// that keeps the shard's crowding (the largest number of its replicas in any one zone) lowest, then a node whose
-    /// ring slice contains the shard, then the least loaded node.
+    /// Chooses the node for an additional replica of a shard that already has replicas on `nodes`. The first priority
+    /// is to spread the replicas across zones. Ties go to a node that prefers the shard's part of the hash ring, and
+    /// then to the least loaded node.
     ///
     /// Returns `None` if there is no candidate, or if the best candidate is already receiving the maximum number of
     /// replicas.
@@ -440,8 +444,8 @@ fn tolerated_failures(replicas: usize) -> usize {
     replicas.saturating_sub(1) / 2
 }
 
-/// Returns whether `nodes` are exactly the shard's current nodes, so that a plan for them can only change the preferred
-/// leader.
+/// Returns whether `nodes` are exactly the shard's current nodes, in any order. Assigning the shard to them then moves
+/// no data, and can only change its preferred leader.
 pub(crate) fn is_reordering_only(row: &ShardRow, nodes: &[NodeId]) -> bool {
     nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some())
 }

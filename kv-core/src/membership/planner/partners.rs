@@ -20,11 +20,11 @@ use crate::model::{
 
 pub(super) struct Partners<'a> {
     map: &'a ShardMap,
-    /// For each host, the members that accept replicas. They are ordered by port, so that a replacement member inherits
-    /// its predecessor's slice of the hash ring.
+    /// For each host (server process), its nodes that accept replicas. The nodes divide the hash ring among themselves
+    /// in this order. They are sorted by port, so that a replacement node inherits its predecessor's part of the ring.
     members: BTreeMap<NodeId, Vec<NodeId>>,
-    /// All pairs of nodes that will share a shard once the pending plans are carried out, stored in both directions.
-    /// Computed lazily, since a cluster in a steady state never needs them.
+    /// All pairs of nodes that will share a shard once the pending placement plans are carried out. Each pair is stored
+    /// in both orders. Computed lazily, since a cluster in a steady state never needs it.
     pairs: OnceCell<BTreeSet<(NodeId, NodeId)>>,
 }
 
@@ -38,13 +38,14 @@ impl<'a> Partners<'a> {
         Self { map, members, pairs: OnceCell::new() }
     }
 
-    /// Returns the members on `node`'s host that accept replicas.
+    /// Returns the nodes that run in the same server process (host) as `node` and accept replicas.
     pub(super) fn on_host_of(&self, node: NodeId) -> &[NodeId] {
         self.members.get(&self.map.members.hosts.of(node)).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether the midpoint of a shard's arc falls in `node`'s slice of the hash ring. The meta shard counts as
-    /// part of the first slice.
+    /// Returns whether a shard lies in the part of the hash ring that `node` prefers. The nodes on one host divide the
+    /// ring into equal slices, and a shard belongs to the slice that contains the midpoint of its hash range. The meta
+    /// shard belongs to the first slice.
     pub(super) fn is_in_slice(&self, row: &ShardRow, node: NodeId) -> bool {
         let members = self.on_host_of(node);
         let middle = row.arc.map_or(0, |arc| arc.first.0.midpoint(arc.last.0));
@@ -64,7 +65,7 @@ impl<'a> Partners<'a> {
         others.iter().filter(|other| **other != node && !pairs.contains(&(node, **other))).count()
     }
 
-    /// Records that the nodes of a new plan will share a shard.
+    /// Records that `nodes` will share a shard, because the planner just assigned the shard to them.
     pub(super) fn record_plan(&mut self, row: &ShardRow, nodes: &[NodeId]) {
         if let Some(pairs) = self.pairs.get_mut().filter(|_| row.shard != META_SHARD) {
             pairs.extend(pairs_of(nodes.iter().copied()));

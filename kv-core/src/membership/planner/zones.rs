@@ -44,8 +44,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         }
     }
 
-    /// Returns a node list that gives a shard `replicas` replicas with at most `crowding` in any one zone, or `None` if
-    /// the shard can't move there right now.
+    /// Returns a new node list for a shard, with `replicas` nodes and at most `crowding` of them in any one zone.
+    /// Returns `None` if no such placement is possible right now.
     fn less_crowded(&self, row: &ShardRow, replicas: usize, crowding: usize) -> Option<Vec<NodeId>> {
         let present = row.nodes();
         let is_eligible = |node: &NodeId| self.active.contains(node) && (self.context.is_reachable)(*node);

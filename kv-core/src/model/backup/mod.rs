@@ -32,21 +32,22 @@ use super::{
     types::{Digest, LogIndex, LogTime, Revision, Term},
 };
 
-/// Lower bound on the timeout of a backup cut's write pause, in microseconds. The client can request a longer timeout.
-/// The cut fails if the timeout expires.
+/// Minimum timeout for the write pause during which a backup takes its consistent checkpoints, in microseconds. The
+/// client can request a longer timeout. The backup attempt fails if the timeout expires.
 pub const HOLD_MICROS_MIN: u64 = 500_000;
-/// Upper bound on the timeout that a client can request for a backup cut's write pause, in microseconds.
+/// Maximum timeout that a client can request for the write pause during which a backup takes its consistent
+/// checkpoints, in microseconds.
 pub const HOLD_MICROS_MAX: u64 = 10_000_000;
-/// Maximum time that a leader takes to respond to a backup's `Prepare` step, in microseconds. If it isn't ready by
-/// then, it responds with [`BackupAnswer::Pending`].
+/// Maximum time that a leader takes to respond to a backup's `Prepare` step, in microseconds. A leader that isn't ready
+/// by then responds with [`BackupAnswer::Pending`].
 pub const PREPARE_ANSWER_MICROS: u64 = 4_000_000;
-/// Maximum time that a replica takes to respond to a backup's `Offer` step, in microseconds. The `kv` command of
-/// release 0.1.2 doesn't retry the step, and relies on this duration.
+/// Maximum time that a replica takes to respond to a backup's `Offer` step, in microseconds. The `kv` CLI of release
+/// 0.1.2 relies on the replica waiting this long, because it doesn't retry the step.
 pub const OFFER_ANSWER_MICROS: u64 = 20_000_000;
 /// How long a node retains a backup's checkpoint files after the last step that referred to them, in microseconds.
 pub const KEEP_MICROS: u64 = 60_000_000;
 
-/// The random id of one attempt at a backup cut.
+/// The random id of one attempt to take a backup's *cut*: a mutually consistent set of checkpoints, one per shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CutId(pub u64);
 
@@ -64,17 +65,18 @@ pub enum BackupRequest {
 /// A step in the backup protocol. `Hold`, `Mark` and `Prove` must not be sent to a node twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupStep {
-    /// Stops the leader from proposing its own checkpoint marks, and cancels any earlier backup cut on that leader.
+    /// Prepares a shard's leader for a backup: stops it from starting its regular checkpoints, and cancels any earlier
+    /// backup attempt on it.
     Prepare,
-    /// Pauses writes while the backup cut is taken.
+    /// Pauses writes, so that the backup's checkpoints are consistent across all shards.
     Hold {
         /// Maximum duration of the write pause in microseconds, clamped between [`HOLD_MICROS_MIN`] and
         /// [`HOLD_MICROS_MAX`].
         micros: u64,
     },
-    /// Proposes the mark, the log entry at which the shard takes the backup's checkpoint.
+    /// Proposes the Raft log entry (a *mark*) at which the shard's replicas take the backup's checkpoint.
     Mark,
-    /// Resumes writes, and confirms that the write pause stayed in effect until now.
+    /// Resumes writes after the backup's write pause, and confirms that the pause did not expire early.
     Prove,
     /// Retains the files of the checkpoint at the given log index, so that the backup can read them.
     Offer(LogIndex),
@@ -85,14 +87,14 @@ pub enum BackupStep {
         /// The byte offset of the chunk within the file.
         offset: u64,
     },
-    /// Retains the checkpoint files for another [`KEEP_MICROS`], and keeps a leader's own checkpoint marks paused. It
-    /// never extends a write pause.
+    /// Keeps a backup alive: retains its checkpoint files for another [`KEEP_MICROS`], and keeps a leader's regular
+    /// checkpoints suspended. This step never extends a write pause.
     Renew,
-    /// Finishes the backup cut, and releases the retained checkpoint files.
+    /// Finishes the backup attempt, and releases the checkpoint files that were retained for it.
     Release,
 }
 
-/// The response to a [`BackupRequest`]. `Put` is the exception: it gets a transaction response.
+/// The response to any [`BackupRequest`] except `Put`, which gets a transaction response instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupAnswer {
     /// The leader's applied state, in response to `Prepare` or `Mark`.
@@ -101,7 +103,8 @@ pub enum BackupAnswer {
     Offered(OfferedFiles),
     /// A chunk of a checkpoint file, in response to `Read`. Never empty.
     Piece(Bytes),
-    /// The replica is still waiting for a checkpoint, so the client should resend the `Prepare` or `Offer` step.
+    /// The replica is still waiting for a checkpoint, so the client should resend the same backup step (`Prepare` or
+    /// `Offer`).
     Pending,
     /// Acknowledges a backup step that returns no data.
     Done,
@@ -109,7 +112,7 @@ pub enum BackupAnswer {
     Noted(Noted),
 }
 
-/// A summary of a shard leader's state as of one applied log entry.
+/// A summary of a shard's state on its leader, as of a particular applied Raft log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AppliedState {
     /// The log index of the applied entry.
@@ -120,7 +123,8 @@ pub struct AppliedState {
     pub arc: Option<Arc>,
     /// The shard's latest revision as of the applied entry.
     pub revision: Revision,
-    /// The shard's clock as of the applied entry. The TTLs in a backup are relative to this time.
+    /// The time on the shard's replicated clock as of the applied entry. The TTLs in a backup are relative to this
+    /// time.
     pub time: LogTime,
 }
 

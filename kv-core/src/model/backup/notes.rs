@@ -23,8 +23,9 @@ pub struct Restore {
     pub number: u64,
     /// The id of the backup being restored.
     pub backup: u64,
-    /// How far the restore has progressed: [`Self::CHECKING`], [`Self::WRITING`] plus the number of the backup's shards
-    /// written so far, [`Self::CANCELLED`], or [`Self::ENDED`].
+    /// How far the restore has progressed. It starts at [`Self::CHECKING`]. While the restore writes, it is
+    /// [`Self::WRITING`] plus the number of the backup's shards written so far. The remaining values are
+    /// [`Self::CANCELLED`] and [`Self::ENDED`].
     pub progress: u64,
 }
 
@@ -37,13 +38,13 @@ pub struct BackupNotes {
     pub restore: Restore,
 }
 
-/// An update to a shard's record of backups and restores. The default value changes nothing, and can be used to read
-/// the record.
+/// An update to a shard's record of its last backup and restore. The default value changes nothing, so sending it is a
+/// way to read the record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NotesUpdate {
     /// The backup time and restore progress to merge into the shard's record.
     pub notes: BackupNotes,
-    /// A lower bound for the shard's revisions from now on. The meta shard ignores it.
+    /// A lower bound for all revisions that the shard assigns after this update. The meta shard ignores it.
     pub floor: Revision,
 }
 
@@ -59,9 +60,10 @@ pub struct Noted {
 impl Restore {
     /// The `progress` value of a restore that still has to verify that the cluster is empty.
     pub const CHECKING: u64 = 0;
-    /// The initial `progress` value of a restore that verified that the cluster is empty, and may now write.
+    /// The `progress` value with which a restore enters its writing phase, after verifying that the cluster is empty.
     pub const WRITING: u64 = 1;
-    /// The `progress` value of a cancelled restore, which no longer writes but still has to reopen some shards.
+    /// The `progress` value of a cancelled restore. It writes no more data, but still has to reopen some shards to
+    /// clients.
     pub const CANCELLED: u64 = u64::MAX - 1;
     /// The `progress` value of a restore that has finished.
     pub const ENDED: u64 = u64::MAX;
@@ -73,7 +75,8 @@ impl Restore {
         self.number > 0 && self.progress != Self::ENDED
     }
 
-    /// Returns whether the restore blocks client reads as well as writes.
+    /// Returns whether the restore currently blocks client reads. It blocks only writes at first, while it checks that
+    /// the cluster is empty.
     #[cfg(feature = "node")]
     #[inline]
     pub(crate) fn hides_keys(&self) -> bool {
@@ -96,8 +99,8 @@ impl Restore {
 }
 
 impl BackupNotes {
-    /// Merges an update into this record of backups and restores. If two different restores have the same number, the
-    /// first one wins.
+    /// Merges an update into this record of the last backup and restore. If two different restores have the same
+    /// sequence number, the one that was recorded first wins.
     pub fn take(&mut self, Self { backup_seconds, restore }: Self) {
         if backup_seconds > 0 {
             self.backup_seconds = backup_seconds;
@@ -132,8 +135,8 @@ impl NotesUpdate {
         self.notes.restore.number > 0 && self.notes.restore.progress < Restore::CANCELLED
     }
 
-    /// Maximum revision floor that a restore can set. A higher floor is clamped to this value, so that revisions stay
-    /// exact as JSON numbers.
+    /// The highest value to which a restore can raise a shard's revision counter. A higher request is clamped to this
+    /// value, so that revisions can still be represented exactly as JSON numbers.
     pub const FLOOR_MAX: Revision = Revision(3 << 51);
 }
 

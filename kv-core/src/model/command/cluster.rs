@@ -25,22 +25,25 @@ pub enum ClusterCommand {
     RaiseLevel {
         /// The feature level to raise the cluster to.
         level: Level,
-        /// The shard map at the time the level is raised. From then on, the meta shard's state stores the complete map.
+        /// The shard map at the time the feature level is raised. From then on, the meta shard stores the complete map
+        /// in its replicated state.
         map: ShardMap,
     },
-    /// The first command after a recovery from quorum loss. The map holds the surviving nodes and replicas, and the
-    /// values from which the cluster's counters continue.
+    /// The meta shard's first command after a recovery from quorum loss. The shard map lists the surviving nodes and
+    /// replicas, and provides the values from which cluster-wide counters resume.
     Recover(ShardMap),
     /// Admits a new node and assigns it an id. A retry with the same incarnation gets the same id.
     Join(JoiningNode),
-    /// Allows an upgraded cluster to replace nodes and split shards automatically.
+    /// Records an operator's approval for a cluster that was upgraded from feature level 1 to replace nodes and split
+    /// shards automatically.
     Accept,
     /// Modifies the user store, or records an audit event.
     UserStore(Box<UserStoreCommand>),
-    /// Changes the cluster policy: the upgrade hold, join invitations or cluster-wide settings.
+    /// Changes the cluster policy: whether the feature level may rise, which hosts may join, or a cluster-wide setting.
     Policy(PolicyChange),
-    /// Changes a node's member state. A node that becomes active first passes through the `Filling` state. Changing a
-    /// host's first member changes all of the host's members, unless the new state is dead or removed.
+    /// Changes a node's member state. A node that is activated first passes through `Filling`, in which it receives its
+    /// share of the replicas. If a server process runs several nodes, a change to its first node applies to all of
+    /// them, unless the new state is `Dead` or `Removed`.
     SetMemberState {
         /// The node whose member state changes.
         node: NodeId,
@@ -57,9 +60,10 @@ pub enum ClusterCommand {
         /// The node that is reachable again.
         node: NodeId,
     },
-    /// Records that a filling node has received its share of the replicas.
+    /// Records that a node in the `Filling` state has received its share of the replicas, which completes the
+    /// rebalancing for that node.
     MarkFilled {
-        /// The node that finished filling.
+        /// The node that has received its share of the replicas.
         node: NodeId,
     },
     /// Sets the target replica placement of a shard. New replicas are assigned their ids when this command is applied.
@@ -72,8 +76,8 @@ pub enum ClusterCommand {
         /// The nodes that should hold a voting replica, with the preferred leader first.
         nodes: Vec<NodeId>,
     },
-    /// A variant of [`Self::Plan`] with which an operator only chooses a shard's preferred leader. The planner respects
-    /// the choice until the shard gets another plan, or an operator changes the leader placement settings.
+    /// Like [`Self::Plan`], but only sets a shard's preferred leader, on behalf of an operator. The planner respects
+    /// the choice until the shard gets a new placement plan, or an operator changes the leader placement settings.
     SetPreferredLeader {
         /// The shard whose preferred leader is being set.
         shard: ShardId,
@@ -94,7 +98,7 @@ pub enum ClusterCommand {
     SplitReady {
         /// The parent shard that is about to be split.
         shard: ShardId,
-        /// The node that finished copying the child's data.
+        /// The node that finished copying the data for the split's child shard.
         node: NodeId,
     },
     /// Records that the parent shard's Raft group has split its arc, and adds the child shard to the shard map.
@@ -104,7 +108,7 @@ pub enum ClusterCommand {
         /// The child shard created by the split.
         child: ShardId,
     },
-    /// Records that the child shard now runs independently of its parent, which completes the split.
+    /// Completes a shard split, by recording that the child shard now runs independently of its parent.
     Settle {
         /// The parent shard that was split.
         shard: ShardId,
@@ -115,10 +119,10 @@ pub enum ClusterCommand {
     ReportReplicas {
         /// The shard whose replicas are reported.
         shard: ShardId,
-        /// A Raft log index at which the group has the reported replicas.
+        /// The Raft log index as of which the group's membership is reported.
         index: LogIndex,
-        /// The latest placement plan that the Raft group has recorded. A report for an outdated plan neither completes
-        /// a plan nor removes any replica.
+        /// The number of the latest placement plan that the Raft group has recorded. If that plan is outdated, the
+        /// report neither completes a plan nor removes any replica.
         plan: MapVersion,
         /// The voting replicas of the Raft group.
         voters: Vec<ReplicaPlace>,
@@ -144,12 +148,13 @@ pub struct JoiningNode {
     pub peer_address: String,
     /// The address at which clients can reach the joining node.
     pub client_address: String,
-    /// The joining node's failure domain. If empty, the node counts as its own failure domain.
+    /// The name of the joining node's zone (failure domain). If empty, the node is treated as the only node in its
+    /// zone.
     pub zone: String,
     /// The joining node's share of the load relative to the other nodes. At least 1.
     pub weight: u32,
-    /// If the node joins as an additional member of a [host](crate::model::shard_map::Hosts), the id of that host's
-    /// first member.
+    /// If the joining node runs in a server process ([host](crate::model::shard_map::Hosts)) that already has a cluster
+    /// member, the id of that host's first member.
     pub host: Option<NodeId>,
 }
 
@@ -177,10 +182,10 @@ pub enum NoChangeReason {
     Outdated,
     /// The node still holds replicas, or is part of a placement plan.
     HoldsReplicas(NodeId),
-    /// The node hasn't yet deleted a replica that was removed from the shard's Raft group.
+    /// The given node still has to delete its former replica of the shard, which was removed from the Raft group.
     RemovalPending(NodeId),
-    /// The joining node's incarnation belongs to a node that was removed. To join again, it needs an empty data
-    /// directory.
+    /// The joining node's data directory belongs to the given node, which was removed from the cluster. Joining again
+    /// requires an empty data directory.
     WasRemoved(NodeId),
     /// The joining node's address is in use by the given node, which is neither dead nor removed.
     AddressInUse(NodeId),
@@ -190,8 +195,8 @@ pub enum NoChangeReason {
     InvalidPlan,
     /// The shard is already being split, or its replicas are being moved.
     InProgress,
-    /// The shard can't be split, because it is the meta shard, its arc is a single position, or the cluster has too
-    /// many shards.
+    /// The shard can't be split, because it is the meta shard, its hash range is a single position, or the cluster has
+    /// too many shards.
     Indivisible,
     /// The cluster already has the maximum number of join invitations.
     TooManyInvited,
@@ -200,8 +205,8 @@ pub enum NoChangeReason {
 }
 
 impl NoChangeReason {
-    /// Returns whether a rejection message is the one for [`Self::AddressInUse`]. The wire format only carries the
-    /// message, not the variant.
+    /// Returns whether `words` is the error message for [`Self::AddressInUse`]. Callers have to match on the text,
+    /// because the wire format only carries the message, not the variant.
     #[must_use]
     pub fn is_address_in_use(words: &str) -> bool {
         words.contains("this is the address of node")

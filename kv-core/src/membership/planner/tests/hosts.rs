@@ -13,7 +13,7 @@ impl Cluster {
         (0..count).for_each(|_| assert!(matches!(self.ask_to_join("", 1, Some(host)), ClusterOutcome::Joined(_))));
     }
 
-    /// Creates a settled cluster with 48 shards on three hosts, each running `members` members.
+    /// Creates a fully rebalanced cluster with 48 shards on three hosts, each running `members` nodes.
     fn of_three_hosts(members: usize) -> Self {
         let mut cluster = Self::new(3, 48, 3);
         (1..=3).for_each(|host| cluster.add_members(NodeId(host), members - 1));
@@ -21,7 +21,7 @@ impl Cluster {
         cluster
     }
 
-    /// Returns the largest number of peers with which any node shares a data shard.
+    /// For each node, counts the peers with which it shares a data shard, and returns the highest count.
     fn partners(&self) -> usize {
         let map = self.map();
         let of =
@@ -174,8 +174,9 @@ fn the_limit_of_members_rises_with_the_level() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Checks that every shard ends up in three zones after any sequence of host changes. This also checks that no plan
-    /// puts two voters on one host, because the meta shard would reject the plan and `settle` would panic.
+    /// Checks that every shard ends up in three zones after any sequence of node joins, drains and removals. This also
+    /// checks that the planner never puts two voters on one host, because the meta shard would reject that plan and the
+    /// test cluster would panic.
     #[test]
     #[ignore = "slow"]
     fn any_changes_of_hosts_end_with_each_shard_in_three_zones(

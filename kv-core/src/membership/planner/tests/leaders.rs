@@ -6,7 +6,7 @@ use crate::{
     model::{cluster_settings::zone_hash, level::Level},
 };
 
-/// Bootstraps a test cluster at the feature level that enables leader placement.
+/// Bootstraps a test cluster whose feature level enables automatic placement of preferred leaders.
 fn with_leader_placement(record: &BootstrapRecord) -> Cluster {
     let mut cluster = Cluster::bootstrapped(record);
     cluster.meta.level = Level::LEADER_PLACEMENT;

@@ -21,8 +21,8 @@ fn active(map: &ShardMap) -> Vec<NodeId> {
     map.nodes.iter().map(|node| node.node).filter(|node| map.members.standing(*node).takes_replicas()).collect()
 }
 
-/// Finds by brute force the lowest achievable number of replicas in the fullest zone, when `replicas` replicas are
-/// placed on the active nodes. Returns `None` if there are too few active nodes.
+/// Tries every way to place `replicas` replicas on the active nodes, and returns the lowest possible number of replicas
+/// in the most crowded zone. Returns `None` if there are too few active nodes.
 fn lowest_crowding(map: &ShardMap, replicas: usize) -> Option<usize> {
     let nodes = active(map);
     let sets = (0_u32..1 << nodes.len()).filter(|set| set.count_ones() as usize == replicas);
@@ -30,8 +30,9 @@ fn lowest_crowding(map: &ShardMap, replicas: usize) -> Option<usize> {
     sets.map(|set| most_in_a_zone(map, &of(set))).min()
 }
 
-/// Asserts that a plan doesn't increase the number of a shard's replicas in its fullest zone, unless the replica count
-/// changes or one of the shard's nodes has to give up its replica.
+/// Asserts that a `Plan` command doesn't make a shard's zone diversity worse, as measured by the number of replicas in
+/// its most crowded zone. The check is skipped if the replica count changes, or if one of the shard's nodes has to give
+/// up its replica.
 pub(super) fn check_command(map: &ShardMap, command: &ClusterCommand) {
     let ClusterCommand::Plan { shard, nodes, .. } = command else { return };
     let before = map.row(*shard).unwrap().nodes();
