@@ -45,8 +45,8 @@ pub struct Configuration {
 /// A Raft membership change: one step from a shard's current replicas towards its planned replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigurationChange {
-    /// The placement plan that this change belongs to, identified by the version of the first shard map that contained
-    /// it.
+    /// The id of the replica placement plan that this change belongs to. A plan's id is the version of the first shard
+    /// map that contained it.
     pub plan: MapVersion,
     /// The membership operation to perform.
     pub step: ConfigurationStep,
@@ -68,8 +68,8 @@ pub enum ConfigurationStep {
     Leave,
     /// Removes a learner from the Raft group.
     Remove(ReplicaId),
-    /// Records the plan number without changing any replica, so that changes from earlier plans are rejected from now
-    /// on. This is the final step of a plan that needs no other step.
+    /// Records the id of a placement plan without changing any replica, so that changes from earlier plans are rejected
+    /// from now on. Used to complete a plan that needs no actual membership change.
     Note,
 }
 
@@ -82,8 +82,8 @@ pub struct NotAdmitted;
 pub const REPLICAS_MAX: usize = 64;
 
 const FLAG_AUTO_LEAVE: u8 = 1;
-/// Flag indicating that the encoded configuration ends with a plan number. Only configurations that were changed have
-/// one, so all others keep their original encoding.
+/// Flag indicating that the encoded Raft configuration ends with the id of a placement plan. Only a configuration that
+/// has changed since bootstrap has such an id, so unchanged configurations keep their original encoding.
 const FLAG_PLAN: u8 = 2;
 
 const STEP_ADD: u8 = 1;

@@ -11,8 +11,8 @@ use crate::model::{
     types::{Entry, NodeId, Revision},
 };
 
-/// Retry delay in milliseconds for [`Error::overloaded`], for when capacity should free up within the next few event
-/// loop turns.
+/// The shortest retry delay for [`Error::overloaded`], in milliseconds. Used when capacity should free up within the
+/// next few iterations of the event loop.
 pub const RETRY_IMMEDIATELY_MS: u64 = 20;
 
 /// Retry delay in milliseconds for when a queue has to drain, or a leadership transfer has to finish.
@@ -31,7 +31,8 @@ pub enum ErrorKind {
     /// The node is not the shard's leader, or has no replica of the shard. Retry on the node given by the error's shard
     /// row or leader hint.
     NotLeader,
-    /// The shard's arc or replicas have changed. Update the shard map with the error's shard row, and retry.
+    /// The client's routing information is stale, because the shard's hash range or replicas have changed. Update the
+    /// shard map with the row included in the error, and retry.
     StaleEpoch,
     /// The shard has no leader that can reach a quorum. Wait and retry.
     NoQuorum,
@@ -50,8 +51,8 @@ pub enum ErrorKind {
     Invalid,
     /// The request reached a node of a different cluster. Check the addresses.
     WrongCluster,
-    /// The replica on this node is out of service, so retry on another node. The replica's status shows the cause, and
-    /// restarting the node may bring it back.
+    /// The replica on this node is out of service, so retry on another node. The replica's status shows the cause.
+    /// Restarting the node may return the replica to service.
     Corrupt,
     /// An internal error occurred. This is a bug, and should be reported.
     Internal,
@@ -165,8 +166,8 @@ impl Error {
         Self::not_applied(ErrorKind::Invalid, message)
     }
 
-    /// Creates an error for a client that doesn't have permission for its request. The kind is `Invalid`, because every
-    /// release understands that kind.
+    /// Creates a permission-denied error. Its kind is `Invalid` rather than a dedicated kind, so that clients of every
+    /// release understand it.
     pub fn denied(message: impl Into<Cow<'static, str>>) -> Self {
         Self { is_denial: true, ..Self::invalid(message) }
     }
@@ -201,8 +202,8 @@ impl Error {
         self
     }
 
-    /// Returns this error with a different outcome. Used by a layer that knows more, or less, than the layer below
-    /// about whether the operation took effect.
+    /// Returns this error with its outcome replaced, that is, whether the operation may have taken effect. Used when a
+    /// caller is more certain, or less certain, about that than the code that created the error.
     #[must_use]
     pub fn with_outcome(mut self, outcome: Outcome) -> Self {
         self.outcome = outcome;

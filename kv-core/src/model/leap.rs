@@ -13,37 +13,39 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The start of 2026, in microseconds since the Unix epoch. Clock-based revision floors are measured from this time.
 const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
-/// Exclusive upper bound on a clock-based revision floor. A clock that yields this value or more is considered wrong.
-/// JSON numbers are exact up to twice this value.
+/// Exclusive upper bound on the clock-based value to which a recovery may advance revisions. A clock that yields this
+/// value or more is considered wrong. JSON numbers are exact up to twice this value.
 const FLOOR_MAX: u64 = 1 << 52;
-/// Lower bound on a revision floor, corresponding to a time in January 2026. A smaller value is treated as no floor,
-/// because the random steps of earlier recoveries add up to less than this.
+/// Lower bound on the clock-based value to which a recovery may advance revisions. It corresponds to a time in
+/// January 2026. A smaller value is ignored, since it could be the sum of the random increments from earlier recoveries
+/// rather than a time.
 const FLOOR_MIN: u64 = 1 << 40;
-/// Minimum distance that a replica bumps a counter when jumping to a leap's floor: one minute in microseconds. If the
-/// floor is closer than this, the replica adds the leap's step instead.
+/// Minimum distance that a counter must jump for a recovery to advance it to the clock-based [`Leap::floor`]: one
+/// minute in microseconds. If the floor is closer than this, the replica adds [`Leap::step`] instead.
 pub const LEAP_MIN: u64 = 60_000_000;
 
-/// Describes how far a recovery bumps revisions and map versions, to get past any values that lost nodes may have
-/// issued.
+/// Describes how far a recovery from quorum loss advances revisions and shard map versions, to get past any values that
+/// the lost nodes may have issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leap {
-    /// The clock-based target of the bump. A counter jumps to this value if it is at least [`LEAP_MIN`] above the
-    /// counter.
+    /// The clock-based value to which a recovery advances a counter, provided that the counter is at least [`LEAP_MIN`]
+    /// below it.
     pub floor: u64,
-    /// The amount added to a counter that can't jump to the floor.
+    /// The random amount that a recovery adds to a counter that is already close to, or above, the clock-based
+    /// [`Self::floor`].
     pub step: u64,
 }
 
 impl Leap {
-    /// Creates a bump for the given wall clock time, in microseconds since the Unix epoch. `random` selects a step
-    /// between 2^31 and 2^32.
+    /// Creates the counter jump for a recovery at the wall clock time `unix_micros`. `random` selects the fallback
+    /// increment, which is between 2^31 and 2^32.
     #[must_use]
     pub fn new(unix_micros: u64, random: u64) -> Self {
         Self::with_floor(unix_micros.saturating_sub(EPOCH_MICROS), random)
     }
 
-    /// Derives a bump from a number that was already bumped. That number carries either the clock, which becomes the
-    /// floor, or the earlier random step, which seeds the new step.
+    /// Derives a `Leap` from a counter that a recovery has already advanced, such as the shard map version. If `bumped`
+    /// is a plausible clock value, it becomes the new [`Self::floor`]. Its hash selects the new [`Self::step`].
     #[must_use]
     pub fn behind(bumped: u64) -> Self {
         Self::with_floor(bumped, xxh3_64(&bumped.to_le_bytes()))
@@ -54,14 +56,15 @@ impl Leap {
         Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
 
-    /// Bumps `number` to the floor if the floor is higher by any amount. Otherwise adds the step.
+    /// Advances the counter `number` to [`Self::floor`] if the floor is higher, even slightly. If not, adds
+    /// [`Self::step`].
     #[must_use]
     pub fn past(self, number: u64) -> u64 {
         if number < self.floor { self.floor } else { number.saturating_add(self.step) }
     }
 
-    /// Bumps `number` the way replicas do when they apply a log entry: to the floor if that is at least [`LEAP_MIN`]
-    /// higher, and otherwise by the step.
+    /// Advances the counter `number` as replicas do when they apply a recovery command. Returns [`Self::floor`] if that
+    /// is at least [`LEAP_MIN`] above `number`, and `number` plus [`Self::step`] if not.
     #[must_use]
     pub fn from(self, number: u64) -> u64 {
         if self.floor.saturating_sub(number) >= LEAP_MIN { self.floor } else { number.saturating_add(self.step) }

@@ -40,38 +40,45 @@ impl Level {
 
     /// The feature level of release 0.1.2. To check for a specific feature, use that feature's constant instead.
     pub const THIRD: Self = Self(3);
-    /// The first level at which a shard's state has generations, the random ids in sessions and watch tokens that
-    /// reveal a rollback to a disk copy.
+    /// The first feature level with *generations*: random ids in sessions and watch tokens that reveal when a shard was
+    /// rolled back to a copy of its disks.
     pub const GENERATIONS: Self = Self(3);
     /// The first level at which shards keep a record of backups and restores.
     pub const BACKUP_NOTES: Self = Self(3);
     /// The first level at which a user can be granted the permission to take backups.
     pub const BACKUP_RIGHT: Self = Self(3);
-    /// The first level at which the meta shard stores a cluster policy, such as an upgrade hold.
+    /// The first feature level at which the meta shard stores the administrators' cluster policy, such as whether the
+    /// feature level may rise.
     pub const POLICY: Self = Self(3);
     /// The first level at which the cluster policy includes cluster-wide settings.
     pub const CLUSTER_SETTINGS: Self = Self(3);
-    /// The first level at which the user store records audit events that no user initiated.
+    /// The first feature level at which the user store also records audit events that the cluster itself initiated,
+    /// rather than a user.
     pub const CLUSTER_EVENTS: Self = Self(3);
-    /// The first level at which a host can run several members.
+    /// The first feature level at which one server process (host) can run several cluster members.
     pub const HOSTS: Self = Self(3);
     /// The first level at which a cluster can have more than 100 members and 4,096 shards.
     pub const LARGE_CLUSTERS: Self = Self(3);
     /// The first level at which bootstrap and the planner spread each shard's replicas across zones.
     pub const ZONE_PLACEMENT: Self = Self(3);
-    /// The first level at which cancelling a node's drain or removal also withdraws the resulting placement plans.
+    /// The first feature level at which cancelling a node's drain or removal also withdraws the replica moves that were
+    /// planned for it.
     pub const PLAN_WITHDRAWAL: Self = Self(3);
-    /// The first level at which a single `Drop` command removes all of a split child's records from its parent.
+    /// The first feature level at which a shard can remove all records of a split-off child shard with a single `Drop`
+    /// command.
     pub const DROPPED_CHILDREN: Self = Self(3);
-    /// The first level at which a `Recover` command specifies how far to bump revisions.
+    /// The first feature level at which the `Recover` command, which follows a quorum loss, specifies how far to
+    /// advance revisions.
     pub const RECOVERY_LEAPS: Self = Self(3);
     /// The first level at which a node with too many sessions evicts old sessions instead of rejecting new ones.
     pub const SESSION_TRIMMING: Self = Self(3);
     /// The first level at which a write can keep or remove a key's expiry deadline.
     pub const KEPT_DEADLINES: Self = Self(3);
-    /// The first level at which replicas exchange their estimates of the shard's time.
+    /// The first feature level at which replicas exchange their estimates of the shard's clock, which drives key
+    /// expiry.
     pub const SHARED_TIME: Self = Self(3);
-    /// The first level that supports read-only `Prepare` steps, which yield to writers.
+    /// The first feature level at which a two-phase commit `Prepare` can be marked as read-only, so that writers get
+    /// priority over it.
     pub const READ_ONLY_PREPARES: Self = Self(3);
     /// The first level at which a transaction can increment counters.
     pub const TRANSACTION_INCREMENTS: Self = Self(3);
@@ -82,27 +89,29 @@ impl Level {
 
     /// The feature level of release 0.1.3. To check for a specific feature, use that feature's constant instead.
     pub const FOURTH: Self = Self(4);
-    /// The first level at which topics have timers, which provide delayed messages and retries that don't block other
-    /// messages.
+    /// The first feature level at which topics have timers. Timers enable delayed messages, and let a message wait for
+    /// a retry without blocking other messages.
     pub const TOPIC_TIMERS: Self = Self(4);
-    /// The first level at which keys don't expire during a restore.
+    /// The first feature level at which key expiry is suspended while a backup is being restored.
     pub const RESTORES_WITHOUT_EXPIRY: Self = Self(4);
-    /// The level of the first build whose followers start an election as soon as their leader is lost, without waiting
-    /// for the election timeout. This depends only on the build, not on the cluster's level.
+    /// The feature level of the first build whose followers start an election as soon as their leader is lost, without
+    /// waiting for the election timeout. This behaviour depends only on a node's build, not on the cluster's feature
+    /// level.
     pub const QUICK_ELECTIONS: Self = Self(4);
     /// The first level at which nodes measure each other's latency, and a slow node transfers its leaderships away.
     pub const SLOW_NODES: Self = Self(4);
-    /// The first level at which the cluster places leaders automatically, and records which leaders an operator chose.
+    /// The first feature level at which the cluster assigns preferred leaders automatically, and records which of them
+    /// an operator chose.
     pub const LEADER_PLACEMENT: Self = Self(4);
     /// The first level at which checkpoint files use format 2, and may contain compressed blocks.
     pub const COMPRESSION: Self = Self(4);
 
     /// The first level at which a topic message stays in its partition while it waits for a retry.
     pub const LISTED_RETRIES: Self = Self(5);
-    /// The first level at which locks and timers can't delay the expiry of other keys.
+    /// The first feature level at which transaction locks and topic timers can't delay the expiry of other keys.
     pub const FAIR_EXPIRY: Self = Self(5);
-    /// The first level at which nodes can take a consistent cut across all shards, for snapshots and point-in-time
-    /// backups.
+    /// The first feature level at which nodes can capture all shards at one consistent point in time, for read
+    /// snapshots and backups.
     pub const SNAPSHOTS: Self = Self(5);
 
     /// The highest feature level that this build supports.

@@ -11,7 +11,8 @@ use super::{
 /// Maximum number of join invitations in the cluster policy. Invitations beyond that are rejected.
 pub const INVITED_MAX: usize = 64;
 
-/// The persistent choices of a cluster's administrators: the upgrade hold, join invitations and cluster-wide settings.
+/// The cluster-wide configuration that administrators control: whether the feature level may rise, which hosts may
+/// join, and the runtime settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Whether an upgrade hold keeps the cluster's feature level from rising, so that upgraded nodes can still be
@@ -26,7 +27,7 @@ pub struct Policy {
 /// A change to the cluster policy. Changes are idempotent, so applying one twice has no further effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyChange {
-    /// Changes nothing. Reading the policy after this no-op is applied gives a linearizable result.
+    /// A no-op that acts as a read barrier. Reading the policy after it is applied gives a linearizable result.
     Read,
     /// Sets or clears the upgrade hold, which keeps the cluster's feature level from rising.
     HoldLevel(bool),

@@ -51,8 +51,8 @@ impl KeyRange {
         })
     }
 
-    /// Validates the size of the range's bounds. A bound may be one byte larger than the largest key, so that it can be
-    /// that key's successor.
+    /// Checks that the range's bounds are not too large. A bound may be one byte larger than the maximum key size, so
+    /// that it can be the successor of any key.
     ///
     /// # Errors
     /// Returns `Invalid` if either bound is larger than that.
@@ -105,8 +105,8 @@ impl KeyRange {
         Arc::RING
     }
 
-    /// Returns the range's arc of the hash ring, split at the shard boundaries in `map`. The pieces always cover the
-    /// whole arc, even if the map has gaps or overlaps.
+    /// Returns the part of the hash ring in which this range's keys can lie, divided at the shard boundaries in `map`.
+    /// The pieces always cover that whole part, even if the map has gaps or overlaps.
     #[must_use]
     pub fn arcs(&self, map: &ShardMap) -> Vec<Arc> {
         let whole = self.arc();
@@ -144,7 +144,8 @@ pub struct RangeSet {
 }
 
 impl RangeSet {
-    /// Maximum number of ranges in a set. Beyond that, neighbouring ranges are merged, including the keys between them.
+    /// Maximum number of ranges in a set. Beyond that, neighbouring ranges are merged, so the set also contains the
+    /// keys between them.
     pub(crate) const RANGES_MAX: usize = 32;
 
     /// Creates a set that contains all keys in the given ranges. It may contain additional keys if there are too many

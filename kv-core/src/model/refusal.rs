@@ -10,7 +10,7 @@ pub enum Refusal {
     NoNumber = 1,
     /// The increment would overflow an `i64`.
     Overflow = 2,
-    /// The partition doesn't exist, or belongs to a different topic with the same name.
+    /// The topic partition doesn't exist, or belongs to a different topic with the same name.
     NoTopic = 3,
     /// One of the partition's internal keys doesn't contain the expected record.
     Damaged = 4,
@@ -18,10 +18,11 @@ pub enum Refusal {
     Full = 5,
     /// The published messages exceed one of the partition's limits on their own, so they can never fit.
     NeverFits = 6,
-    /// The command deleted the maximum number of old messages, and still needs more space. Retry it with a new sequence
-    /// number.
+    /// The topic command deleted as many old messages as one command may, but the partition still has too little space.
+    /// Retry the command with a new sequence number.
     Again = 7,
-    /// The delivery was already settled, or the message was redelivered to another consumer.
+    /// The acknowledgement came too late: the delivery was already settled, or the message was redelivered to another
+    /// consumer.
     Late = 8,
     /// The partition already has the maximum number of consumer groups.
     TooManyGroups = 9,

@@ -17,8 +17,8 @@ pub const RING_VERSION: u32 = 1;
 
 /// Number of hash ring positions (virtual nodes) that a node gets per unit of weight.
 ///
-/// More positions spread the load more evenly, with a deviation of about 1 / sqrt(positions). The load bounds in
-/// placement limit the remaining imbalance.
+/// More positions spread the load more evenly, with a deviation of about 1 / sqrt(positions). The placement algorithm
+/// also caps each node's load, which limits the remaining imbalance.
 pub const PLACES_PER_WEIGHT: u32 = 256;
 
 /// Returns a key's position on the hash ring. If the key has a hash tag, only the tag is hashed, so keys with the same

@@ -30,18 +30,21 @@ pub const AGE_MICROS_MAX: u64 = 6 * 3_600 * 1_000_000;
 /// The id of a snapshot. Its string form has 48 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId {
-    /// The cut (the set of per-shard log positions) that the snapshot reads from. Several snapshots may share a cut.
+    /// Identifies the *cut* that the snapshot reads from: a consistent set of log positions, one per shard. Several
+    /// snapshots may share a cut.
     pub cut: CutName,
-    /// A random number that distinguishes snapshots that share a cut.
+    /// A random number that distinguishes snapshots that read from the same point in time (cut).
     pub number: u64,
 }
 
-/// The id of one attempt at a cut across the shards. It also identifies the shard states that the cut pins.
+/// The id of one attempt to take a *cut*: a consistent set of log positions, one per shard. The id also identifies the
+/// shard states that are retained at those positions for snapshot reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CutName {
-    /// The node that coordinates the cut.
+    /// The node that coordinates the cut, which captures all shards at one consistent point in time.
     pub coordinator: NodeId,
-    /// A random number that distinguishes this cut from the coordinator's other cuts.
+    /// A random number that distinguishes this cut (consistent point across the shards) from others with the same
+    /// coordinator.
     pub number: u64,
 }
 
@@ -64,25 +67,26 @@ impl FromStr for SnapshotId {
     }
 }
 
-/// Describes an open snapshot, including which node holds the pinned state of each shard.
+/// Describes an open read snapshot, including which node retains each shard's state for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotTable {
     /// The snapshot's id.
     pub id: SnapshotId,
     /// The range of keys that can be read from the snapshot.
     pub range: KeyRange,
-    /// The pinned shard states that may contain keys in the snapshot's range, sorted by arc.
+    /// The location of the snapshot's data for each shard that may contain keys in its key range, sorted by hash range.
     pub parts: Vec<SnapshotPart>,
 }
 
-/// The location of one shard's pinned state in a snapshot.
+/// Describes where one shard's part of a read snapshot is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPart {
-    /// The id of the pinned shard. The client's shard map may not contain it yet.
+    /// The id of the shard that this part of the snapshot covers. The client's shard map may not contain the shard yet.
     pub shard: ShardId,
-    /// The node that holds the pinned state, even if it no longer leads the shard.
+    /// The node that retains the shard's state for the snapshot. It keeps that state even if it no longer leads the
+    /// shard.
     pub node: NodeId,
-    /// The shard's arc at the time of the snapshot. Later splits don't affect it.
+    /// The shard's hash range at the time of the snapshot. Later splits don't affect it.
     pub arc: Arc,
     /// The index of the last Raft log entry included in the pinned state.
     pub index: LogIndex,
@@ -116,10 +120,10 @@ pub fn out_of_range_error() -> Error {
 /// The response to a snapshot request, other than the result of a successful read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotAnswer {
-    /// The snapshot's table of pinned shard states, in response to `Open`, `Renew` or `GiveWay`.
+    /// The response to `Open`, `Renew` or `GiveWay`, which lists the node that holds each shard's part of the snapshot.
     Table(SnapshotTable),
-    /// A single-shard `Open` failed, because cross-shard transactions keep the range's keys locked, or the range is not
-    /// within one hash tag. Send the request to the meta shard's leader instead.
+    /// The snapshot can't be opened on a single shard. Either cross-shard transactions keep keys in its range locked,
+    /// or the range is not within one hash tag. Send the `Open` request to the meta shard's leader instead.
     NeedsCut,
     /// Acknowledges a `Close` request, even if the snapshot had already ended.
     Closed,
@@ -138,12 +142,12 @@ pub enum Loss {
     Idle,
     /// The snapshot reached its maximum lifetime, [`AGE_MICROS_MAX`].
     Age,
-    /// The snapshot's coordinator lost contact with a node that held pinned state for it.
+    /// The node that coordinates the snapshot lost contact with a node that held part of the snapshot's data.
     Silence,
-    /// A replica pinned by the snapshot was removed or reloaded, its pinned files could not be read, or the shard's
-    /// replicas have diverged and no quorum agrees on one state.
+    /// A replica that held part of the snapshot can no longer serve it. The replica was removed or reloaded, its files
+    /// could not be read, or the shard's replicas have diverged and no quorum agrees on one state.
     Replica,
-    /// A restore closed one of the snapshot's shards.
+    /// A restore from a backup blocked client access to one of the snapshot's shards.
     Restore,
     /// The snapshot was evicted to free memory for writes.
     Memory,
@@ -151,7 +155,7 @@ pub enum Loss {
     Disk,
     /// The snapshot was evicted because it kept too many obsolete checkpoint files open.
     Files,
-    /// The snapshot was evicted to make way for another snapshot.
+    /// The snapshot was evicted to free up capacity for another snapshot.
     Fairness,
 }
 

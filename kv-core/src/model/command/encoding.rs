@@ -16,9 +16,9 @@ use crate::model::{
     types::{Generation, LogIndex, LogTime, Position, Revision, ShardId, Ttl, UserId},
 };
 
-/// Maximum number of commands in a batch. A larger batch fails to decode, because the smallest command takes one byte
-/// when encoded but over a hundred in memory. The batches that a leader builds are far smaller: see
-/// [`estimated_encoded_bytes`].
+/// Maximum number of commands in a batch. Decoding rejects a larger batch to limit memory use, since the smallest
+/// command takes one byte when encoded but over a hundred in memory. The batches that a leader builds are far smaller:
+/// see [`estimated_encoded_bytes`].
 pub const BATCH_COMMANDS_MAX: usize = 16_384;
 
 const TAG_WRITE: u8 = 1;
@@ -88,8 +88,8 @@ pub fn level_of(data: &[u8]) -> Level {
     data.first().map_or(Level::FIRST, |format| Level(u32::from(*format)))
 }
 
-/// Returns whether a log entry's payload starts with a `Time` command, which sets the shard's clock. A leader always
-/// puts that command first in a batch.
+/// Returns whether a log entry's payload starts with a `Time` command, which sets the shard's clock. If a batch has a
+/// `Time` command, the leader always puts it first.
 #[cfg(feature = "node")]
 pub(crate) fn begins_with_time(data: &Bytes) -> bool {
     let mut reader = Reader::new(data.clone());

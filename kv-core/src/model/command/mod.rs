@@ -60,42 +60,45 @@ pub enum Command {
     /// Raises the feature level of the shard's state. Not valid in the meta shard, which uses
     /// [`ClusterCommand::RaiseLevel`] instead.
     RaiseLevel(Level),
-    /// Starts a new generation of sessions and watch tokens, and raises the shard's state to the feature level that
-    /// supports generations. Not valid in the meta shard.
+    /// Starts a new *generation*: a random id that is embedded in sessions and watch tokens, so that a shard that was
+    /// rolled back to a copy of its disks rejects them. Also raises the shard's feature level to the one that supports
+    /// generations. Not valid in the meta shard.
     BeginGeneration(Generation),
-    /// Evicts the least recently used sessions until the remaining sessions use at most the given number of bytes of
-    /// memory.
+    /// Evicts the least recently used client sessions until the rest fit within the given memory limit, in bytes.
     TrimSessions(u64),
     /// The first command after a recovery from quorum loss. It raises the feature level, and bumps the revision counter
     /// far above any revision that the lost replicas may have issued. Not valid in the meta shard.
     Recover {
         /// The feature level to raise the shard's state to.
         level: Level,
-        /// The last ring position of the shard's arc after the recovery. It only differs from the current one if a
-        /// split was in progress.
+        /// The last position of the shard's hash range after the recovery. The range only changes if a split was in
+        /// progress.
         last: Position,
-        /// How far to bump the revision counter, from level 3. At lower levels this is `None`, and revisions and
-        /// session ids are bumped by a constant.
+        /// How far to advance the shard's revision counter. `None` below feature level 3, where revisions and session
+        /// ids advance by a constant instead.
         bump: Option<Leap>,
     },
     /// Splits off part of the shard's arc into a child shard. Has no effect if the split was already applied. Not valid
     /// in the meta shard.
     Split(Box<Split>),
-    /// Records that the given split child now serves requests independently, so the parent no longer has to retain
-    /// anything for it.
+    /// Records that the given shard, which was split off from this one, now serves requests independently. The parent
+    /// no longer has to retain anything for it.
     Settle(ShardId),
-    /// Deletes records that a split left behind in the parent shard, identified by their internal storage keys.
+    /// Deletes records that a split left behind in the parent shard. The records are given by their internal storage
+    /// keys.
     Discard(Vec<Bytes>),
-    /// Records that no leftover records remain from the splits that were settled up to the given log index.
+    /// Records that the parent shard has deleted all leftover records of the splits that had completed by the given log
+    /// index.
     Swept(LogIndex),
     /// Changes cluster membership or replica placement plans. Only valid in the meta shard.
     Cluster(Box<ClusterCommand>),
-    /// Settles a split child, and removes all of the child's records from the parent's state in one step.
+    /// Combines [`Self::Settle`] with the cleanup after a split: records that the child shard now runs independently,
+    /// and removes all its records from the parent in one step.
     Drop(Box<DroppedChild>),
     /// Records a completed backup, or the progress of a restore.
     Note(Box<NotesUpdate>),
-    /// Writes entries on behalf of the restore with the given number. No other writes are accepted while the restore
-    /// runs.
+    /// Writes entries from a backup, on behalf of the restore with the given sequence number. No other writes are
+    /// accepted while the restore runs.
     Restore(u64, Box<Transaction>),
 }
 
@@ -159,8 +162,8 @@ impl Command {
         }
     }
 
-    /// Returns the maximum number of bytes of stored values that this command may return or rewrite. Even a command of
-    /// a few bytes can hold on to this much memory.
+    /// Returns the maximum number of bytes of stored values that this command may return or rewrite. Applying the
+    /// command can take this much memory, even if the command itself is only a few bytes.
     #[must_use]
     #[inline]
     pub fn held_bytes_max(&self) -> usize {
@@ -174,8 +177,8 @@ impl Command {
         }
     }
 
-    /// Returns whether this command acts as a checkpoint mark, so that every replica freezes its state immediately
-    /// after the command's log entry.
+    /// Returns whether this command triggers a checkpoint. Every replica then freezes its state immediately after the
+    /// command's log entry.
     #[must_use]
     pub fn is_mark(&self) -> bool {
         matches!(self, Self::Mark | Self::Split(_) | Self::Drop(_))
@@ -223,8 +226,8 @@ pub enum Action {
     /// Removes the key's expiry deadline, without changing its value or revision. Fails with a conflict if the key
     /// doesn't exist.
     Persist,
-    /// Adds the given amount to the counter stored at the key. An existing key keeps its expiry deadline, and a new key
-    /// gets the given TTL.
+    /// Adds the given amount to the counter stored at the key. The TTL applies only if this creates the key. An
+    /// existing key keeps its expiry deadline.
     Increment(i64, Option<Ttl>),
 }
 
@@ -285,11 +288,11 @@ impl Action {
     }
 }
 
-/// Rewrites the misleading error that an older node returns for a valid request that uses a newer feature. Other errors
-/// are returned unchanged.
+/// Replaces the misleading "invalid request" error that an older node returns for a newer feature with one that asks
+/// for an upgrade. Other errors are returned unchanged.
 ///
-/// These requests are deliberately encoded to look invalid to an older node, which would otherwise silently ignore the
-/// new field.
+/// Requests that use such a feature are deliberately encoded to look invalid to an older node. If they weren't, the
+/// node would silently ignore the new field.
 #[must_use]
 pub fn explain_older_refusal(error: Error) -> Error {
     let has_message = |text| error.kind() == ErrorKind::Invalid && error.message().starts_with(text);
@@ -357,7 +360,7 @@ pub enum CommandOutcome {
     SessionOpened(SessionId),
     /// The node's description was recorded, or was already up to date.
     NodeDescribed,
-    /// The checkpoint mark was applied. A mark doesn't modify the state.
+    /// A `Mark` command was applied. It triggers a checkpoint, and doesn't modify the shard's state.
     Marked,
     /// The shard's state was raised to the requested feature level, or was already there.
     LevelRaised,
@@ -365,24 +368,24 @@ pub enum CommandOutcome {
     Trimmed,
     /// The `Recover` command was applied, and the shard resumes operation.
     Recovered,
-    /// A command that splits the shard or cleans up after a split was applied, or had no effect, for example because it
-    /// was already applied earlier.
+    /// The outcome of any command that splits the shard or cleans up after a split. The command may have had no effect,
+    /// for example because it was a duplicate.
     Divided,
-    /// The backup or restore update was merged into the shard's record. Any stale parts were ignored.
+    /// The shard's record of its last backup and restore was updated. Any outdated parts of the update were ignored.
     Noted(Box<Noted>),
-    /// The command was not applied, because a restore has closed the shard to clients. This outcome is not cached in
-    /// the session.
+    /// The command was not applied, because a restore from a backup is blocking client access to the shard. This
+    /// outcome is not cached in the client's session.
     Closed,
-    /// The restored entries were not written, because their restore is not in its writing phase, for example because it
-    /// has finished or was cancelled.
+    /// The entries from a backup were not written, because the restore that sent them is not in its writing phase. For
+    /// example, it has finished or was cancelled.
     RestoreOver,
     /// The outcome of a [`ClusterCommand`].
     Cluster(ClusterOutcome),
     /// The write was not applied, because the shard doesn't know its session. An earlier attempt at the same write may
     /// have been applied.
     SessionExpired,
-    /// The write was not applied, because its sequence number is below the session's floor, which means that the client
-    /// already has its response.
+    /// The write was not applied, because it is a stale duplicate: the client already has the response. Its sequence
+    /// number is below the session's floor, the lowest number that is still outstanding.
     BelowSessionFloor,
     /// The write was not applied, because its session already has 1,024 outstanding writes.
     SessionFull,
@@ -411,12 +414,12 @@ impl CommandOutcome {
 /// The state of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// The write did not request the previous entry.
+    /// The write did not request the key's previous value.
     NotAsked,
     /// The key did not exist before the write.
     Absent,
     /// The key had this value and revision before the write.
     Entry(Entry),
-    /// The write requested the previous entry, but the session no longer has it cached.
+    /// The write requested the key's previous value, but the client's session no longer has that value cached.
     Unavailable,
 }

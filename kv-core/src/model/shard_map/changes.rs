@@ -78,7 +78,8 @@ impl MapHistory {
         Self { first, rows: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
-    /// Returns the history extended by the change from the `old` map to the `new` one. A recovery resets the history.
+    /// Returns a copy of this history that also records the differences between the `old` and `new` shard maps. If a
+    /// recovery from quorum loss lies between the two maps, returns an empty history instead.
     pub(super) fn after(&self, old: &ShardMap, new: &ShardMap) -> Self {
         // The versions that a recovery skips belong to the lost cluster, whose maps may have had different rows.
         if new.version.0.abs_diff(old.version.0) >= LEAP_MIN || new.recoveries() != old.recoveries() {
@@ -93,9 +94,9 @@ impl MapHistory {
         history
     }
 
-    /// Returns the diff from version `since` to `map`, which must be the newest map. Returns `None` if the history
-    /// doesn't reach back that far, if the cluster is at level 1, or if `since` is 0, which can also mean that the
-    /// receiver has no map.
+    /// Returns the diff from version `since` to `map`, which must be the newest shard map. Returns `None` if the
+    /// history doesn't reach back that far, or if the cluster is at feature level 1. Also returns `None` if `since` is
+    /// 0, because a receiver that has no map reports that version too.
     pub(super) fn changes(&self, map: &ShardMap, since: MapVersion) -> Option<MapChanges> {
         if since < self.first || since == MapVersion(0) || map.members.level < Level::MEMBERS {
             return None;

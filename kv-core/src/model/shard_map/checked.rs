@@ -19,15 +19,15 @@ use crate::model::{
 #[error("the shard map is invalid: {0}")]
 pub struct MapError(pub &'static str);
 
-/// A validated and indexed shard map. At construction, its arcs covered the hash ring without overlap, and all the ids
-/// it referred to were known.
+/// A validated shard map with a lookup index. Construction checks that the shards' hash ranges cover the ring without
+/// overlap, and that the map refers only to known ids.
 #[derive(Clone, Debug)]
 pub struct CheckedMap {
     map: ShardMap,
     index: MapIndex,
     history: MapHistory,
-    /// The original rows of the shards whose rows were replaced by `take_row`. The value is `None` if the map
-    /// originally didn't have the shard.
+    /// The original shard map rows that `take_row` has replaced with newer ones from error responses. The value is
+    /// `None` if the map originally didn't have the shard.
     replaced: BTreeMap<ShardId, Option<ShardRow>>,
 }
 
@@ -80,8 +80,8 @@ impl CheckedMap {
         &self.map
     }
 
-    /// Returns the row of the shard that owns a hash ring position. This can only be `None` after `take_row` inserted a
-    /// row with a different arc, and only until the next full map is installed.
+    /// Returns the row of the shard that owns a hash ring position. Returns `None` only if `take_row` left a gap in the
+    /// ring by inserting a row with a different hash range. The next full map closes the gap.
     #[must_use]
     pub fn row_at(&self, position: Position) -> Option<&ShardRow> {
         let row = &self.map.shards[self.index.by_arc[self.index.firsts.at_most(position.0)?]];
@@ -107,8 +107,8 @@ impl CheckedMap {
         Some(&self.map.nodes[self.index.nodes.find(node.0)?])
     }
 
-    /// Updates the map with a single row from an error response, if that row is newer than the current one. Returns
-    /// whether the map was updated.
+    /// Updates one shard's row in the map, using a row received in an error response, if the received row is newer.
+    /// Returns whether the map was updated.
     ///
     /// # Errors
     /// Fails if the row is invalid, or refers to a node that is not in the map. The caller then needs to fetch a new
@@ -166,7 +166,7 @@ impl CheckedMap {
     }
 
     /// Returns the diff from version `since` to this map, or `None` if the full map must be sent instead. Only for use
-    /// on nodes, which never replace individual rows.
+    /// on servers, since clients patch individual rows of their map with `take_row`.
     #[must_use]
     pub fn changes_since(&self, since: MapVersion) -> Option<MapChanges> {
         self.history.changes(&self.map, since)
@@ -246,10 +246,11 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 
-/// Returns the rows' arcs in ascending order, each paired with the index of its row.
+/// Returns the rows' hash ranges in ascending order, each paired with the index of its row.
 ///
-/// A row whose arc starts inside the arc of a row with a higher epoch is omitted. A row that merely extends into such
-/// an arc is kept, because a shard retains the beginning of its arc when it is split.
+/// Stale rows can overlap newer ones. A row is omitted if its range starts inside the range of a row with a higher
+/// epoch. A row that only overlaps such a range at its end is kept, because a shard retains the beginning of its range
+/// when it is split.
 fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     let mut arcs: Vec<_> = rows.iter().enumerate().filter_map(|(index, row)| Some((row.arc?, index))).collect();
     arcs.sort();

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::types::NodeId;
 
-/// Maps each additional member of a multi-member host to the host's id, which is the id of its first member. Every
-/// other node's host id is its own node id.
+/// Records which nodes run in the same server process (host). A host's id is the id of its first node, and the map
+/// assigns that id to each of the host's other nodes. A node without an entry is the first or only node on its host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hosts(pub BTreeMap<NodeId, NodeId>);
 

@@ -23,7 +23,7 @@ pub enum Standing {
     /// The node accepts replicas and leaderships.
     #[default]
     Active,
-    /// The node's replicas and leaderships are being moved to other nodes, but it remains a member.
+    /// The node remains a cluster member, but its replicas and leaderships are being moved to other nodes.
     Draining,
     /// The node has been unreachable for so long that its replicas are being rebuilt on other nodes.
     Dead,
@@ -31,8 +31,8 @@ pub enum Standing {
     Leaving,
     /// The node was removed from the cluster, and can never return with the same id.
     Removed,
-    /// The node accepts replicas, and is receiving its share from the other nodes because it just joined or was emptied
-    /// earlier.
+    /// The node accepts replicas, and is receiving its share of them from the other nodes, because it just joined or is
+    /// back in service after being emptied.
     Filling,
 }
 
@@ -54,8 +54,8 @@ pub struct Plan {
     pub number: MapVersion,
     /// The target voters, with the preferred leader first. Once the plan is complete, the shard has no other replicas.
     pub replicas: Vec<ReplicaPlace>,
-    /// The shard's replicas that are not target voters, but may still exist until the plan is complete. This can
-    /// include replicas that the shard's row doesn't list.
+    /// The shard's replicas that the plan removes, and that may still exist until the plan is complete. This can
+    /// include replicas that the shard map doesn't list for the shard.
     pub others: Vec<ReplicaPlace>,
 }
 
@@ -71,19 +71,19 @@ pub struct Members {
     /// Replicas that were removed from their Raft groups but may still exist on disk, each with the node that must
     /// delete it.
     pub removed: BTreeMap<ReplicaId, NodeId>,
-    /// The splits in progress, by parent shard. The child shard gets a row in the map once the parent's arc has been
-    /// split.
+    /// The splits in progress, by parent shard. The child shard gets a row in the shard map once the parent's hash
+    /// range has been divided.
     pub splits: BTreeMap<ShardId, Split>,
-    /// Whether the cluster was upgraded from level 1 and is waiting for an operator's approval. Until then, it doesn't
-    /// replace nodes or split shards automatically.
+    /// Whether the cluster was upgraded from feature level 1, and is waiting for an operator to approve automatic node
+    /// replacement and shard splits. It does neither until then.
     pub awaits_acceptance: bool,
     /// Which members run on the same host.
     pub hosts: Hosts,
 }
 
 const FLAG_AWAITS_ACCEPTANCE: u8 = 1;
-/// Flag indicating that the encoded host mapping follows. A map without multi-member hosts keeps the encoding of
-/// release 0.1.1.
+/// Flag indicating that the encoding continues with the mapping of nodes to hosts. It is only set if some host runs
+/// several nodes, so that all other shard maps keep the encoding of release 0.1.1.
 const FLAG_HOSTS: u8 = 2;
 
 impl Members {
@@ -99,8 +99,8 @@ impl Members {
         self.splits.contains_key(&shard) || self.splits.values().any(|split| split.child == shard)
     }
 
-    /// Returns whether a split prevents the shard's replicas from being moved. A split that is still being prepared
-    /// doesn't, since a placement plan cancels it.
+    /// Returns whether a split in progress prevents the shard's replicas from being moved. That is the case once a
+    /// majority has copied the child shard's data. Before that point, a move cancels the split instead.
     #[must_use]
     pub fn is_pinned(&self, shard: ShardId) -> bool {
         self.splits.iter().any(|(parent, split)| split.is_prepared() && (*parent == shard || split.child == shard))
@@ -201,8 +201,8 @@ pub(crate) fn decode_member_state(reader: &mut Reader) -> Result<Standing, Codec
     Standing::ALL.get(byte).copied().ok_or(CodecError("a known standing"))
 }
 
-/// Decodes a map from a count followed by key-value pairs. The keys must be strictly ascending, so that each map has a
-/// single encoding.
+/// Decodes a `BTreeMap` from a count followed by key-value pairs. The keys must be strictly ascending, so that each map
+/// has a single encoding.
 fn decode_map<K: Ord, V>(
     reader: &mut Reader,
     item_bytes_min: usize,

@@ -35,13 +35,15 @@ pub struct ShardMap {
     pub nodes: Vec<NodeDescription>,
     /// All shards, sorted by id. The meta shard comes first.
     pub shards: Vec<ShardRow>,
-    /// The membership changes since the cluster was bootstrapped.
+    /// The membership state that has changed since bootstrap, such as the nodes' member states and the placement plans
+    /// and splits in progress.
     pub members: Members,
 }
 
 impl ShardMap {
-    /// Returns how many recoveries from quorum loss the map has gone through. The count is derived from the shard
-    /// epochs, because a recovery bumps the map version based on the clock.
+    /// Returns how many times the cluster has been recovered from quorum loss. The count is derived from the shard
+    /// epochs, which each recovery advances by a fixed amount. The map version can't be used, because a recovery sets
+    /// it from the clock.
     pub(crate) fn recoveries(&self) -> u64 {
         self.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_BUMP
     }

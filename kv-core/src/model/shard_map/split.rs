@@ -14,7 +14,7 @@ use crate::model::{
 pub struct Split {
     /// The id of the child shard that the split creates.
     pub child: ShardId,
-    /// The split point. The child shard owns the ring positions from here to the end of the parent's arc.
+    /// The split point. The child shard owns the hash ring positions from here to the end of the parent's range.
     pub cut: Position,
     /// The epoch that the parent's and the child's map rows have after the split.
     pub epoch: Epoch,
@@ -70,15 +70,16 @@ impl Split {
     }
 }
 
-/// Describes the records that a parent shard still holds for a split child, so that the parent can drop them all in one
-/// step.
+/// Describes the records that a parent shard still holds for a child that was split off, so that the parent can drop
+/// them all in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedChild {
-    /// The child shard's id. The sessions that were copied for the child have this id in their storage keys.
+    /// The child shard's id. The client sessions that the parent copied for the child are stored under keys that
+    /// contain this id.
     pub shard: ShardId,
-    /// The child shard's arc at the time of the split.
+    /// The child shard's hash range at the time of the split.
     pub arc: Arc,
-    /// The dropped records' contribution to the parent shard's state digest.
+    /// The sum of the dropped records' hashes, which is subtracted from the parent shard's state digest.
     pub sum: u128,
     /// Number of records being dropped.
     pub records: u64,

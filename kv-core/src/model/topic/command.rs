@@ -13,8 +13,8 @@ use crate::model::{
     types::{Revision, Ttl, VALUE_BYTES_MAX, Value},
 };
 
-/// Maximum number of offsets that a topic command may refer to or deliver. A command with more is rejected. This also
-/// limits how many old messages one command deletes.
+/// Maximum number of message offsets that one topic command may refer to, and of messages that it may deliver. A
+/// command that exceeds this is rejected. The same limit applies to the old messages that one command deletes.
 pub const OFFSETS_MAX: usize = 128;
 /// Maximum size of a deduplication id in bytes. A larger id is rejected.
 pub const ID_BYTES_MAX: usize = 128;
@@ -55,11 +55,11 @@ pub enum TopicAction {
     /// Atomically acknowledges the given deliveries of a consumer group. Each message is marked as done, scheduled for
     /// a retry, released, or kept by its consumer for longer.
     Ack(Name, Vec<Settlement>),
-    /// Atomically marks the given deliveries of a consumer group as failed. Each delivery is identified by its offset
-    /// and claim token.
+    /// Atomically marks a consumer group's message deliveries as failed. Each delivery is given as the message's offset
+    /// and the token of the claim that delivered it.
     Fail(Name, Vec<(u64, u64)>, Failure),
-    /// Requeues a consumer group's dead-lettered messages at the given offsets with new attempts, up to the group's
-    /// limit on pending messages. Offsets that are not dead-lettered are ignored.
+    /// Requeues a consumer group's dead-lettered messages at the given offsets, and resets their attempt counts. Stops
+    /// once the group reaches its limit on pending messages. Offsets that are not dead-lettered are ignored.
     RetryDead(Name, Vec<u64>),
     /// Discards a consumer group's dead-lettered messages at the given offsets, marking them as settled. Offsets that
     /// are not dead-lettered are ignored.
@@ -73,23 +73,23 @@ pub enum TopicAction {
     /// Rewinds a consumer group to an earlier offset. The group drops its pending and dead-letter records from that
     /// offset onwards.
     Rewind(Name, u64),
-    /// Settles all of a consumer group's messages below the given offset, except those that are dead-lettered or held
-    /// by a consumer. Retries waiting in timers or in the group's return queue need a separate `Cancel`.
+    /// Marks all of a consumer group's messages below the given offset as done, except those that are dead-lettered or
+    /// held by a consumer. Retries that are already scheduled, whether still delayed or due, need a separate `Cancel`.
     Skip(Name, u64),
     /// Deletes the oldest stored messages below the given offset, up to [`OFFSETS_MAX`] per command.
     Purge(u64),
     /// Deletes delayed messages and pending retries.
     Cancel {
-        /// The exclusive upper bound on the offsets whose retries are cancelled. Retries at or above this offset are
-        /// kept.
+        /// Only the retries of messages below this offset are cancelled.
         end: u64,
-        /// The timers and return queue entries that hold the delayed messages and retries to delete.
+        /// Identifies the keys that store the delayed messages and scheduled retries to delete.
         slots: Vec<Slot>,
     },
-    /// Continues deleting settled messages, and does nothing else. Every other command also does this first.
+    /// Continues deleting the messages that all consumer groups are done with, and does nothing else. Every other topic
+    /// command begins with the same cleanup.
     Sweep,
-    /// Deletes the partition's head record, after which every command is rejected. The client deletes the partition's
-    /// other keys.
+    /// Deletes the partition's main metadata record, after which the partition rejects every command. The client is
+    /// responsible for deleting the partition's other keys.
     Close,
 }
 
@@ -100,8 +100,8 @@ pub struct Publishing {
     pub messages: Vec<Value>,
     /// An optional delay. The messages are only assigned their offsets once it has elapsed.
     pub delay: Option<Ttl>,
-    /// An optional deduplication id. Within the topic's deduplication window, another publish with the same id stores
-    /// nothing.
+    /// An optional deduplication id. Within the topic's deduplication window, publishing again with the same id has no
+    /// effect.
     pub id: Option<Bytes>,
 }
 
@@ -130,7 +130,7 @@ pub struct Settlement {
 /// A consumer's decision on what should happen to a delivered message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The message was processed, and is settled for the consumer group.
+    /// The message was processed successfully, so the consumer group is done with it.
     Done,
     /// Processing failed. The message may be redelivered after the given delay.
     RetryAfter(Ttl),
@@ -152,9 +152,11 @@ pub enum TopicResult {
     Claimed(Box<Claimed>),
     /// The result of any action other than `Append`, `Publish` or `Claim`.
     Done {
-        /// Number of deliveries, messages or consumer groups that the command changed.
+        /// Number of items that the topic command changed. Depending on the action, these are deliveries, messages or
+        /// consumer groups.
         count: u32,
-        /// Whether the queue has more settled messages to delete. Any subsequent command continues the deletion.
+        /// Whether the queue still stores messages that all consumer groups are done with. Any subsequent command
+        /// continues deleting them.
         needs_sweep: bool,
     },
 }
@@ -165,7 +167,7 @@ pub struct Publication {
     /// The offset of the first published message. If the messages are delayed, this is a lower bound on the offset that
     /// the first will get.
     pub offset: u64,
-    /// Whether the messages are delayed, and are waiting in timers.
+    /// Whether the messages were published with a delay, and are stored separately until it elapses.
     pub is_delayed: bool,
     /// Whether an earlier publish had the same deduplication id. If so, nothing new was stored, and this is the earlier
     /// publish's result.
@@ -177,8 +179,8 @@ pub struct Publication {
 pub struct Claimed {
     /// The claim token, which identifies these deliveries in an `Ack`. Never 0.
     pub token: u64,
-    /// The claimed messages were written before this revision. A message with a later revision belongs to a different
-    /// topic with the same name.
+    /// An exclusive upper bound on the revisions of the claimed messages. If a message at a claimed offset has a later
+    /// revision, it belongs to a different topic with the same name.
     pub revision: Revision,
     /// The offset of each claimed message, with its delivery count including this delivery.
     pub deliveries: Vec<(u64, u32)>,

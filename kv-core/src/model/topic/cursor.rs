@@ -28,8 +28,9 @@ impl Cursor {
         self.next.checked_sub(1).filter(|_| self.last_hash != 0)
     }
 
-    /// Returns whether the cursor is consistent with the partition's current history. `message` is the message now
-    /// stored at [`Self::last`]. If that message was deleted, it can't be compared and doesn't count as a mismatch.
+    /// Returns whether the cursor is still valid for the partition: it is not past the end, and the last message that
+    /// it read is unchanged. `message` is the message now stored at [`Self::last`]. If that message was deleted, it
+    /// can't be compared and doesn't count as a mismatch.
     #[must_use]
     pub fn fits(self, head: &Head, message: Option<&Entry>) -> bool {
         self.next <= head.next

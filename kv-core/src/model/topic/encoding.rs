@@ -174,8 +174,8 @@ fn settlement(reader: &mut Reader) -> Result<Settlement, CodecError> {
 }
 
 impl TopicResult {
-    /// Returns the result's encoded size in bytes. All numbers are fixed-width, as in every outcome that is cached in a
-    /// session.
+    /// Returns the result's encoded size in bytes. Its numbers are encoded at a fixed width, like those of all outcomes
+    /// that are cached in client sessions.
     #[must_use]
     pub fn bytes(&self) -> usize {
         1 + match self {

@@ -53,30 +53,31 @@ pub enum Step {
     Resolve(Resolve),
     /// Releases the given locks, and commits or discards each lock's pending write.
     Finish(Vec<(LockId, Resolution)>),
-    /// Removes finished locks from the primary shard's commit list. Each lock is paired with the ring position of its
-    /// transaction's primary key.
+    /// Removes released locks from the primary shard's list of committed locks. Each lock id is paired with the hash
+    /// ring position of its transaction's primary key.
     Forget(Vec<(Position, LockId)>),
 }
 
 /// Whether the pending write held by a transaction lock is committed or discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// The pending write is applied, because the lock is on the primary shard's commit list.
+    /// The lock's pending write is applied, because the transaction's primary shard lists the lock as committed.
     Commit,
     /// The pending write is discarded.
     Abort,
 }
 
 impl Resolution {
-    /// Returns the resolution for a lock of a decided transaction: commit if the lock is on the commit list, and abort
-    /// otherwise.
+    /// Returns what to do with a lock once its transaction is decided. `is_listed` is whether the primary shard lists
+    /// the lock as committed. An unlisted lock is aborted.
     #[must_use]
     pub fn of(is_listed: bool) -> Self {
         if is_listed { Self::Commit } else { Self::Abort }
     }
 }
 
-/// The unique id of a transaction lock. Revisions at a given ring position only increase, so an id is never reused.
+/// The unique id of a transaction lock: its key's hash ring position, and the revision at which it was granted. The
+/// revisions for a position only increase, so an id is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockId {
     /// The hash ring position of the locked key.
@@ -96,8 +97,8 @@ pub struct TransactionId {
     pub sequence: Sequence,
     /// The user who owns the transaction's session.
     pub user: UserId,
-    /// A hash of the transaction request. It keeps the locks of two different requests apart if a client reuses a
-    /// sequence number.
+    /// A hash of the transaction request. If a client reuses a sequence number for a different request, the hash keeps
+    /// the two requests from sharing locks.
     pub digest: u64,
 }
 
@@ -108,21 +109,22 @@ pub struct Prepare {
     pub owner: TransactionId,
     /// The transaction's requirements, reads and writes that fall in this shard.
     pub part: Transaction,
-    /// Maximum total size of the values that this step may read, in bytes.
+    /// Maximum total size of the values that the transaction may read in this shard, in bytes.
     pub read_bytes_max: usize,
-    /// Whether the whole transaction is read-only, in which case it yields to writers. Requires feature level 3. The
-    /// state machine ignores this flag.
+    /// Whether the whole transaction is read-only, in which case the leader gives writers priority over it. The state
+    /// machine ignores this flag. Requires cluster feature level 3.
     pub is_read_only: bool,
 }
 
 /// The arguments of [`Step::Decide`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decide {
-    /// The transaction's idempotency key, in a session of the primary shard.
+    /// The transaction's idempotency key: a sequence number within a client session on the primary shard.
     pub stamp: SessionStamp,
-    /// The whole transaction, without the values that are already stored in its locks.
+    /// The whole transaction, except for the values that the `Prepare` steps already stored in locks on other shards.
     pub transaction: Transaction,
-    /// The size of the whole transaction in bytes, including the values stored in its locks.
+    /// The size of the whole transaction in bytes, including the values that the `Prepare` steps stored in locks on
+    /// other shards.
     pub bytes: usize,
     /// The locks granted for all of the transaction's keys outside the primary shard, sorted by key.
     pub granted: Vec<GrantedLock>,
@@ -133,12 +135,12 @@ pub struct Decide {
 pub struct Resolve {
     /// The id of the transaction to resolve.
     pub owner: TransactionId,
-    /// The session's floor (lowest outstanding sequence number) as stated by the client, or 0 if the sender doesn't
-    /// know it.
+    /// The lowest sequence number that the client still has outstanding in its session, or 0 if the node that sends
+    /// this step doesn't know it.
     pub floor: Sequence,
     /// The abort reason to record if the transaction is still undecided.
     pub reason: AbortReason,
-    /// The locks that the sender wants to look up in the commit list.
+    /// The locks whose outcome the sender needs. The primary shard responds with those that are committed.
     pub locks: Vec<LockId>,
 }
 
@@ -165,7 +167,7 @@ pub enum AbortReason {
         /// The current revision of the requirement's key, or 0 if the key doesn't exist.
         current: Revision,
     },
-    /// The shard rejected one of the transaction's increments, or its topic command.
+    /// The shard rejected a counter increment or a topic command that was part of the transaction.
     Refused(Refusal),
     /// The transaction would read too much data.
     TooLarge,
@@ -188,7 +190,8 @@ pub enum Decision {
     },
     /// The transaction was aborted, and will never be applied.
     NotDone(AbortReason),
-    /// The session no longer has the transaction's outcome. The transaction can't commit from now on.
+    /// The client's session no longer stores the transaction's outcome. Whether or not the transaction committed
+    /// earlier, it can't commit from now on.
     Forgotten,
 }
 
@@ -200,11 +203,11 @@ pub enum StepAnswer {
     /// `Prepare` failed and locked nothing. The index of an unmet requirement is relative to this shard's part of the
     /// transaction.
     NotGranted(AbortReason),
-    /// A read-only `Prepare` was turned away, because the given key is reserved for writers for the given number of
-    /// microseconds. The leader sends this response without appending a log entry.
+    /// A read-only transaction's `Prepare` was rejected so that writers can go first. The given key is reserved for
+    /// them for the given number of microseconds. The leader sends this response without appending a log entry.
     YieldToWriters(Key, u64),
-    /// The transaction's decision, in response to `Decide` or `Resolve`, together with those of the step's locks that
-    /// are on the commit list.
+    /// The response to `Decide` or `Resolve`: the transaction's decision, and which of the locks in the request the
+    /// primary shard lists as committed.
     Decided(Decision, Vec<LockId>),
     /// Acknowledges a `Finish` or `Forget` step.
     Done,
@@ -219,7 +222,8 @@ pub struct StepOutcome {
     pub changes: Vec<Change>,
 }
 
-/// A change to one key, either made by a two-phase commit step or computed by the shard.
+/// A change to one key, reported to watches. It comes from a two-phase commit step, or from a write whose value the
+/// shard computed, such as an increment in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The key that changed.
@@ -228,15 +232,16 @@ pub struct Change {
     pub value: Option<Value>,
     /// The revision of the write that changed the key.
     pub revision: Revision,
-    /// The shard's revision after the change, which is the change's position in the watch stream. Finishing a lock
-    /// allocates a new revision for this, so that watches that are already past the write's own revision still see it.
+    /// The shard's revision after the change, which is the change's position in the watch stream. A write that was held
+    /// in a transaction lock gets a new position when the lock is released, so that watches that are already past the
+    /// write's own revision still receive it.
     pub place: Revision,
 }
 
 /// The reason why a node got no response to a two-phase commit step. The step may still have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepFailure {
-    /// The kind of error with which the step failed.
+    /// The kind of error with which the two-phase commit step failed.
     pub kind: ErrorKind,
     /// The shard's current leader, if the node knows it.
     pub leader: Option<NodeId>,
@@ -252,8 +257,8 @@ impl TransactionId {
         Self { primary: transaction.position(), session, sequence, user, digest: xxh3_64(&bytes) }
     }
 
-    /// Returns the transaction's session and sequence number as a `SessionStamp`. Its floor is 0, so it never raises
-    /// the session's floor.
+    /// Returns the transaction's session and sequence number as a `SessionStamp`. The stamp's `floor` is 0, so it never
+    /// allows the session to discard any cached outcomes.
     #[must_use]
     pub fn stamp(&self) -> SessionStamp {
         SessionStamp { session: self.session, sequence: self.sequence, floor: Sequence(0), user: self.user }
@@ -261,8 +266,8 @@ impl TransactionId {
 }
 
 impl Resolve {
-    /// Returns the session and sequence number under which this step records the transaction's outcome. The floor is
-    /// capped so that it never passes that sequence number.
+    /// Returns the session and sequence number under which this step records the transaction's outcome. The stamp's
+    /// `floor`, below which the session may discard outcomes, is capped at that sequence number.
     #[must_use]
     pub fn stamp(&self) -> SessionStamp {
         SessionStamp { floor: self.floor.min(self.owner.sequence), ..self.owner.stamp() }
@@ -359,7 +364,8 @@ impl Step {
         }
     }
 
-    /// Returns the step's session and sequence number, if the step can record an outcome in a session.
+    /// Returns the client session and sequence number under which this two-phase commit step records the transaction's
+    /// outcome. Only `Decide` and `Resolve` have them.
     #[must_use]
     pub fn stamp(&self) -> Option<SessionStamp> {
         match self {
@@ -378,8 +384,9 @@ impl Step {
         }
     }
 
-    /// Returns whether the step may set a TTL on a key, and so needs the shard's clock. This is true for every `Finish`
-    /// that commits a lock, because the sender doesn't know which write the lock holds.
+    /// Returns whether this two-phase commit step may set a TTL on a key, and so needs the shard's clock. This is true
+    /// for every `Finish` that commits a lock, because the sending node doesn't know whether the lock's write has a
+    /// TTL.
     #[must_use]
     pub fn needs_time(&self) -> bool {
         match self {
