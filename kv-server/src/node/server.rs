@@ -338,8 +338,8 @@ fn init_security(config: &Config, directory: &DataDirectory, security: &Security
     })
 }
 
-/// Returns a closure that opens the node from its recovered WAL and checkpoints, to be called once its cluster
-/// membership is known.
+/// Returns a closure that opens the node from its recovered WAL and checkpoints. Call the closure once the node's
+/// cluster membership is known.
 fn node_opener(
     recovered: Recovered,
     footers: BTreeMap<ReplicaId, Footer>,
@@ -395,8 +395,8 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     Ok(directory)
 }
 
-/// When emulating a build that predates membership changes, rejects the data directory of a node that joined its
-/// cluster, as that build would.
+/// Rejects the data directory of a node that joined an existing cluster, but only if this node emulates a build that
+/// predates membership changes. Such a build would reject the directory too.
 fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
     if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
         let message = format!("{} has data format {DATA_FORMAT}", shown_path(directory.path()));

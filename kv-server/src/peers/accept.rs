@@ -39,8 +39,9 @@ use crate::{
 /// Time limit for a connecting peer to send its handshake. The connection is closed when it expires.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a peer may be rejected because its previous process still seems to be running, before a warning is logged.
-/// A dead process is detected within 3 s, while a real duplicate process exits after 10 s of rejections.
+/// How long this node may keep rejecting a peer as a duplicate before it logs a warning, in microseconds. A restarted
+/// peer is rejected while its previous process still seems to be running. The death of that process is detected within
+/// 3 s, whereas a real duplicate exits after 10 s of rejections.
 const STILL_RUNNING_GRACE_MICROS: u64 = 6_000_000;
 
 /// The gRPC service that other nodes call.
@@ -59,7 +60,8 @@ struct AcceptedPeer {
     /// Whether the local node was holding back the cluster's feature level (`--hold-level`) at the time of the
     /// handshake.
     held_level: bool,
-    /// Identifies which start of the peer's data directory the connection belongs to.
+    /// The peer's start number and random run id, which identify the run of the peer's process that opened this
+    /// connection.
     start: Start,
     /// The incarnation (random id) of the peer's data directory.
     incarnation: Incarnation,
@@ -440,8 +442,8 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     }
 }
 
-/// Records that a connected peer incremented its start number. The number is persisted in the background, so the peer's
-/// messages don't wait for the disk.
+/// Records that a connected peer incremented its start number, the counter that exposes stale copies of its data
+/// directory. The number is persisted in the background, so the peer's messages don't wait for the disk.
 fn record_start_number(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {

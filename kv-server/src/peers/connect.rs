@@ -59,8 +59,8 @@ pub(super) struct LaneTask {
 struct EstablishedLink {
     link: Link,
     takes_frames: bool,
-    /// The current start of the peer's data directory, or `None` unless both nodes are bootstrapped into the same
-    /// cluster.
+    /// The start number and random run id that identify the peer's current run. `None` unless both nodes already belong
+    /// to the same cluster.
     start: Option<Start>,
     /// The feature level that the peer advertised.
     level: Level,
@@ -76,8 +76,8 @@ enum DisconnectReason {
     Closed(String),
 }
 
-/// Records how the previous connection to a peer was lost. If the same peer process accepts the next connection, the
-/// loss is attributed to the network.
+/// Records how the previous connection to a peer was lost. If the next connection reaches the same process, the peer
+/// didn't restart, so the loss is attributed to the network.
 struct ConnectionLoss {
     run: u64,
     reason: String,
@@ -154,8 +154,8 @@ impl LaneTask {
         }
     }
 
-    /// Records why the peer is unreachable at `address`. Only failures of the main connection are recorded, since it
-    /// represents all connections to the peer.
+    /// Records why the peer is unreachable at `address`. A node has several connections to each peer, but only failures
+    /// of the main connection are recorded, because they determine whether the peer counts as reachable.
     fn record_connect_failure(&self, address: &str, addresses: &[String], reason: String) {
         if self.lane == Lane::Main {
             let missed = UnreachablePeer { node: self.to, address: address.to_owned(), reason };
@@ -307,9 +307,11 @@ impl LaneTask {
         }
     }
 
-    /// Validates the data directory start in a peer's handshake response. Returns `None` without checking unless both
-    /// nodes are bootstrapped into the same cluster: a wiped disk restarts its count, and is handled by the bootstrap
-    /// protocol instead.
+    /// Checks the start number and run id in a peer's handshake response, to detect a peer that runs on a stale copy of
+    /// its data directory.
+    ///
+    /// Skips the check and returns `None` unless both nodes already belong to the same cluster. A peer with a wiped
+    /// disk counts its starts from scratch, and the bootstrap protocol handles that case.
     async fn check_start(&self, welcome: &v1::PeerWelcome) -> Result<Option<Start>, String> {
         let own = self.shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0));
         if own.is_none_or(|own| own != welcome.cluster) {

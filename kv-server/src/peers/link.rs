@@ -15,8 +15,8 @@ use crate::net::{
     dial::{Dialer, PingFrequency},
 };
 
-/// Maximum number of envelopes buffered between the send queue and the socket of a gRPC call. Other messages wait in
-/// the queue.
+/// Maximum number of envelopes (message batches) that a gRPC connection to a peer buffers before its socket. Any
+/// further messages wait in the connection's send queue.
 const ENVELOPES_MAX: usize = 2;
 
 /// An outbound peer connection on which the handshake response has been received.

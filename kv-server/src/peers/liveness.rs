@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use crate::shared::inbox::{Event, Inbox};
 
-/// Base time that a peer has to complete a new handshake before it is reported lost. A proxy may hold a connection open
-/// for a dead peer.
+/// How long a peer has to complete a new handshake before it is reported lost, not counting the allowance for network
+/// round trips. The timeout is needed because a proxy may hold a connection open for a dead peer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Number of round trips added to the handshake timeout to allow for distant peers: one each for TCP, TLS and the peer
 /// handshake.

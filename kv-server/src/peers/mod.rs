@@ -164,8 +164,8 @@ impl Peers {
         }
     }
 
-    /// Selects the connection (lane) for a message that normally uses `own`. Bulk messages fall back to the main lane
-    /// if only that one can be connected.
+    /// Selects which of the connections (lanes) to peer `to` carries a message. `own` is the message's usual lane. Bulk
+    /// messages fall back to the main lane if the bulk lane stays down while the main lane is up.
     fn choose_lane(&mut self, to: NodeId, own: Lane) -> Lane {
         // A node without a main lane is not a member, so don't open other lanes to it.
         if own == Lane::Main || !self.lanes.contains_key(&(to, Lane::Main)) {

@@ -16,14 +16,14 @@ const MAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of queued bytes for a bulk or snapshot connection. Excess messages are dropped, and the core is
 /// notified.
 const BULK_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Lower bound for a queue's byte limit when it is scaled down to fit a small memory budget. Enough for a few of the
-/// largest messages.
+/// Lower bound for a send queue's byte limit, which is scaled down on nodes with a small memory budget. The bound
+/// leaves space for a few messages of the maximum size.
 const BYTES_MIN: usize = 4 * 1024 * 1024;
 /// Maximum size of one envelope (a batch of messages) in bytes. A single larger message is sent in an envelope of its
 /// own.
 const ENVELOPE_BYTES_MAX: usize = 1024 * 1024;
-/// How long the bulk lane must be disconnected before its messages fall back to the main connection. A normal reconnect
-/// takes less time.
+/// How long the connection for bulk messages to a peer must be down before those messages are sent on the main
+/// connection instead. A normal reconnect takes less time.
 const FALLBACK_WAIT: Duration = Duration::from_secs(1);
 
 /// The bounded send queue of one peer connection.
@@ -143,8 +143,8 @@ impl LaneQueue {
         level >= waiting.level_needed
     }
 
-    /// Sets the minimum feature level for the peer. If the connected peer's level is lower, the queue closes, so that
-    /// no later message is sent on the current connection.
+    /// Sets the minimum cluster feature level that the peer must support. If the connected peer doesn't support it, the
+    /// send queue closes, so that no later message is sent on the current connection.
     pub(super) fn require_level(&self, level: Level) {
         let mut waiting = lock(&self.waiting);
         waiting.level_needed = level;

@@ -28,8 +28,8 @@ pub(super) struct HandshakeRefusals {
 }
 
 impl HandshakeRefusals {
-    /// Handles a peer's rejection of this node's handshake, which may stop the node. Returns the reason to report for
-    /// the failed connection.
+    /// Handles a peer's rejection of this node's handshake, and returns the reason to report for the failed connection.
+    /// Some rejections cause this node to stop.
     pub(super) fn on_refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
         // The peer's advice to upgrade this node would be wrong here: the next handshake advertises the build's real
         // level.
@@ -96,12 +96,14 @@ impl HandshakeRefusals {
     }
 }
 
-/// Handles a handshake rejection for a node that was started with `--peers` and has no cluster yet. If an existing
-/// member bans the node, the node should join the cluster instead of exiting. The decision is passed to the bootstrap
-/// protocol, because the node's incarnation may have changed since the handshake.
+/// Handles a handshake rejection when this node was started with `--peers` and has no cluster yet.
+///
+/// If the peer rejected this node as wiped or as a non-member, the cluster already exists, and this node should join it
+/// instead of exiting. That decision is left to the bootstrap protocol, because the id of this node's data directory
+/// (its incarnation) may have changed since the handshake.
 ///
 /// # Errors
-/// Returns the reason for the failed connection if the rejection is such a ban.
+/// Returns the reason for the failed connection if this node was rejected as wiped or as a non-member.
 pub(super) fn check_listed(
     shared: &Shared,
     by: NodeId,

@@ -26,7 +26,7 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of addresses probed per round, which keeps the cost of a dead node low in a large cluster.
 const ROUND_ADDRESSES_MAX: usize = 4;
-/// Minimum time that peers must be reachable without connecting back to this node before a warning is logged.
+/// Minimum delay before this node warns that it can reach its peers but none of them connects back.
 const INBOUND_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// Periodically probes for the new addresses of unreachable peers. Runs for the lifetime of the node.
@@ -47,8 +47,8 @@ pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
     }
 }
 
-/// Returns the addresses to probe, each with the node last known to be there, or node 0 if unknown. The result is empty
-/// if all peers are connected.
+/// Returns the addresses to probe in search of unreachable peers. Each address maps to the id of the node last known to
+/// be there, or to 0 if that is unknown. The result is empty if all peers are connected.
 fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     let Ok(map) = shared.view.known_map() else { return BTreeMap::new() };
     let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.identity.node());
@@ -73,8 +73,9 @@ fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     addresses
 }
 
-/// Sends a probe handshake to whichever node is at `address`, and records the addresses it reports for unreachable
-/// peers. Older builds only accept the handshake if their node id is `to`.
+/// Sends a probe handshake to whichever node is at `address`, and records the addresses that the response lists for
+/// peers that this node can't reach. `to` is the expected id of the probed node: older builds reject a handshake that
+/// names a different id.
 async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     if transport::resolve(address).await.is_err() {
         return;

@@ -14,8 +14,9 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Maximum number of concurrent topic subscriptions and queue claims that a node runs for gRPC and HTTP clients.
-/// Additional calls wait as long as earlier calls keep finishing, and are otherwise rejected as overloaded.
+/// Maximum number of concurrent topic subscriptions and queue claims (requests for a queue's next messages) that a node
+/// runs for gRPC and HTTP clients. Additional calls wait in line. If the running calls stop finishing, the waiting
+/// calls are rejected as overloaded.
 pub(crate) const TOPIC_READERS_MAX: usize = 1_024;
 
 /// The resources used by all clients of a node: connection memory, batch streams, watches and topic readers.

@@ -47,7 +47,8 @@ const RETRY_MILLIS: u64 = 50;
 pub(crate) enum Event {
     /// An input that is passed directly to the core.
     Input(Input),
-    /// A client request, with its reply destination and arrival time. Its request id is assigned when it is dequeued.
+    /// A client request, with its reply destination and arrival time. The request gets its id when the event loop
+    /// dequeues it.
     Request(ReplyTo, Request, Time),
     /// A client request that was queued for too long and must be rejected.
     Expired(ReplyTo, Request, Time),
@@ -227,9 +228,11 @@ impl Inbox {
         self.for_caller(Error::overloaded("the node has too many requests waiting; retry shortly", RETRY_MILLIS))
     }
 
-    /// Returns the error for a request that expired in the queue. `had_micros` is the time that was left until its
-    /// deadline when it arrived. A client's last retry arrives with almost no time left, so it gets a timeout error, to
-    /// avoid reporting an outage as overload.
+    /// Returns the error for a request whose deadline passed while it was queued. `had_micros` is how much time the
+    /// request had left when it arrived.
+    ///
+    /// This is normally an overload error, but a request that arrived with almost no time left gets a timeout error. A
+    /// client's last retry is such a request, and an overload error would make an outage look like overload.
     pub(crate) fn expired_error(&self, had_micros: u64) -> Error {
         if had_micros < RETRY_MILLIS * 1_000 {
             return Error::not_applied(ErrorKind::Timeout, "the deadline passed before the node began the request");

@@ -60,7 +60,8 @@ impl Lifecycle {
         self.unready.borrow().clone()
     }
 
-    /// Excludes this node from its process's readiness check until the node first becomes ready.
+    /// Lets the server process report that it is ready even though this node, one of several in the process, is not.
+    /// The exemption ends when the node first becomes ready.
     pub(crate) fn exempt_from_readiness(&self) {
         self.is_exempt_from_readiness.store(true, Ordering::Relaxed);
     }

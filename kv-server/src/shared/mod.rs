@@ -58,15 +58,16 @@ pub(crate) struct Shared {
     pub(crate) security: Security,
     /// Writes the small metadata files in the data directory, such as the shard map and the user table.
     pub(crate) files: SmallFiles,
-    /// Tracks files in the data directory that other programs destroyed.
+    /// Guards the data directory against other programs, and tracks which of the node's files they destroyed.
     pub(crate) guard: Arc<FileGuard>,
     /// The node's memory budget and the limits derived from it.
     pub(crate) memory: MemoryBudget,
-    /// The limits of this run that are persisted for the next start, or `None` until the node has begun running.
+    /// The node's memory budget and reserved disk headroom, which are persisted for use after a restart. `None` until
+    /// the node is running.
     pub(crate) limits: watch::Sender<Option<RunLimits>>,
     /// The node's metrics, as exported on its HTTP port.
     pub(crate) metrics: Arc<Metrics>,
-    /// The node's recent statistics, for the doctor and the web UI.
+    /// The node's recent statistics, such as request rates and slow operations, for `kv doctor` and the web UI.
     pub(crate) vitals: Arc<Vitals>,
     /// The trace exporter, if `--traces` is set.
     #[cfg(feature = "traces")]

@@ -20,7 +20,7 @@ const FILE_BYTES_MAX: usize = 256;
 /// Delay before retrying a failed write of the limits file.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The memory budget and disk headroom of a run of the node, as stored in the `limits` file for the next start.
+/// A node's memory budget and reserved disk headroom, which are stored in the `limits` file for use after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RunLimits {
     pub(crate) budget_bytes: usize,
@@ -35,7 +35,8 @@ impl RunLimits {
         Self::decode(std::str::from_utf8(&bytes).ok()?)
     }
 
-    /// Writes the limits to disk whenever they change, retrying on failure. Runs for the lifetime of the node.
+    /// Writes the node's memory budget and disk headroom to the `limits` file whenever they change, retrying on
+    /// failure. Runs for the lifetime of the node.
     pub(crate) async fn persist_changes(mut changes: watch::Receiver<Option<Self>>, files: SmallFiles) {
         let mut stored = None;
         while let Ok(Some(limits)) = changes.wait_for(|limits| *limits != stored).await.map(|limits| *limits) {

@@ -31,8 +31,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for a join request to one configured address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Fetches the shard map from one of `contacts` whenever no known peer is reachable. Runs for the lifetime of the node.
-/// `own` is this node's join request, with the incarnation left unset.
+/// Fetches the shard map from one of the addresses in `contacts` whenever no known peer is reachable. Runs for the
+/// lifetime of the node.
+///
+/// The map is fetched by sending a join request. `own` is the template for that request, and this function fills in the
+/// data directory's id and the feature level.
 pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, own: v1::JoinRequest) {
     if shared.identity.level < Level::MEMBERS || contacts.is_empty() {
         return;

@@ -21,8 +21,9 @@ use crate::{
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes of free space that add one millisecond to the check interval. At this ratio, a node that writes 1 GiB/s uses
-/// at most a quarter of the free space between two checks.
+/// Bytes of free disk space per millisecond of delay between two free space checks: the fuller the disk, the more often
+/// it is checked. At this ratio, a node that writes 1 GiB/s uses at most a quarter of the free space between two
+/// checks.
 const FREE_BYTES_PER_MILLISECOND: u64 = 4 << 20;
 
 /// A disk with fewer free inodes than this is treated as full. The remaining inodes are for the files that already
@@ -37,9 +38,11 @@ struct FreeSpaceSample {
 }
 
 impl FreeSpaceSample {
-    /// Returns whether this sample should be reported, given the `last` reported sample. A drop in free space is
-    /// reported immediately, but an increase only one second after the last report. Otherwise a node near its threshold
-    /// would stop and resume puts on every check, and log each transition.
+    /// Returns whether this free space sample should be reported, given the `last` reported sample.
+    ///
+    /// A drop in free space is reported immediately, but an increase only one second after the last report. Without
+    /// that delay, a node with a nearly full disk would alternate between rejecting and accepting puts on every check,
+    /// and log each transition.
     fn is_due_after(self, last: Self) -> bool {
         self.free_bytes < last.free_bytes || self.at >= last.at + INTERVAL_MAX
     }
@@ -102,8 +105,8 @@ fn is_low_on_inodes(total: u64, free: u64) -> bool {
     total > 0 && free < FREE_INODES_MIN
 }
 
-/// Returns the delay until the next free space check. The delay shrinks as the disk fills. Otherwise fast writers could
-/// use up the whole reserve before the node starts rejecting writes, which would stop the node.
+/// Returns the delay until the next free space check. The delay shrinks as the disk fills, so that the node starts
+/// rejecting writes before fast writers use up its reserved disk space. Running out of that space would stop the node.
 fn interval(free_bytes: u64) -> Duration {
     Duration::from_millis(free_bytes / FREE_BYTES_PER_MILLISECOND).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }

@@ -40,8 +40,8 @@ pub(crate) struct Disks {
     pub(crate) compresses: bool,
 }
 
-/// Starts the checkpoint thread. The thread exits when the job sender is dropped, or after its current step if the node
-/// is killed.
+/// Starts the checkpoint thread, which exits when the job sender is dropped. If the node is killed, the thread exits
+/// after its current unit of work.
 pub(crate) fn start(
     disks: Disks,
     jobs: JobReceiver,

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 const PAUSE_FACTOR: u32 = 2;
 /// Maximum length of a single throttling pause, which bounds how long a pause can delay a new job.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
-/// Maximum accumulated pause time. The cap keeps a step in which the disk stalled from suspending work for long.
+/// Maximum sleep time that throttled background work can accumulate. Sleep time is proportional to work time, so
+/// without this cap a single disk stall could suspend the work for a long time.
 const PENDING_PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Minimum window over which the CPU usage of the other threads is measured. They count as busy if they used more than
-/// 5% of a core.
+/// Minimum window over which the checkpoint thread measures the CPU usage of the process's other threads. Background
+/// work is throttled if those threads used more than 5% of a core.
 const WINDOW: Duration = Duration::from_millis(500);
 
 pub(super) struct BackgroundThrottle {
@@ -28,8 +29,8 @@ impl BackgroundThrottle {
         Self { window: (now, Duration::ZERO), are_others_busy: false, pending_pause: Duration::ZERO }
     }
 
-    /// Records a low-priority step that ran from `began` to `now`, and accrues pause time if the other threads are
-    /// busy.
+    /// Records that a unit of low-priority work ran from `began` to `now`. If the process's other threads are busy,
+    /// adds a proportional amount to the time that this thread must sleep.
     pub(super) fn count_step(&mut self, began: Instant, now: Instant, cpu_of_others: impl FnOnce() -> Duration) {
         let (since, before) = self.window;
         if now - since >= WINDOW {
@@ -41,8 +42,8 @@ impl BackgroundThrottle {
         }
     }
 
-    /// Returns how long to sleep before the next low-priority step, if at all, and deducts that from the accrued pause
-    /// time.
+    /// Returns how long the thread should sleep before its next unit of low-priority work, or `None` if it needn't
+    /// sleep. The returned time is deducted from the accumulated sleep time.
     pub(super) fn take(&mut self) -> Option<Duration> {
         let pause = self.pending_pause.min(PAUSE_MAX);
         self.pending_pause -= pause;

@@ -37,8 +37,8 @@ const LENGTH_BYTES: usize = 4;
 const READ_BYTES: usize = 8 * 1024;
 /// Maximum capacity that the send buffer retains. A larger buffer is shrunk on the next keepalive tick.
 const RETAINED_BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of consecutive empty frames in the read buffer. Exceeding it closes the connection: a well-behaved
-/// sender times out long before it has sent that many unanswered keepalives.
+/// Maximum number of consecutive empty (keepalive) frames in the read buffer. The connection is closed if there are
+/// more, because a well-behaved sender times out long before it sends that many without a reply.
 const EMPTY_FRAMES_MAX: usize = 64;
 /// Minimum interval between two keepalives from the accepting side of a connection.
 const KEEPALIVE_REPLY_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,11 +50,12 @@ struct KeepaliveTimeout {
     ticks: u32,
 }
 
-/// The connecting side's keepalive timeout with frequent pings. This and `RARE` match the timeouts of the corresponding
-/// HTTP/2 pings.
+/// The keepalive timeout on the connecting side of a peer connection that uses [`PingFrequency::Frequent`]. Like
+/// `RARE`, it matches the HTTP/2 ping timeout of the equivalent gRPC connection.
 const FREQUENT: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_millis(500), ticks: 6 };
 const RARE: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_secs(5), ticks: 3 };
-/// The accepting side's keepalive timeout, which is one tick longer than the connecting side's longest.
+/// The keepalive timeout on the accepting side of a peer connection. It is one tick longer than `RARE`, the longest
+/// timeout that the connecting side uses.
 const CALLEE: KeepaliveTimeout = KeepaliveTimeout { ticks: RARE.ticks + 1, ..RARE };
 
 impl KeepaliveTimeout {
@@ -215,8 +216,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
     }
 }
 
-/// The accepting side of a framed peer connection, which reads the messages. A partially received frame counts towards
-/// the port's memory limit.
+/// The accepting side of a peer connection that uses length-prefixed frames instead of gRPC. This side receives the
+/// peer's messages. A partially received frame counts towards the memory limit that the listening port's connections
+/// share.
 pub(super) struct InboundConnection<S> {
     stream: S,
     reader: FrameReader,

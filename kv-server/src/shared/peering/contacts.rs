@@ -96,8 +96,8 @@ pub(crate) struct PeerContacts {
 }
 
 impl PeerContacts {
-    /// Returns the signal that makes the main connection to `peer` reconnect, so that its padded handshake tests the
-    /// network path again.
+    /// Returns the signal that forces the main connection to `peer` to reconnect. The handshake is padded to a large
+    /// size, so reconnecting tests whether the network path still delivers large packets.
     pub(crate) fn reconnect_signal(&self, peer: NodeId) -> Arc<Notify> {
         Arc::clone(lock(&self.reconnect_signals).entry(peer).or_default())
     }
@@ -111,8 +111,8 @@ impl PeerContacts {
         }
     }
 
-    /// Records and logs a failure to open the main connection to a peer. If `is_expected` is set, the outage never
-    /// escalates to a warning.
+    /// Records and logs a failure to open the main connection to a peer. A prolonged outage is logged as a warning,
+    /// unless `is_expected` says that it is normal for the peer to be offline.
     pub(crate) fn record_connect_failure(
         &self,
         failure: &UnreachablePeer,

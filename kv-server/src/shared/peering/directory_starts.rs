@@ -21,15 +21,19 @@ use crate::{
     support::{locks::lock, stop::StopSignal},
 };
 
-/// The known data directory starts of this node and its peers, which are used to detect stale copies of a directory.
+/// Tracks how often this node and each peer were started on their data directories. A node that runs on a stale copy of
+/// its directory is detected by its outdated start number.
 #[derive(Debug)]
 pub(crate) struct DirectoryStarts {
-    /// The starts as stored on disk, or as they would be stored if the disk were not full.
+    /// The start history of this node's data directory, and the last known start number of each peer. This matches the
+    /// file on disk, unless the disk was too full to write it.
     known: watch::Sender<Starts>,
-    /// Serializes updates to the starts. It is held from the decision to change them until the result is persisted.
+    /// Serializes updates to the start history in `known`. The lock is held from the decision to make a change until
+    /// the change is persisted.
     changing: tokio::sync::Mutex<()>,
     files: SmallFiles,
-    /// The peers to which this node has an open main connection, each with the run id of the connected process.
+    /// The peers to which this node has an open main connection, each with the random id that its process chose at
+    /// startup.
     connected: Mutex<BTreeMap<NodeId, u64>>,
 }
 
@@ -51,7 +55,8 @@ impl DirectoryStarts {
         Self { known, changing, files, connected }
     }
 
-    /// Records and fsyncs a new start of the data directory. Must be called before any handshake is sent.
+    /// Adds this startup to the data directory's start history and fsyncs the history, which peers use to detect stale
+    /// copies of the directory. Must be called before any handshake is sent.
     ///
     /// # Errors
     /// Fails if the start history can't be read or written.
@@ -66,7 +71,8 @@ impl DirectoryStarts {
         Ok(())
     }
 
-    /// Returns this node's current start and start history, as sent in handshakes.
+    /// Returns the start numbers and run ids of this node's current and earlier runs. They are sent in handshakes, so
+    /// that peers can detect a stale copy of the data directory.
     pub(crate) fn own(&self) -> Introduction {
         self.known.borrow().own().clone()
     }
@@ -77,8 +83,9 @@ impl DirectoryStarts {
         self.known.borrow().cluster_incarnation()
     }
 
-    /// Persists the cluster incarnation that this node is joining. Returns `false` if it could not be stored, for
-    /// example because the disk is full.
+    /// Records on disk that this node is joining the given cluster incarnation. Each recovery from a loss of quorum
+    /// begins a new incarnation. Returns `false` if the record could not be stored, for example because the disk is
+    /// full.
     ///
     /// # Errors
     /// Fails on an IO error.
@@ -112,14 +119,16 @@ impl DirectoryStarts {
         lock(&self.connected).keys().copied().collect()
     }
 
-    /// Waits until `start` is superseded by another start of `peer`, for example because the peer restarted.
+    /// Waits until the run of `peer` that `start` identifies is superseded by another run, for example because the peer
+    /// restarted.
     pub(crate) async fn until_replaced(&self, peer: NodeId, start: Start) {
         let mut known = self.known.subscribe();
         // The sender lives as long as `self`, so this only returns once the condition holds.
         let _closed = known.wait_for(|known| known.is_over(peer, start)).await;
     }
 
-    /// Waits until this node's start number exceeds `last_reported`, and returns the new number.
+    /// Waits until this node's start number exceeds `told`, and returns the new number. The start number is a counter
+    /// in the data directory that increases at each startup and periodically while the node runs.
     pub(crate) async fn until_number_exceeds(&self, last_reported: u64) -> u64 {
         let mut known = self.known.subscribe();
         let counted = known.wait_for(|known| known.own().start.number > last_reported).await;
@@ -132,8 +141,8 @@ impl DirectoryStarts {
         self.files.close();
     }
 
-    /// Marks the data directory as a copy that peer `by` rejected, so that no node can start from it again. The node is
-    /// about to exit, and no metadata files are written after this.
+    /// Marks the data directory as a duplicate or stale copy after peer `by` rejected it, so that no node can start
+    /// from the directory again. This node is about to exit, and writes no metadata files after this call.
     pub(crate) fn mark_as_copy(&self, by: NodeId) {
         let Some(mut files) = self.files.close() else { return };
         let mut starts = self.known.borrow().clone();
@@ -143,15 +152,18 @@ impl DirectoryStarts {
         }
     }
 
-    /// Persists the starts. Returns `false` if the disk is full or the node is stopping.
+    /// Writes the start history of this node and its peers to disk. Returns `false` if the disk is full or the node is
+    /// stopping.
     async fn store(&self, starts: &Starts) -> Result<bool, DiskError> {
         let starts = starts.clone();
         self.files.write(move |files| starts.store(files)).await
     }
 
-    /// Validates the data directory start that a peer of this cluster sent in its handshake. On success, the peer's
-    /// messages may be accepted: its start is persisted, so older copies of its directory are rejected from now on,
-    /// even after this node restarts.
+    /// Checks the start history in a peer's handshake, to detect a peer that runs on a stale copy of its data
+    /// directory.
+    ///
+    /// On success, the peer's messages may be accepted. The peer's current start number is persisted, so that older
+    /// copies of its directory are rejected from now on, even after this node restarts.
     ///
     /// # Errors
     /// Returns the reason the peer is rejected.
@@ -184,8 +196,8 @@ impl DirectoryStarts {
         Ok(())
     }
 
-    /// Periodically increments this node's start number, so that copies of its data directory fall behind and can be
-    /// detected. Runs for the lifetime of the node.
+    /// Periodically increments the start number (the startup counter) in this node's data directory. Any copy of the
+    /// directory then has a lower number, which lets peers detect it. Runs for the lifetime of the node.
     pub(crate) async fn increment_periodically(&self, stop: &StopSignal) {
         loop {
             sleep(Duration::from_micros(INCREMENT_INTERVAL_MICROS)).await;
@@ -201,12 +213,13 @@ impl DirectoryStarts {
     }
 }
 
-/// Converts a data directory's earlier starts to their wire format.
+/// Converts the start numbers and run ids of a node's earlier runs to their wire format.
 pub(crate) fn earlier_to_wire(earlier: Vec<Start>) -> Vec<v1::DirectoryStart> {
     earlier.into_iter().map(|start| v1::DirectoryStart { number: start.number, run: start.run }).collect()
 }
 
-/// Decodes the current and earlier data directory starts from the fields of a handshake.
+/// Decodes a peer's start history from the fields of its handshake: the start `number` and `run` id of its current run,
+/// and those of its `earlier` runs.
 pub(crate) fn introduction(number: u64, run: u64, earlier: &[v1::DirectoryStart]) -> Introduction {
     let earlier = earlier.iter().map(|start| Start { number: start.number, run: start.run }).collect();
     Introduction { start: Start { number, run }, earlier }

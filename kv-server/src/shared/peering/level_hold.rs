@@ -24,7 +24,8 @@ impl LevelHold {
         !self.released.is_cancelled()
     }
 
-    /// Returns the feature level to advertise in handshakes, given the cluster's `present` level.
+    /// Returns the feature level to advertise in handshakes. This is the build's highest level, but while
+    /// `--hold-level` is in effect it is capped at `present`, the cluster's current level.
     pub(super) fn advertised_level(&self, present: Level) -> Level {
         if self.holds() { present.min(self.build) } else { self.build }
     }
@@ -33,9 +34,11 @@ impl LevelHold {
         self.released.cancel();
     }
 
-    /// Releases the hold if a peer's rejection shows that the cluster's level rose while this node was offline, since
-    /// the node could otherwise never reconnect. That rejection can only be recognized by its message text, `words`.
-    /// Returns whether the text matched.
+    /// Stops applying `--hold-level` if a peer's handshake rejection shows that the cluster's feature level rose while
+    /// this node was offline. A node that kept advertising the old level could never reconnect.
+    ///
+    /// Such a rejection can only be recognized by its message text, which is passed as `words`. Returns whether the
+    /// text matched.
     pub(crate) fn release_if_level_rose(&self, own: NodeId, present: Level, words: &str) -> bool {
         let refusal = |needed| check_level(own, present, Level(needed)).err();
         let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);

@@ -18,14 +18,15 @@ use crate::{config::Config, shared::small_files::SmallFiles, support::partitions
 pub(crate) struct Peering {
     /// The status of inbound and outbound peer connections.
     pub(crate) contacts: PeerContacts,
-    /// The start history of the data directories of this node and its peers, for detecting stale copies.
+    /// Tracks how often this node and its peers were started, in order to detect a node that runs on a stale copy of
+    /// its data directory.
     pub(crate) starts: DirectoryStarts,
     /// Logs and counts rejected peer messages.
     pub(crate) refused_messages: RefusedMessages,
     /// Which links between nodes are allowed. Links can be cut deliberately to simulate a partition.
     pub(crate) links: Links,
-    /// Cancelled if, before this node belongs to a cluster, a peer connects to its address expecting an existing
-    /// member.
+    /// Signals that a peer connected to this node's address expecting an existing cluster member, while this node had
+    /// no cluster yet. This node may then ask to replace that member.
     pub(crate) taken_for_member: CancellationToken,
     /// Keeps the cluster's feature level from rising while `--hold-level` is in effect.
     pub(crate) hold: LevelHold,

@@ -18,8 +18,8 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct RefusedMessages {
     log_limit: LogRateLimit,
-    /// A shard map version, and the peers whose messages were inconsistent with that version. Reset whenever the
-    /// version changes.
+    /// A shard map version, and the peers that sent messages inconsistent with that version of the map. The peers are
+    /// cleared whenever the version changes.
     mismatches: Mutex<(MapVersion, BTreeMap<NodeId, FailureStreak>)>,
 }
 
@@ -33,8 +33,9 @@ impl RefusedMessages {
         }
     }
 
-    /// Counts a message that is inconsistent with this node's shard map. Nodes learn about a move or split at different
-    /// times, so a warning is only logged if the mismatch persists while the map is unchanged.
+    /// Counts a peer message that is inconsistent with this node's shard map. Brief mismatches are normal, because
+    /// nodes learn about a replica move or shard split at different times. A warning is only logged if the mismatch
+    /// persists while the map is unchanged.
     pub(crate) fn record_mismatch(
         &self,
         from: NodeId,

@@ -12,12 +12,14 @@ const VALID_MICROS: u64 = 3_600 * 1_000_000;
 /// Maximum number of hosts with a temporary invitation. Additional invitations are rejected.
 const HOSTS_MAX: usize = 1_024;
 
-/// The hosts from which new nodes may join, by either a temporary or a standing invitation.
+/// The hosts from which new nodes may join the cluster. A host's invitation is either temporary (valid for an hour) or
+/// standing (stored in the meta shard).
 #[derive(Debug, Default)]
 pub(crate) struct Invitations {
     /// The temporarily invited hosts, each with the expiry time of its invitation.
     hosts: Mutex<BTreeMap<String, Time>>,
-    /// The host patterns of the standing invitations, as read from the meta shard for the most recent join request.
+    /// The host name patterns from which nodes may join without a temporary invitation. This is a copy of the list in
+    /// the meta shard, as read for the most recent join request.
     standing: Mutex<Vec<String>>,
 }
 

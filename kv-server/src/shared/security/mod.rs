@@ -57,10 +57,10 @@ impl Security {
         self.tls.as_ref().is_some_and(|tls| tls.config.mode == TlsMode::Require)
     }
 
-    /// Starts enforcing the given user table.
+    /// Starts authenticating and authorizing requests against the given user table.
     ///
     /// # Errors
-    /// Fails if the node doesn't require TLS, in which case it must stop.
+    /// Fails if the node is not configured to require TLS, which authentication needs. The node must then stop.
     pub(crate) fn enforce(&self, users: Arc<Users>) -> Result<(), Failure> {
         self.users.enforce(users);
         let message = "authentication is on in this cluster, so each node must require TLS; start it with --tls-cert, \

@@ -9,8 +9,8 @@ use kv_core::types::{NodeId, Time};
 
 use crate::support::locks::lock;
 
-/// How long a node is avoided after a failed read, in microseconds. Matches the client's value. A read can wait at that
-/// node for a second, so this must be much longer.
+/// How long other replicas are preferred over a node that failed a read, in microseconds. The client library uses the
+/// same value. It must be much longer than the one second that a read can spend waiting at such a node.
 const AVOIDED_MICROS: u64 = 5_000_000;
 
 /// The nodes that recently failed a read, each with the time until which it is avoided.

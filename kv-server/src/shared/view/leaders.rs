@@ -17,7 +17,8 @@ pub(crate) struct KnownLeaders {
 }
 
 impl KnownLeaders {
-    /// Updates the cache with a local replica's report of whether it leads `shard` and which leader it knows.
+    /// Updates the cached leader of `shard` from a report by the local replica. The entry is removed if that replica is
+    /// the leader itself (`leads_here`) or knows of no leader.
     pub(crate) fn record_replica_report(&self, shard: ShardId, leads_here: bool, leader: Option<NodeId>) {
         let mut known = lock(&self.known);
         match leader.filter(|_| !leads_here) {
@@ -26,7 +27,8 @@ impl KnownLeaders {
         };
     }
 
-    /// Records whether `node` responded as the leader of a shard that has no local replica.
+    /// Updates the cached leader of a shard that has no local replica, after a request to `node`. If `answered` is set,
+    /// `node` responded as the leader and is cached. If not, `node` is no longer cached as that shard's leader.
     pub(crate) fn record_response(&self, shard: ShardId, node: NodeId, answered: bool) {
         let mut known = lock(&self.known);
         if answered {

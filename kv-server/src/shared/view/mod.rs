@@ -32,10 +32,11 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// This node's view of the cluster: the latest shard map, peer addresses and shard leaders.
 pub(crate) struct ClusterView {
     map: watch::Sender<Option<Arc<CheckedMap>>>,
-    /// The configured members and their peer addresses. The shard map may list different ones.
+    /// The cluster members listed in the node's configuration, with their peer addresses. The shard map may have
+    /// different members and addresses.
     members: BTreeMap<NodeId, String>,
-    /// Whether the ids in `members` are just positions in the `--peers` list, which are meaningless once there is a
-    /// shard map.
+    /// Whether the node ids in `members` were derived from positions in the `--peers` list. Such ids are provisional,
+    /// and are ignored once the node has a shard map.
     are_listed: bool,
     /// Peer addresses that may not be in the shard map yet.
     pub(crate) addresses: PeerAddresses,
@@ -43,7 +44,7 @@ pub(crate) struct ClusterView {
     pub(crate) leaders: KnownLeaders,
     /// Nodes to avoid for stale and bounded reads, because they recently failed such a read.
     pub(crate) failed_reads: FailedReads,
-    /// Provides the reason to report when there is no shard map yet.
+    /// The node's readiness state, which supplies the error for requests that arrive before the node has a shard map.
     lifecycle: Arc<Lifecycle>,
     files: SmallFiles,
 }

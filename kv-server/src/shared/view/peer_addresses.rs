@@ -23,7 +23,8 @@ pub(crate) struct PeerAddresses {
     pub(crate) own: String,
     /// The seed addresses from the configuration, such as those in `--cluster` and `--join`.
     pub(crate) configured: Vec<String>,
-    /// Troubleshooting advice, set at startup if the node's host name resolved to a loopback address for the peer port.
+    /// Troubleshooting advice for the operator. It is set at startup if the node's host name resolved to a loopback
+    /// address, which leaves its peer port unreachable from other machines.
     pub(crate) loopback_advice: OnceLock<String>,
     /// The most recent address announced by each member.
     announced: Mutex<BTreeMap<NodeId, String>>,
@@ -35,8 +36,9 @@ impl PeerAddresses {
         Self { own, configured: config.seed_addresses(), loopback_advice: OnceLock::new(), announced: Mutex::default() }
     }
 
-    /// Extends the `reason` why a new node is waiting with a hint that a host name may resolve to loopback. Clients on
-    /// other machines can't reach the affected node, so its peers must give the hint too.
+    /// Appends a troubleshooting hint to `reason`, the message that explains why a new node is still waiting. The hint
+    /// says that some node's host name may resolve to a loopback address. Correctly configured nodes give the hint too,
+    /// because clients on other machines can't reach the misconfigured node.
     pub(crate) fn with_likely_cause(&self, reason: String) -> String {
         if self.loopback_advice.get().is_some() || !self.configured.iter().any(|address| has_machine_name(address)) {
             return self.with_known_cause(reason);

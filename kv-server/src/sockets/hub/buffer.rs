@@ -17,11 +17,12 @@ pub(crate) enum CursorLocation {
     Inside(usize),
     /// The reader has received all buffered events.
     End,
-    /// The buffer has no events for the reader yet, but it doesn't end exactly at the reader's cursor. Usually the
-    /// reader came from another server that was further ahead.
+    /// The buffer has nothing for the reader yet: the reader's cursor is past the end of the buffer, or at the same
+    /// offset but after a different message. Usually the reader reconnected from another server that had read further
+    /// in the topic.
     Ahead,
-    /// The buffer can't serve the reader: the cursor is older than the buffer, points into a range of dropped messages,
-    /// or belongs to a different history of the topic.
+    /// The buffer can't serve the reader. The reader's cursor is older than the buffer, points into a range of dropped
+    /// messages, or follows a message that differs from the buffered message at that offset.
     Outside,
 }
 
@@ -38,8 +39,8 @@ impl Buffer {
         Self { start, events: VecDeque::new(), bytes }
     }
 
-    /// Appends an event, evicting the oldest events to stay within the buffer's limits and, if given, its memory
-    /// `share` in bytes.
+    /// Appends an event, with `behind` as the cursor that follows it. Evicts the oldest events to stay within the
+    /// buffer's count and size limits. If `share` is given, it is an additional size limit in bytes.
     pub(super) fn push(&mut self, event: Box<str>, behind: Cursor, share: Option<usize>) {
         self.shrink_to(share.unwrap_or(BYTES_MAX).min(BYTES_MAX).saturating_sub(event.len()));
         if self.events.len() == EVENTS_MAX {

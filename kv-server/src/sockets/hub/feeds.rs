@@ -23,19 +23,19 @@ use crate::sockets::protocol::{
     failure::{Failure, Result},
 };
 
-/// How long a room's feed keeps running after its last subscriber leaves.
+/// How long the shared reader (feed) of a single-partition topic keeps running after its last subscriber leaves.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A new feed starts at its first subscriber's position if that is at most this many messages behind the end of the
-/// topic. Otherwise it starts at the end.
+/// Maximum number of messages behind the end of a topic at which a new shared reader (feed) may start. The feed starts
+/// at its first subscriber's position if that is within this limit, and at the end of the topic if not.
 const START_LAG_MAX: u64 = 128;
-/// Minimum interval between two transient errors reported by a room's feed.
+/// Minimum interval between two transient errors that a topic's shared reader (feed) reports to its subscribers.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Identifies a room by its topic's name and id. A topic that is deleted and recreated has a new id, and so gets a new
-/// feed.
+/// Identifies a room (a single-partition topic) by the topic's name and id. A topic that is deleted and recreated has a
+/// new id, and so counts as a different room.
 pub(super) type Room = (String, u64);
 
-/// The shared reader of a room, which buffers recent events for all subscribed sockets.
+/// The shared reader of a room (a single-partition topic), which buffers recent events for all subscribed WebSockets.
 pub(crate) struct Feed {
     pub(crate) buffer: RefCell<Buffer>,
     /// The most recently reported transient error, and when it occurred.
@@ -85,7 +85,7 @@ impl Drop for FeedHandle {
     }
 }
 
-/// Returns a subscriber's cursor in a room. A room has only one partition.
+/// Returns a subscriber's cursor in a topic that has only one partition.
 pub(crate) fn cursor_of(subscriber: &Subscriber) -> Cursor {
     subscriber.position().cursors()[0]
 }

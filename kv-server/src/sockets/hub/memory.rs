@@ -14,7 +14,8 @@ use tokio_websockets::CloseCode;
 
 use super::{Hub, TICK};
 
-/// How long a socket may stay blocked while memory is tight before it can be closed.
+/// How long a socket may stay blocked by a client that isn't reading before the server may close it. Applies while more
+/// than three quarters of the memory budget is in use.
 const BLOCKED_TIMEOUT_WHEN_TIGHT: Duration = Duration::from_secs(5);
 const BLOCKED_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
 
@@ -27,24 +28,26 @@ impl Hub {
         self.memory.used() >= self.limits.memory_bytes
     }
 
-    /// Waits until memory is no longer tight. The polling interval is jittered, so that waiters don't all resume at the
-    /// same time.
+    /// Waits until at most three quarters of the memory budget is in use. The polling interval is jittered, so that
+    /// waiters don't all resume at the same time.
     pub(crate) async fn wait_for_memory(&self) {
         while self.is_memory_tight() {
             sleep(TICK.mul_f64(0.5 + fastrand::f64())).await;
         }
     }
 
-    /// Returns the size in bytes to which each feed's buffer must shrink, or `None` if feeds don't need to shrink.
+    /// Returns the size in bytes to which each topic's shared event buffer must shrink to relieve memory pressure, or
+    /// `None` if the buffers don't need to shrink.
     pub(super) fn feed_share(&self) -> Option<usize> {
         let quarter = self.limits.memory_bytes / 4;
         let must_shrink = self.memory.used() > 2 * quarter && self.feed_memory.used() > quarter;
         must_shrink.then(|| quarter / self.feeds.borrow().len().max(1))
     }
 
-    /// Closes sockets until the memory that stays in use is at most half of the budget, or no candidates remain.
-    /// Sockets that have been blocked for too long go first. If memory has been tight for long enough, the sockets that
-    /// use the most memory follow.
+    /// Closes sockets until at most half of the memory budget remains in use, or no more sockets qualify.
+    ///
+    /// Sockets whose clients have not read for too long are closed first. If memory has been under pressure for long
+    /// enough (`tight_for`), the sockets that use the most memory are closed next.
     pub(super) fn free_memory(&self, tight_for: Duration) {
         let blocked_timeout =
             if self.is_memory_full() { BLOCKED_TIMEOUT_WHEN_FULL } else { BLOCKED_TIMEOUT_WHEN_TIGHT };

@@ -38,7 +38,7 @@ use crate::support::log_rate_limit::LogRateLimit;
 const TICK: Duration = Duration::from_millis(500);
 /// Number of maintenance ticks between evictions of idle users.
 const USER_EVICTION_TICKS: u64 = 20;
-/// Maximum number of sockets that concurrently read older room messages to catch up.
+/// Maximum number of sockets that may concurrently read older topic messages from the cluster in order to catch up.
 const CONCURRENT_CATCH_UPS_MAX: usize = 64;
 /// Maximum number of topics whose partition metadata is cached. Publishing to an uncached topic costs one extra read.
 const TOPIC_CACHE_CAPACITY: NonZeroUsize = NonZeroUsize::new(20_000).expect("it is not zero");
@@ -49,7 +49,7 @@ const TOPIC_CACHE_CAPACITY: NonZeroUsize = NonZeroUsize::new(20_000).expect("it 
 pub struct Statistics {
     /// Number of open sockets.
     pub sockets: usize,
-    /// Number of open sockets that have not authenticated with a ticket yet.
+    /// Number of open WebSockets that have not authenticated with an access ticket yet.
     pub anonymous_sockets: usize,
     /// Number of sockets that are blocked because their clients are not reading.
     pub blocked_sockets: usize,
@@ -57,7 +57,8 @@ pub struct Statistics {
     pub streams: usize,
     /// Number of subscriptions and watches that read from the cluster directly, instead of from a shared room feed.
     pub unshared_streams: usize,
-    /// Number of rooms for which the server is running a shared reader (feed).
+    /// Number of running feeds. A feed reads a single-partition topic once on behalf of all sockets that subscribe to
+    /// it.
     pub feeds: usize,
     /// Number of bytes of the memory budget in use.
     pub memory_bytes: usize,
@@ -67,7 +68,8 @@ pub struct Statistics {
     pub calls: u64,
     /// Total number of events sent to clients.
     pub events: u64,
-    /// Total number of batches read from the cluster by sockets that were outside their room's event buffer.
+    /// Total number of message batches that sockets read directly from the cluster, because their position was outside
+    /// the topic's shared event buffer.
     pub catch_ups: u64,
     /// Total number of connections, calls and sockets that were rejected or closed because of a limit or a missing
     /// permission.
@@ -85,7 +87,8 @@ pub(crate) struct Hub {
     /// Notified when a socket is removed from `sockets` or `anonymous`.
     socket_left: Notify,
     users: RefCell<HashMap<String, Rc<User>>>,
-    /// The signals that notify sockets of changes to their tickets, keyed by the ticket's key and the socket's number.
+    /// The signals that notify sockets when their access tickets change. Each is indexed by the key under which the
+    /// ticket is stored and by the socket's sequence number.
     tickets: RefCell<BTreeMap<(Bytes, u64), Rc<tickets::ChangeSignal>>>,
     can_read_tickets: Cell<bool>,
 
@@ -107,8 +110,8 @@ pub(crate) struct Hub {
     pub(super) events: Cell<u64>,
     pub(super) catch_ups: Cell<u64>,
     refusals: Cell<u64>,
-    /// Rate-limits the logging of rejected unauthenticated clients. It is separate so that they can't crowd out the log
-    /// messages about authenticated users.
+    /// Rate-limits log messages about rejected unauthenticated clients. These messages have their own limit, so that
+    /// they can't crowd out the messages about authenticated users.
     anonymous_log: LogRateLimit,
     user_log: LogRateLimit,
     error_log: LogRateLimit,
@@ -219,8 +222,9 @@ impl Hub {
         }
     }
 
-    /// Counts and logs a rejected socket or call. This is needed because the nodes' audit logs only see the socket
-    /// server's own user. `user` is empty for an unauthenticated client.
+    /// Counts and logs a rejected socket or call. `user` is empty for an unauthenticated client. The cluster's audit
+    /// logs can't record these rejections, because the nodes only see the user that the WebSocket server itself
+    /// connects as.
     pub(super) fn log_refusal(&self, address: SocketAddr, user: &str, reason: &str) {
         self.refusals.update(|count| count + 1);
         let limit = if user.is_empty() { &self.anonymous_log } else { &self.user_log };
