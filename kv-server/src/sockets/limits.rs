@@ -1,7 +1,7 @@
 //! The socket server limits that an operator can configure.
 
-/// The limits of a WebSocket server. Each must be at least 1. The per-user limits don't apply to tickets with the `all`
-/// permission.
+/// The limits of a WebSocket server. Each limit must be at least 1. The per-user limits don't apply to clients whose
+/// access ticket has the `all` permission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
@@ -16,15 +16,17 @@ pub struct Limits {
     pub user_sockets: usize,
     /// Maximum number of calls per user per second.
     pub user_calls_per_sec: usize,
-    /// Maximum number of bytes that a user may send per second. Data that the server reads for that user alone is
-    /// limited to 16 times this rate.
+    /// Maximum number of bytes that a user may send per second. The user's reads from the cluster are limited to 16
+    /// times this rate, not counting topic reads that are shared with other sockets.
     pub user_bytes_per_sec: usize,
-    /// Maximum number of rooms for which the server runs a shared reader (feed).
+    /// Maximum number of feeds. A feed reads a single-partition topic once on behalf of all sockets that subscribe to
+    /// it.
     pub feeds: usize,
-    /// Maximum number of watches and subscriptions to multi-partition topics, which can't share a reader with other
-    /// sockets.
+    /// Maximum number of streams that can't share a reader with other sockets. These are key watches, and subscriptions
+    /// to topics with several partitions.
     pub unshared_streams: usize,
-    /// The memory budget in bytes for room feeds, calls, unsent frames and large requests.
+    /// The server's memory budget in bytes. It covers buffered topic messages, in-flight calls, unsent frames and large
+    /// requests.
     pub memory_bytes: usize,
 }
 

@@ -16,8 +16,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const REPLACED: &str =
     "another cluster answers at --endpoints; if it is the right one, update any ?cluster=ID and restart this server";
 
-/// Periodically checks whether the cluster was replaced, and updates [`Service::is_cluster_replaced`]. `builder` must
-/// be the builder that created `client`.
+/// Periodically checks whether a different cluster now responds at the configured endpoints, for example after a
+/// restore, and updates [`Service::is_cluster_replaced`]. `builder` must be the builder that created `client`.
 pub(super) async fn watch(builder: ClientBuilder, client: Client, service: Service) {
     loop {
         sleep(CHECK_INTERVAL).await;

@@ -58,7 +58,8 @@ impl Service {
         }
     }
 
-    /// Spawns a task to serve a new connection. During a connection storm, this may first wait briefly for a free slot.
+    /// Spawns a task to serve a new connection. If too many sockets have not authenticated yet, as during a connection
+    /// storm, this first waits briefly for a free slot.
     pub async fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + 'static, address: SocketAddr) {
         let io: Box<dyn Io> = Box::new(stream);
         let service = self.clone();

@@ -8,8 +8,8 @@ use rustix::time::{ClockId, clock_gettime};
 /// The clock to read on Linux. `CLOCK_MONOTONIC` is unsuitable there because it stops while the machine is suspended.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
-/// The clock to read on other systems. On macOS it keeps counting during a suspend, unlike the clock behind
-/// `std::time::Instant`. Other systems are untested.
+/// The monotonic clock to read on systems other than Linux. On macOS it keeps counting while the machine is suspended,
+/// unlike `std::time::Instant`. Its behaviour elsewhere is untested.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 

@@ -102,8 +102,8 @@ impl Faults {
         self.state.lookup_panics.store(true, Ordering::Release);
     }
 
-    /// Applies any injected WAL faults before a batch is written: blocks while the disk is stalled or slow, unless
-    /// `is_ending` returns true, and fails if a failure was requested.
+    /// Applies any injected WAL faults before a batch is written. Blocks while the disk is set to be stalled or slow,
+    /// but stops waiting once `is_ending` returns true. Then fails if a sync failure was injected.
     pub(crate) fn before_sync(&self, is_ending: impl Fn() -> bool) -> Result<(), DiskError> {
         block_while_set(&self.state.log_stalls, &is_ending);
         let delay = Duration::from_micros(self.state.log_delay.load(Ordering::Acquire));
@@ -132,8 +132,8 @@ impl Faults {
         UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ahead)
     }
 
-    /// Applies any injected faults to an event loop turn: blocks while the node is paused, unless `is_ending` returns
-    /// true, and panics if requested.
+    /// Applies any injected faults to one iteration of the event loop. Blocks while the node is paused, but stops
+    /// waiting once `is_ending` returns true. Then panics if a panic was injected.
     pub(crate) fn in_turn(&self, is_ending: impl Fn() -> bool) {
         block_while_set(&self.state.paused, &is_ending);
         assert!(!self.state.turn_panics.swap(false, Ordering::AcqRel), "by request");

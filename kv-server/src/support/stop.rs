@@ -73,10 +73,10 @@ impl Failure {
         Self { trouble, message: message.into() }
     }
 
-    /// Creates a failure for corrupt data on disk, with advice on all currently available remedies.
+    /// Creates a failure for corrupt data on disk. Its message tells the operator how to recover.
     ///
-    /// The message never recommends an older copy of the directory. A node started from such a copy is missing votes
-    /// and acknowledgements that it gave, which could cause acknowledged writes to be lost.
+    /// The message never recommends restoring an older copy of the data directory. Such a copy is missing Raft votes
+    /// and acknowledgements that the node already gave, so starting from it could lose acknowledged writes.
     pub(crate) fn damaged(what: impl fmt::Display) -> Self {
         Self::new(Trouble::Damaged, format!("{what}. {CORRUPTION_ADVICE}. {}", replacement_advice(&"ID")))
     }
@@ -118,8 +118,8 @@ impl From<DiskError> for Failure {
     }
 }
 
-/// Returns the error that a stopping node uses to terminate scans and watches, and to reject requests for which it has
-/// no capacity.
+/// Returns the "node is shutting down" error. A stopping node uses it to terminate scans and watches, and returns it in
+/// place of overload errors.
 pub(crate) fn stopping() -> Error {
     Error::not_applied(ErrorKind::NoQuorum, "the node is shutting down; continue on another node")
 }
@@ -135,8 +135,8 @@ pub enum Ending {
     Failed(Failure),
 }
 
-/// Signals that a node must stop, and records why. A graceful shutdown can be escalated, but the first kill or failure
-/// is final.
+/// Signals that a node must stop, and records why. A graceful shutdown can later be escalated to a kill or a failure.
+/// After the first kill or failure, the recorded reason no longer changes.
 #[derive(Debug)]
 pub(crate) struct StopSignal {
     deciding: Mutex<()>,

@@ -18,7 +18,7 @@ use super::vitals::disruptions::Cause;
 pub(crate) struct Report {
     /// The core's status, or `None` until the cluster is bootstrapped.
     pub(crate) node: Option<NodeStatus>,
-    /// Whether the node is slow only because its zone is far from the other zones.
+    /// Whether the node is considered slow only because of the network distance between its zone and the other zones.
     pub(crate) is_distant: bool,
     /// The cause of each recent disruption (an election, restart or broken connection).
     pub(crate) disruptions: Vec<Cause>,
@@ -26,11 +26,11 @@ pub(crate) struct Report {
     pub(crate) planner: Option<PlannerStatus>,
     /// Information about the last backup and the last restore. Only set on the meta shard's leader.
     pub(crate) backups: Option<BackupNotes>,
-    /// The status of the snapshots that the node coordinates or holds pinned state for.
+    /// The status of the read snapshots that this node coordinates, or for which it retains a shard's state.
     pub(crate) snapshots: SnapshotStatus,
     /// How many node and zone failures the cluster can tolerate, from this node's point of view.
     pub(crate) tolerance: Tolerance,
-    /// The users and audit events, if the node has a replica of the meta shard.
+    /// The cluster's users and audit events, or `None` if the node has no replica of the meta shard, which stores them.
     pub(crate) user_store: Option<Arc<UserStore>>,
     /// The membership state and ongoing changes, such as moves and splits, according to the node's shard map.
     pub(crate) members: Members,
@@ -38,11 +38,13 @@ pub(crate) struct Report {
     pub(crate) map_shards: usize,
     /// The cluster policy set by administrators, if the node has a replica of the meta shard.
     pub(crate) policy: Option<Policy>,
-    /// The settings that can be changed at runtime, or `None` until the cluster is bootstrapped.
+    /// The node's current values of the settings that can be changed at runtime, or `None` until the cluster is
+    /// bootstrapped.
     pub(crate) settings: Option<SettingSync>,
     /// Whether the node is ready to serve requests.
     pub(crate) ready: bool,
-    /// Whether all of the node's replicas have caught up, so that it is safe to stop the next node.
+    /// Whether all of the node's replicas have caught up, so that a rolling restart can safely move on to the next
+    /// node.
     pub(crate) caught_up: bool,
     /// The fraction of a CPU core that the event loop used over the last minute.
     pub(crate) loop_cores: f64,

@@ -85,8 +85,8 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// Starts the nodes without waiting for them. This is the non-generic part of `start_with`, so that each test only
-    /// compiles its own `change` closure.
+    /// Starts the nodes without waiting for them to become ready. This is the non-generic part of `start_with`, split
+    /// out so that it isn't recompiled for each test's `change` closure.
     fn launch(nodes: u64, data: Option<PathBuf>, change: &mut dyn FnMut(&mut Config)) -> Result<Self, Failure> {
         let (data, temporary) = match data {
             Some(data) => (data, None),

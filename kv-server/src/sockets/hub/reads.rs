@@ -12,21 +12,22 @@ use tokio::{
 
 use super::Hub;
 
-/// Maximum time that a read holds its memory reservation. A slower read continues without it, so that reads from an
-/// unavailable shard don't block all other reads.
+/// Maximum time that a read holds its memory reservation. A slower read releases the reservation and keeps running, so
+/// that reads from an unavailable shard don't block all other reads.
 const RESERVATION_MAX: Duration = Duration::from_secs(1);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The kind of a read from the cluster. The discriminant is the memory it reserves, in MiB.
+/// The kind of a read from the cluster. Each variant's discriminant is the memory to reserve for the response, in MiB.
 #[derive(Clone, Copy)]
 pub(crate) enum ReadKind {
     Value = 1,
-    /// A read of a page of entries or messages, including any prefetched data.
+    /// A read of one page of key-value entries or topic messages. Its 4 MiB reservation also covers any prefetched
+    /// data.
     Page = 4,
 }
 
-/// Creates the semaphore for read reservations, with one permit per MiB. Even the smallest budget has enough permits
-/// for one read.
+/// Creates the semaphore from which reads reserve memory, with one permit per MiB. It covers a quarter of
+/// `memory_bytes`, but always has enough permits for the largest single read.
 pub(super) fn permits(memory_bytes: usize) -> Semaphore {
     Semaphore::new(((memory_bytes / 4) >> 20).max(ReadKind::Page as usize))
 }
@@ -49,7 +50,8 @@ impl Hub {
         self.read_permits.try_acquire_many(read as u32).ok().filter(|_| !self.is_memory_full()).map(Reservation)
     }
 
-    /// Reserves memory for a read. Waits in line behind earlier reads, and then until memory is no longer full.
+    /// Reserves memory for a read's response. Waits behind earlier reads, and then waits until the server's memory
+    /// usage is below its budget.
     pub(crate) async fn reserve(&self, read: ReadKind) -> Reservation<'_> {
         let permit = self.read_permits.acquire_many(read as u32).await.expect("nothing closes the semaphore");
         while self.is_memory_full() {

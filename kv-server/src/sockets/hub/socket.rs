@@ -18,8 +18,8 @@ use super::{Hub, account::Account};
 
 /// Total time allowed for the TLS handshake, the WebSocket upgrade and the `hello` call.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum age before an unauthenticated socket can be evicted for a new one. When another server dies, its clients all
-/// reconnect at the same time and would otherwise evict each other.
+/// Minimum age at which an unauthenticated socket can be evicted to admit a new connection. When another server dies,
+/// its clients all reconnect at the same time, and without this grace period they would evict each other.
 const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// The reason a socket is closed.
@@ -31,7 +31,7 @@ pub(crate) enum CloseReason {
     ByServer(CloseCode, &'static str),
 }
 
-/// The per-socket state that is shared between the socket's session and the hub.
+/// The state of one WebSocket that is shared between the task that serves the socket and the server-wide `Hub`.
 pub(crate) struct Socket {
     pub(super) number: u64,
     accepted: Instant,
@@ -41,7 +41,7 @@ pub(crate) struct Socket {
     /// When the socket became blocked, meaning that it has frames that the kernel won't accept. `None` if it isn't
     /// blocked.
     pub(crate) blocked_since: Cell<Option<Instant>>,
-    /// The time until which the socket's ticket is known to be valid.
+    /// The time until which the socket's access ticket is known to be valid.
     trusted_until: Cell<Instant>,
     ending: OnceCell<CloseReason>,
     waker: AtomicWaker,
@@ -59,8 +59,8 @@ impl Socket {
         self.waker.wake();
     }
 
-    /// Returns whether the session may read requests. Reading pauses while the socket is blocked or its ticket is being
-    /// revalidated.
+    /// Returns whether the server may read requests from this socket. Reading pauses while the client isn't accepting
+    /// outgoing frames, and while the socket's access ticket is being revalidated.
     pub(crate) fn is_readable(&self, now: Instant) -> bool {
         self.blocked_since.get().is_none() && now < self.trusted_until.get()
     }

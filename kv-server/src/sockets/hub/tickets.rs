@@ -23,30 +23,31 @@ use super::{Hub, socket::Socket};
 use crate::sockets::protocol::failure::{Failure, Result};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before restarting a failed ticket watch, and the minimum delay before retrying a failed ticket read.
+/// Delay before restarting the watch on access tickets after it fails. Also the minimum delay before retrying a failed
+/// read of a ticket.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Interval at which sockets reread their tickets while the ticket watch can't be started. A running watch reports its
-/// failures at the same interval.
+/// Interval at which sockets reread their access tickets while the watch for ticket changes can't be started. A watch
+/// that is running but failing reports an error at the same interval.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Average spacing between ticket reads when all sockets must reread their tickets.
+/// Average spacing between reads when all sockets must reread their access tickets from the cluster.
 const READ_SPACING: Duration = Duration::from_micros(200);
-/// How long a socket stays open while its ticket may have changed but can't be read.
+/// How long a socket stays open when its access ticket may have changed but can't be read from the cluster.
 const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum interval between reads of a socket's ticket, even if the ticket never expires.
+/// Maximum interval between two reads of a socket's access ticket from the cluster, even if the ticket never expires.
 const REREAD_INTERVAL_MAX: Duration = Duration::from_secs(3600);
-/// Minimum interval between reads of a ticket that is about to expire. Nodes measure time in ticks, so two reads can
-/// return the same remaining TTL of a few milliseconds.
+/// Minimum interval between two reads of an access ticket that is about to expire. Nodes measure TTLs in coarse ticks,
+/// so back-to-back reads could keep returning the same remaining TTL of a few milliseconds.
 const REREAD_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Notifies one socket that its ticket may have changed.
+/// Notifies one WebSocket that its access ticket may have changed.
 #[derive(Default)]
 pub(super) struct ChangeSignal {
     raised: Notify,
-    /// The highest revision that the watch has reported for the ticket.
+    /// The highest revision of the access ticket's key that the server's watch has reported.
     revision: Cell<u64>,
 }
 
-/// A socket's subscription to changes of its ticket. Dropping it removes the entry from the hub's ticket table.
+/// A socket's subscription to changes of its access ticket. Dropping it unsubscribes the socket.
 struct Registration {
     hub: Rc<Hub>,
     key: Bytes,
@@ -77,8 +78,8 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Reads and validates the ticket `text`, and returns it with its permissions. Only problems with the ticket itself
-    /// produce a `Denied` error, because clients don't retry after that error.
+    /// Looks up the access ticket that a client presented as `text`, validates it, and returns it with its permissions.
+    /// Clients don't retry after a `Denied` error, so that error is only returned if the ticket itself is at fault.
     pub(crate) async fn redeem(hub: &Rc<Hub>, socket: &Socket, text: &str) -> Result<(Self, Rights)> {
         let key = Bytes::from(ticket::key_of(text).map_err(Failure::denied)?);
         let alert = Rc::new(ChangeSignal::default());
@@ -102,8 +103,8 @@ impl Ticket {
         Ok((Self { registration, revision: entry.revision, valid_until: expiry_of(&entry, asked) }, rights))
     }
 
-    /// Returns whether the watch reported a write to the ticket after the revision that was read. Comparing revisions
-    /// is necessary because the watch may also deliver the put that issued the ticket.
+    /// Returns whether the access ticket was modified after this socket read it, according to the server's watch. This
+    /// compares revisions, because the watch may also deliver the put that created the ticket.
     pub(crate) fn has_changed(&self) -> bool {
         self.registration.alert.revision.get() > self.revision.0
     }
@@ -170,7 +171,8 @@ fn rights_of(entry: &KeyEntry) -> std::result::Result<Rights, String> {
 }
 
 impl Hub {
-    /// Watches all tickets and notifies the affected sockets of changes. Runs for the lifetime of the server.
+    /// Watches the keys of all access tickets, and notifies each socket whose ticket changes. Runs for the lifetime of
+    /// the server.
     pub(super) async fn watch_tickets(self: Rc<Self>) {
         let mut alerted = Instant::now();
         loop {
@@ -198,9 +200,10 @@ impl Hub {
         }
     }
 
-    /// Returns whether at least one of a few sample ticket keys can be read. This is the readiness check when the watch
-    /// fails: the watch needs every shard, and one unavailable shard must not remove all servers from their load
-    /// balancer.
+    /// Returns whether the cluster can serve a read of at least one of a few sample access ticket keys.
+    ///
+    /// This is the server's readiness check while its watch on tickets is failing. That watch needs every shard, but a
+    /// single unavailable shard must not take all WebSocket servers out of their load balancer.
     async fn can_read_any_ticket(&self) -> bool {
         let keys = (0..8).map(|number| format!("{TICKETS}{number}"));
         self.client.get_many(keys).deadline(READ_TIMEOUT).await.iter().any(|read| read.is_ok())

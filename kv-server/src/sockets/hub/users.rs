@@ -12,11 +12,11 @@ use crate::sockets::protocol::failure::{Failure, Result};
 
 /// The burst allowance of a rate limiter: this much time's worth of its rate can be used in one go.
 const BURST: Duration = Duration::from_secs(2);
-/// Ratio of a user's read byte rate limit to the send byte rate limit. Messages from a shared room feed don't count as
-/// reads.
+/// A user's limit on bytes read from the cluster per second, as a multiple of the user's limit on bytes sent. Messages
+/// from a topic reader that is shared between sockets don't count towards the limit.
 const READ_FACTOR: usize = 16;
-/// Maximum number of unshared streams (watches and multi-partition subscriptions) per user. Without it, two users could
-/// take all of a server's unshared streams.
+/// Maximum number of watches and multi-partition subscriptions per user. These streams can't share a reader with other
+/// sockets, and without this limit two users could use up the server-wide quota for them.
 const UNSHARED_STREAMS_MAX: usize = 128;
 
 /// A leaky bucket rate limiter.
@@ -45,7 +45,8 @@ impl RateLimiter {
     }
 }
 
-/// The rate limiters and resource usage of one user. Tickets with the `all` permission are exempt and have no `User`.
+/// The rate limiters and resource usage of one WebSocket user. Sockets whose access ticket has the `all` permission are
+/// exempt from these limits, and have no `User`.
 pub(crate) struct User {
     pub(crate) calls: RateLimiter,
     sent_bytes: RateLimiter,
@@ -68,14 +69,14 @@ impl User {
         Ok(())
     }
 
-    /// Returns whether the user's streams may read more data. Streams leave half of the burst allowance for the user's
-    /// calls.
+    /// Returns whether the user's read rate limit allows the user's subscriptions and watches to read more data. They
+    /// may only use half of the burst allowance, which leaves the rest for single calls.
     pub(crate) fn may_stream(&self) -> bool {
         self.read_bytes.backlog() <= BURST / 2
     }
 
-    /// Returns whether the user's state can be evicted: the user has no sockets and all rate limiters have drained.
-    /// Evicting earlier would let a reconnect reset the rate limits.
+    /// Returns whether the user's state can be evicted, because the user has no sockets and no usage still counts
+    /// against any rate limit. Evicting it earlier would let a user reset the rate limits by reconnecting.
     pub(super) fn is_idle(&self) -> bool {
         self.sockets.used() == 0 && self.rates().iter().all(|(rate, _)| rate.backlog().is_zero())
     }

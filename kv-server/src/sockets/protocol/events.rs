@@ -16,7 +16,8 @@ const HEAD: &str = r#"{"jsonrpc":"2.0","method":"events","params":{"stream":"#;
 const MIDDLE: &str = r#","events":["#;
 const TAIL: &str = "]}}";
 
-/// Packs as many leading events as fit into one notification. Returns the notification and the number of events in it.
+/// Packs events from the front of `events` into one JSON-RPC notification, up to its size limit. Returns the
+/// notification and the number of events in it.
 pub(crate) fn pack<'a>(stream: &Id, events: impl Iterator<Item = &'a str> + Clone) -> (String, usize) {
     let mut count = 0;
     let mut bytes = 0;
@@ -40,7 +41,7 @@ pub(crate) fn pack<'a>(stream: &Id, events: impl Iterator<Item = &'a str> + Clon
     (text, count)
 }
 
-/// Encodes a topic event as JSON, including the position that follows it.
+/// Encodes a topic event as JSON, including the position from which to resume the subscription after that event.
 pub(crate) fn of_topic(received: &Received, position: &Position) -> Box<str> {
     let (name, fields) = match received {
         Received::Message(message) => ("message", Object::of_message(message)),

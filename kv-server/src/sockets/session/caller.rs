@@ -41,14 +41,15 @@ use crate::sockets::{
 
 const BACKEND_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 
-/// The per-socket limits, which are higher for tickets with the `all` permission.
+/// The limits of one WebSocket. They are higher if its access ticket has the `all` permission.
 pub(super) struct SocketLimits {
     pub(super) request_bytes: usize,
     pub(super) open_calls: usize,
     pub(super) streams: usize,
     /// Maximum number of messages in one `publish_batch` call.
     pub(super) batch_messages: usize,
-    /// Maximum number of large event batches that the socket may read from the cluster and hold at the same time.
+    /// Maximum number of large event batches that the socket may have read from the cluster but not yet sent to its
+    /// client.
     pub(super) batches: usize,
 }
 
@@ -56,8 +57,8 @@ pub(super) struct Caller {
     pub(super) hub: Rc<Hub>,
     pub(super) socket: Rc<Socket>,
     pub(super) rights: Rights,
-    /// The user's shared limits, and the charge that counts this socket against them. `None` for a ticket with the
-    /// `all` permission.
+    /// The limits shared by all of the user's sockets, and a guard that counts this socket against them. `None` if the
+    /// access ticket has the `all` permission, which is exempt from per-user limits.
     user: Option<(Rc<User>, Charge)>,
     pub(super) limits: SocketLimits,
     pub(super) outbox: Outbox,
@@ -70,7 +71,8 @@ pub(super) struct Caller {
     pub(super) publishes: Queues,
     pub(super) last_write: LastWrite,
     pub(super) catch_up_turns: Semaphore,
-    /// Lets only one of the socket's reads wait for memory at a time, so that sockets are served fairly.
+    /// Lets only one of this socket's reads queue for a memory reservation at a time, so that all sockets get a fair
+    /// share.
     read_turn: Semaphore,
     pub(super) batch_memory: Rc<Account>,
     /// Whether the socket rejects new calls because the server is draining.

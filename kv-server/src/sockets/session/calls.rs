@@ -21,7 +21,7 @@ use crate::sockets::{
 };
 
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// Bytes of memory charged for each open call, in addition to the size of its request.
+/// Bytes counted against the server's memory budget for each in-flight call, in addition to the size of its request.
 const CALL_BYTES: usize = 4 * 1024;
 
 /// A future that executes a JSON-RPC call. It does nothing until it is polled.
@@ -31,14 +31,15 @@ pub(super) type Call = LocalBoxFuture<'static, Result<Value>>;
 /// timeout.
 pub(super) type Method = fn(&Rc<Caller>, &mut Params, Duration) -> Result<Call>;
 
-/// A future that handles an admitted request, which is either a single call or a stream.
+/// A future that handles an accepted JSON-RPC request: either a single call, or a stream such as a watch or
+/// subscription.
 pub(super) enum StartedJob {
     Call(Job),
     Stream(Job),
 }
 
-/// Parses and dispatches a request. Returns the job that will respond to it, or `None` if the response was queued
-/// immediately.
+/// Parses and dispatches a JSON-RPC request. Returns the future that will handle the request, or `None` if the response
+/// is already queued for sending.
 pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<StartedJob> {
     caller.hub.calls.update(|count| count + 1);
     let (id, request) = protocol::read(text);

@@ -25,12 +25,13 @@ use crate::sockets::protocol::{
 
 pub(super) const METHODS: [&str; 5] = ["put", "delete", "increment", "renew", "transact"];
 
-/// The id of the socket's latest write, if it was admitted, and a receiver that fires when the write has succeeded or
-/// failed permanently.
+/// The call id of a socket's most recent write, and a receiver that fires when that write has succeeded or failed
+/// permanently. `None` if there was no write, or if the most recent write was rejected.
 pub(super) type LastWrite = Cell<Option<(Id, Receiver<()>)>>;
 
-/// Parses the `follows` parameter, and returns the signal that the write must wait for, if any. Fails if `follows`
-/// doesn't name the socket's latest admitted write.
+/// Parses a write's `follows` parameter, which names an earlier write that must finish first. Returns a receiver that
+/// fires when the earlier write has finished, or `None` if the parameter is absent. Fails if `follows` doesn't name the
+/// socket's most recently accepted write.
 pub(super) fn predecessor(caller: &Caller, params: &mut Params) -> Result<Option<Receiver<()>>> {
     let last = caller.last_write.take();
     if !params.has("follows") {
@@ -44,8 +45,8 @@ pub(super) fn predecessor(caller: &Caller, params: &mut Params) -> Result<Option
     }
 }
 
-/// Returns a call that runs a write after its predecessor has settled. `method` parses the parameters again at that
-/// point, so that the write gets the remaining time as its timeout.
+/// Returns a future that runs a write once the preceding write has succeeded or failed permanently. Only then is
+/// `method` called to parse `params` again, so that the write's timeout is the time that remains.
 pub(super) fn run_after(
     predecessor: Receiver<()>,
     caller: Rc<Caller>,
@@ -74,8 +75,8 @@ pub(super) fn run_after(
     })
 }
 
-/// Records an admitted write as the socket's latest, so that the next write can follow it. Returns the write, wrapped
-/// to signal when it has settled.
+/// Records an accepted write as the socket's most recent, so that the next write can name it in its `follows`
+/// parameter. Returns a future that runs the write, and releases the next write on success or permanent failure.
 pub(super) fn append(caller: &Caller, id: &Id, write: Call) -> Call {
     let (settle, settled) = oneshot::channel();
     caller.last_write.set(Some((id.clone(), settled)));

@@ -24,8 +24,9 @@ use crate::sockets::hub::socket::CloseReason;
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of the header of a control frame from a client, in bytes.
 const CONTROL_HEADER_BYTES: usize = 6;
-/// Maximum ratio of a message's size on the wire to the message size limit. A message in one-byte fragments takes seven
-/// times its size, so only empty fragments can exceed this.
+/// Maximum bytes on the wire for one WebSocket message, as a multiple of the message size limit. Even a message that is
+/// split into one-byte fragments only takes seven times its size, so this can only be exceeded by sending empty
+/// fragments.
 const FRAGMENTED_FACTOR: usize = 8;
 /// How long a closing socket waits for the client to close its side. Up to `LINGER_BYTES` of input are discarded in
 /// that time.

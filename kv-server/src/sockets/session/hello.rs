@@ -21,7 +21,7 @@ use crate::sockets::{
 
 /// Maximum size of a message in bytes before the socket has authenticated.
 pub(super) const BYTES_MAX: usize = 4 * 1024;
-/// Maximum number of pings and pongs allowed before `hello`.
+/// Maximum number of WebSocket pings and pongs that a client may send before it authenticates with the `hello` call.
 const CONTROL_FRAMES_MAX: usize = 8;
 const MISSING: CloseReason = CloseReason::ByServer(CloseCode::POLICY_VIOLATION, "send hello first, within 5 seconds");
 

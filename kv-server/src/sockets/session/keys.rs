@@ -137,9 +137,10 @@ pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> R
     }))
 }
 
-/// Rejects a watch token that covers implausibly many hash ranges (arcs). A node counts each arc against its overall
-/// watch limit, and anyone can forge a token with thousands. The margin allows for splits that are not in this server's
-/// shard map yet.
+/// Rejects a watch resume token that lists implausibly many hash ranges (arcs) for the number of shards.
+///
+/// Each range counts against a node's overall watch limit, and any client could craft a token with thousands of them.
+/// The threshold leaves a margin for shard splits that are not in this server's shard map yet.
 async fn check_arcs(client: &Client, token: &WatchToken) -> Result<()> {
     let places = watch::WatchToken::decode(&token.as_bytes().to_vec().into()).map_err(kv_client::Error::from)?;
     let shards = client.partitions(..).await?.len();

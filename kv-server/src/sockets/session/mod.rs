@@ -44,13 +44,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const LEAVE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a draining server waits for a blocked socket to accept its final responses.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long already admitted calls have to finish after the socket's ticket becomes invalid.
+/// How long a socket's in-flight calls have to finish after its access ticket becomes invalid.
 const FINAL_CALLS_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of messages read from one socket before yielding to other sockets.
 const READS_PER_POLL_MAX: usize = 16;
-/// The server reads from a socket at no more than this multiple of the user's rate limits. This bounds the work spent
-/// on rejections and pongs.
+/// Maximum rate at which the server reads messages and bytes from a socket, as a multiple of the per-user rate limits.
+/// This bounds the work spent on rejecting calls and responding to pings.
 const INTAKE_FACTOR: usize = 10;
 
 const ONLY_TEXT: CloseReason = CloseReason::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
@@ -105,7 +105,8 @@ struct Session {
     read_buffer: Charge,
     message_intake: RateLimiter,
     byte_intake: RateLimiter,
-    /// A timer that pauses reading while the socket exceeds `message_intake` or `byte_intake`.
+    /// A timer that pauses reading from the socket while the client exceeds the message rate limit (`message_intake`)
+    /// or the byte rate limit (`byte_intake`).
     intake_throttle: Option<Pin<Box<Sleep>>>,
 }
 
@@ -156,8 +157,9 @@ impl Session {
         self.poll_frames(connection, context)
     }
 
-    /// Stops the streams and lets the open calls finish, up to a timeout. If they all do, the client is notified that
-    /// it can safely retry any other calls with its next ticket.
+    /// Stops the socket's streams, and waits up to a timeout for its in-flight calls to finish. If all of them finish,
+    /// notifies the client that calls without a response had no effect, and can safely be retried with a new access
+    /// ticket.
     async fn finish_calls(&mut self, connection: &mut Connection) {
         self.jobs.clear();
         let answering = poll_fn(|context| {

@@ -12,8 +12,8 @@ use tokio_websockets::Message;
 use super::connection::Connection;
 use crate::sockets::{hub::account::Charge, protocol::BEAT_BEFORE_LONG};
 
-/// Frames larger than this many bytes are preceded by a heartbeat that announces them. Normal event notifications are
-/// smaller.
+/// Size in bytes above which a WebSocket frame is announced to the client by a preceding heartbeat notification. Normal
+/// event notifications stay below this size.
 const LARGE_FRAME_BYTES: usize = 20 * 1024;
 
 pub(super) struct Outbox {
@@ -51,7 +51,8 @@ impl Outbox {
         self.frames.borrow_mut().drain(..).for_each(|frame| connection.send(frame));
     }
 
-    /// Records that all frames were written, which releases their memory and lets the next stream send.
+    /// Records that all queued frames were written to the connection. This releases their memory, and lets the next
+    /// waiting subscription or watch send its events.
     pub(super) fn mark_flushed(&self) {
         self.unsent_bytes.set(0);
         if self.holds_turn.take() {

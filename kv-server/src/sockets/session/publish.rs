@@ -32,12 +32,13 @@ use crate::sockets::protocol::{
     params::{Params, missing},
 };
 
-/// Minimum deduplication window that a topic needs for resends. Two attempts of a publish can be this far apart,
-/// because a server may read one late and then retry it until its timeout.
+/// Minimum deduplication window that a topic must have for a client to resend a publish safely. The original and the
+/// resend can reach the topic this far apart: a server may read a request as late as the idle timeout, and then retry
+/// it until the call's timeout.
 const DEDUP_WINDOW_MIN: Duration = IDLE_TIMEOUT.saturating_add(TIMEOUT_MAX);
 
-/// A socket's pending publishes, queued per topic. Each entry is the signal that starts a publish, and only the head of
-/// a queue runs.
+/// A socket's pending publishes, with one FIFO queue per topic. Only the publish at the head of a queue runs. Each
+/// entry is the signal that lets its publish start.
 pub(super) type Queues = RefCell<HashMap<String, VecDeque<Rc<Notify>>>>;
 
 pub(super) fn publish(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
@@ -120,8 +121,8 @@ impl Attempt {
         Ok(Self { deadline: Instant::now() + timeout, is_resend: params.switch("resend")? })
     }
 
-    /// Waits until the publish reaches the head of its queue. For a resend, first checks that the topic's deduplication
-    /// window is long enough.
+    /// Waits until the socket's earlier publishes to the same topic have finished. If this publish is a resend, first
+    /// checks that the topic's deduplication window is long enough to detect a duplicate.
     async fn begin(self, place: &QueueSlot, publish: &Publish) -> Result<()> {
         if self.is_resend {
             timeout_at(self.deadline, Box::pin(check_window(publish))).await.map_err(|_| Failure::timeout())??;
@@ -137,7 +138,8 @@ impl Attempt {
         self.deadline.checked_duration_since(Instant::now()).ok_or_else(Failure::timeout)
     }
 
-    /// Marks the outcome of a failed resend as unknown, because the earlier attempt may have been stored.
+    /// If this publish is a resend, marks the outcome of `failure` as unknown, because the original attempt may have
+    /// stored the message.
     fn adjust_for_resend(self, failure: Failure) -> Failure {
         if self.is_resend { failure.with_outcome(Outcome::Unknown) } else { failure }
     }
@@ -146,8 +148,8 @@ impl Attempt {
 struct Batch {
     place: QueueSlot,
     attempt: Attempt,
-    /// The deduplication id shared by all messages of the batch, if any. A partition records one id per write, so only
-    /// messages with the same id can be combined into one write.
+    /// The deduplication id shared by all messages of the batch, if any. A topic partition records one id per write, so
+    /// messages can only be combined into a single write if they share an id.
     shared_id: Option<Digest>,
     publishes: Vec<Publish>,
 }
@@ -175,7 +177,8 @@ impl Batch {
         Ok(Object::default().with("answers", results).into())
     }
 
-    /// Stores the batch's messages for one partition, and returns the results of those that were attempted.
+    /// Publishes the batch's messages at `indexes` to `partition`. Returns one result per attempted message, which may
+    /// be fewer than `indexes`.
     async fn store_part(&self, partition: u32, indexes: &[usize]) -> Vec<Result<Published>> {
         let publishes = indexes.iter().map(|index| self.publishes[*index].clone().in_partition(partition));
         let Some(id) = self.shared_id else { return self.store_each(publishes).await };
@@ -207,9 +210,12 @@ impl Batch {
         results
     }
 
-    /// Returns whether the client should resend the messages of a failed combined write individually, under new ids.
-    /// That is safe for an invalid write, since an earlier attempt would be invalid too. For a full topic it is only
-    /// safe if this is not a resend, because an earlier attempt that is still in flight could yet succeed.
+    /// Returns whether the client should resend messages one by one, under new deduplication ids, after publishing them
+    /// in a single write failed.
+    ///
+    /// New ids are only safe if no earlier attempt can succeed. That holds if the write was invalid, because an earlier
+    /// attempt would be invalid too. If the topic was full, it only holds for a first attempt, because an earlier
+    /// attempt could still be in flight.
     fn may_succeed_individually(&self, failure: &Failure) -> bool {
         let is_too_much = match failure.kind {
             ErrorKind::Invalid => true,

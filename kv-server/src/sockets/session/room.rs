@@ -31,10 +31,11 @@ pub(super) struct Reader {
     topic_id: u64,
     feed: FeedHandle,
     cursor: Cursor,
-    /// The first offset that the reader may take from the shared buffer. Earlier messages were already removed from the
-    /// topic when the reader started.
+    /// The lowest topic offset that this subscriber may read from the shared event buffer. The buffer may hold earlier
+    /// messages, but the topic had already removed them when the subscription started.
     shared_from: u64,
-    /// The time of the feed's last transient error that was already reported or predates this reader.
+    /// The timestamp of the most recent transient error of the topic's shared reader that needs no reporting, because
+    /// the client was already notified or the error predates this subscription.
     reported: Option<Instant>,
 }
 
@@ -68,8 +69,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends one notification from the shared buffer. The longer the stream waits for its turn to send, the more events
-    /// the notification carries.
+    /// Sends the client one notification with events from the topic's shared buffer. Streams on a socket take turns to
+    /// send, and events that arrive during the wait are included in the notification.
     async fn send_buffered(&mut self) {
         let caller = &self.stream.caller;
         let turn = caller.outbox.turn().await;
@@ -138,8 +139,9 @@ impl Reader {
         batch
     }
 
-    /// Returns the error to report when the feed failed at a different position than this reader's. The feed's error
-    /// may not apply: after a restore, the reader's history may be the valid one.
+    /// Returns the error for this subscriber when the topic's shared reader (feed) failed at a different position. The
+    /// feed's error can't be reused: after a restore, the subscriber's position may be valid even though the feed's is
+    /// not.
     async fn failure_at_cursor(&self) -> Failure {
         match self.subscriber().await {
             Err(error) if !error.may_pass() => error.into(),
@@ -152,7 +154,8 @@ impl Reader {
     }
 }
 
-/// Charges a user for a read that is cancelled before it completes, since the cluster did the work regardless.
+/// A guard that charges the user's read rate limit if a read is cancelled before it completes, since the cluster did
+/// the work regardless.
 struct CancelledReadGuard<'a>(Option<&'a User>);
 
 impl Drop for CancelledReadGuard<'_> {

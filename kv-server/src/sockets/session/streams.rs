@@ -50,8 +50,8 @@ pub(super) struct OpenedStream {
     pub(super) events: LocalBoxFuture<'static, Failure>,
 }
 
-/// Admits a new stream that is opened by `method`, and returns the job that runs it. Fails if the id is in use or the
-/// socket is at its stream limit.
+/// Registers a new subscription or watch under the call's `id`, and returns the future that runs it. `method` parses
+/// `params` and opens the stream. Fails if the id is in use or the socket is at its stream limit.
 pub(super) fn open(
     caller: &Rc<Caller>,
     id: &Id,
@@ -130,8 +130,8 @@ impl Stream {
         }
     }
 
-    /// Forwards events from a source that is not shared with other sockets, until a fatal error occurs. Returns that
-    /// error.
+    /// Forwards events to the client from a watch or subscription that only this socket reads. Runs until a fatal error
+    /// occurs, and returns that error.
     pub(super) async fn forward(self, mut source: Source, _place: Charge) -> Failure {
         loop {
             self.wait_for_quota().await;
@@ -156,8 +156,8 @@ impl Stream {
         }
     }
 
-    /// Returns whether the server's memory, the socket's unsent batches and the user's rate limit allow reading another
-    /// batch.
+    /// Returns whether the stream may read another batch of events. This requires that the server is within its memory
+    /// budget, the socket has few enough unsent events, and the user is within the read rate limit.
     fn may_read(&self) -> bool {
         let caller = &self.caller;
         let has_capacity = caller.batch_memory.used() < caller.limits.batches * BATCH_BYTES / 2;
@@ -170,8 +170,8 @@ impl Stream {
         }
     }
 
-    /// Polls `source` for all available events, up to `BATCH_BYTES`. Events are drained eagerly because the memory
-    /// budget can't account for those buffered inside the source.
+    /// Polls `source` for all available events, up to `BATCH_BYTES`. Taking them eagerly keeps the memory accounting
+    /// accurate, because events that are buffered inside `source` aren't counted against the budget.
     pub(super) fn poll_batch(&self, source: &mut Source, context: &mut Context<'_>) -> Poll<Batch> {
         let mut batch = Batch { events: Vec::new(), bytes: self.caller.batch_memory.charge(0), interruption: None };
         while batch.interruption.is_none() && batch.bytes.amount() < BATCH_BYTES {
@@ -262,8 +262,8 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// Returns whether the source still has unread messages that were stored before it started. Sources without a
-    /// backlog spend most of their time waiting, and must not reserve memory while they do.
+    /// Returns whether this is a subscription that has not yet read all messages that existed when it was opened. A
+    /// source without such a backlog mostly waits for new events, and must not hold a memory reservation while waiting.
     fn has_backlog(&self) -> bool {
         let Self::Topic(subscriber) = self else { return false };
         let mut partitions = subscriber.position().cursors().iter().zip(subscriber.stored_at_start());

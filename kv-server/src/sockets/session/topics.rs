@@ -55,7 +55,8 @@ pub(super) fn describe(caller: &Rc<Caller>, params: &mut Params, timeout: Durati
     Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(describe)))
 }
 
-/// Recursively converts the JSON numbers that may need 64 bits into strings.
+/// Recursively converts the numbers in a JSON topic description to strings, because they may need 64 bits. Durations
+/// (fields that end in `_ms`) and `max_attempts` remain numbers.
 fn quote_counts(value: &mut Value) {
     match value {
         Value::Number(number) => *value = number.to_string().into(),
@@ -90,8 +91,8 @@ pub(super) fn history(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
     Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(history)))
 }
 
-/// Opens a topic subscription. The start position is always resolved by the cluster, even if the room has a running
-/// feed, because a feed may lag and may not have seen a deletion yet.
+/// Opens a topic subscription. The start position is always resolved by the cluster, even if this server already has a
+/// shared reader for the topic, because that reader may lag and may not have seen a deletion yet.
 pub(super) fn subscribe(stream: Stream, params: &mut Params, _timeout: Duration) -> Result<OpenStreamFuture> {
     let topic = stream.caller.readable_topic(params)?;
     let start = params.text("from")?.map_or(Ok(Start::Now), |from| from.parse())?;

@@ -40,8 +40,8 @@ use serde_json::json;
 use self::sink::Sink;
 use crate::support::locks::lock;
 
-/// Maximum size in bytes of each of the two audit queues, for administrative and for key operations. Lines that don't
-/// fit are dropped.
+/// Maximum size in bytes of each audit log queue. There is one queue for administrative operations, and one for reads
+/// and writes of keys. Lines that don't fit are dropped.
 const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of distinct clients with a rejection waiting to be logged. Rejections of additional clients are
 /// dropped.
@@ -78,7 +78,7 @@ pub enum Audited {
     Acts,
     /// Record operations that modify keys, in addition to rejections and administrative operations.
     Writes,
-    /// Record gets, scans and watches, in addition to everything else.
+    /// Record reads (gets, scans and watches), in addition to writes, rejections and administrative operations.
     Reads,
 }
 
@@ -148,9 +148,11 @@ impl Record {
 
 #[derive(Default)]
 struct Queues {
-    /// The queues for administrative operations and for key operations, each with its size in bytes.
+    /// The two queues of unwritten audit lines, each with its size in bytes: one for administrative operations, and one
+    /// for reads and writes of keys.
     lines: [(Vec<Record>, usize); 2],
-    /// The first pending rejection for each combination of user, IP address and outcome.
+    /// Rejected requests that are waiting to be written to the audit log. Rejections with the same user, IP address and
+    /// outcome are aggregated into the record of the first.
     refusals: BTreeMap<(String, Option<IpAddr>, &'static str), Record>,
     /// Number of dropped lines that have not been reported in the audit log yet.
     unreported: u64,

@@ -130,8 +130,8 @@ fn followers(shard: &ShardStatus, condition: fn(&FollowerStatus) -> bool) -> f64
     shard.followers.iter().filter(|follower| condition(follower)).count() as f64
 }
 
-/// The metrics that are set from the node's status report: gauges, and counters whose totals are maintained by the
-/// event loop and the core.
+/// The metrics that are copied from the node's status report on each scrape. Most are gauges, and the rest are counters
+/// whose totals the node keeps itself.
 pub(super) struct Gauges {
     node_gauges: [Gauge; NODE_GAUGES.len()],
     shard_gauges: [GaugeVec; SHARD_GAUGES.len()],

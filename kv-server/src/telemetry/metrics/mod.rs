@@ -112,7 +112,8 @@ pub(crate) struct Metrics {
     log_lines_lost: IntCounter,
 }
 
-/// Metrics for event loop turns, WAL writes, the disk size and framed peer connections.
+/// Metrics for event loop iterations (turns), WAL writes, the disk size, and peer connections that use the framed
+/// protocol instead of gRPC.
 struct WorkMetrics {
     turns: IntCounter,
     turn_inputs: Histogram,
@@ -286,7 +287,8 @@ impl Metrics {
         self.refusals.peers.with_label_values(&[reason]).inc();
     }
 
-    /// Counts a checkpoint mark that a replica skipped because it was still busy with a checkpoint.
+    /// Counts a skipped checkpoint: a replica of `shard` reached a log entry that calls for a checkpoint (a mark) while
+    /// it was still busy with another checkpoint.
     pub(crate) fn mark_skipped(&self, shard: ShardId) {
         self.refusals.marks_skipped.with_label_values(&[label(shard)]).inc();
     }

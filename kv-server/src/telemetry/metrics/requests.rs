@@ -22,8 +22,8 @@ const BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-/// The message prefix that identifies errors caused by per-user limits. Their error kind is just `Overloaded`, because
-/// every client understands that kind.
+/// The message prefix that identifies errors caused by per-user limits. These errors have no kind of their own: they
+/// use `Overloaded`, which every client understands.
 const AT_LIMIT: &str = "the user is at its limit";
 
 /// The outcome of a client request, as used in metric labels.
@@ -51,8 +51,8 @@ impl RequestOutcome {
         }
     }
 
-    /// Returns the value of the `outcome` label for a request of `method`. Only conditional writes can report a
-    /// conflict, and only mutating requests can report an unknown outcome.
+    /// Returns the value of the `outcome` metric label for a request of `method`. `conflict` is only used for
+    /// conditional writes, and `unknown` only for requests that modify data. All other failures are labelled `refused`.
     fn name(self, method: Method) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -70,8 +70,8 @@ pub(crate) struct RequestMetrics {
     limited: IntCounter,
     /// A failure counter for each error kind, in the order of [`ErrorKind::ALL`]. All are created at startup.
     failed: [IntCounter; ErrorKind::ALL.len()],
-    /// Latency histograms, indexed in the order of [`Method::ALL`] and [`RequestOutcome::ALL`]. Entries with the same
-    /// labels share one histogram.
+    /// Request latency histograms, indexed first by method and then by outcome, in the order of [`Method::ALL`] and
+    /// [`RequestOutcome::ALL`]. Combinations that have the same metric labels share one histogram.
     seconds: [[Histogram; RequestOutcome::ALL.len()]; Method::ALL.len()],
 }
 

@@ -38,8 +38,8 @@ impl SecurityMetrics {
         }
     }
 
-    /// Returns the connection metrics for `port`, and initializes all of the port's security metrics so that they
-    /// appear in scrapes.
+    /// Returns the metrics for plaintext connections and failed TLS handshakes on `port`. Also initializes the port's
+    /// counter of denied calls, so that it appears in scrapes.
     pub(super) fn sockets(&self, port: &'static str) -> SocketCounters {
         self.denied.with_label_values(&[port]);
         SocketCounters {

@@ -87,8 +87,8 @@ struct Disruption {
     cause: Cause,
     /// A human-readable description of the cause.
     text: String,
-    /// When the disruption drops out of the window. The expiry is stored instead of the event time, which may precede
-    /// the clock's zero point after a reboot.
+    /// When the disruption stops counting as recent. This is stored instead of the time of the disruption, which after
+    /// a reboot may precede the monotonic clock's zero point.
     expires: Time,
 }
 

@@ -34,9 +34,11 @@ impl Growth {
         self.0.push_back((now, bytes));
     }
 
-    /// Returns the growth in bytes per day and the length of the measurement period in seconds, or `None` if there are
-    /// too few samples. Each endpoint is the median of five samples, because a shard's reported size lags behind a
-    /// split.
+    /// Returns the data growth in bytes per day and the length of the measurement period in seconds, or `None` if there
+    /// are too few samples.
+    ///
+    /// The sizes at the start and end of the period are each the median of five samples. This filters out the outdated
+    /// size that a shard briefly reports after a split.
     pub(super) fn per_day(&self) -> Option<(f64, u64)> {
         let end = |first: usize| {
             let mut five: Vec<_> = self.0.range(first..first + 5).map(|(_, bytes)| *bytes).collect();

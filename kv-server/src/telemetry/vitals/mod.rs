@@ -24,7 +24,7 @@ use crate::support::{clock, locks::lock};
 /// Maximum number of slow operations retained. Beyond that, the oldest is evicted.
 const SLOW_MAX: usize = 20;
 
-/// A node's recent statistics, for the doctor and the web UI.
+/// A node's recent statistics, such as request rates and slow operations, for `kv doctor` and the web UI.
 #[derive(Default)]
 pub(crate) struct Vitals {
     pub(crate) disruptions: Disruptions,

@@ -6,7 +6,7 @@ use kv_proto::v1;
 
 use crate::telemetry::metrics::{Buckets, Totals};
 
-/// Length of the window over which request rates are computed, in seconds. `SYNC_SECONDS` is the window for WAL syncs.
+/// Length of the window over which request rates are computed, in seconds.
 const REQUEST_SECONDS: usize = 5;
 const SYNC_SECONDS: usize = 60;
 
