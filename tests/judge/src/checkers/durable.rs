@@ -23,11 +23,14 @@ use crate::history::{Answer, Call, Durability, Name, Operation, Previous, index:
 /// What the history reveals about the writes that a shard's leader acknowledged in one term.
 #[derive(Default)]
 struct TermFacts {
-    /// The lowest log index known to be lost, with the operation that reported the loss.
+    /// The lowest log index at which an async write is known to be lost, with the history index of the operation that
+    /// reported the loss.
     first_lost: Option<(LogIndex, usize)>,
-    /// The log indexes known to be durable, each with the operation that showed it.
+    /// The log indexes that are known to be durable, each with the history index of the operation that proved it
+    /// durable.
     kept: Vec<(LogIndex, usize)>,
-    /// The log indexes of the async writes that the leader acknowledged, each with its operation. Initially unsorted.
+    /// The log indexes of the async writes that the leader acknowledged, each with the write's index in the history.
+    /// The list is not kept sorted.
     accepted: Vec<(LogIndex, usize)>,
 }
 
@@ -58,8 +61,9 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
     (check_lost_suffix(operations, terms, settings), durability_status)
 }
 
-/// The first definite `wait_durable` response for each token with its operation's index, and the indexes of two
-/// contradictory responses for the same token, if any.
+/// A summary of a history's `wait_durable` responses. The map holds the first durable or lost result for each write
+/// token, with the history index of that call. The option holds the indexes of two calls that gave contradictory
+/// results for one token, if there are any.
 type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
 
 fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
@@ -128,8 +132,9 @@ fn facts_by_term(
     terms
 }
 
-/// Finds the async writes that are known to be durable. Maps the index of each such operation to the index of the first
-/// operation that showed this, possibly by confirming a later log position of the same leader.
+/// Finds the async writes that are known to be durable. Maps the history index of each such write to the index of the
+/// first operation that proved it durable. Evidence that a later log entry of the same leader is durable also counts as
+/// proof.
 #[must_use]
 pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     let mut kept = HashMap::new();

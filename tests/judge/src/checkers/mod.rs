@@ -75,11 +75,12 @@ pub enum Guarantee {
     Once,
     /// No committed write is lost.
     Present,
-    /// A failing leader loses only a bounded suffix of the async writes it acknowledged.
+    /// When a leader fails, the acknowledged async writes that are lost form a bounded suffix of its log.
     Suffix,
     /// `wait_durable` reports correctly whether a write survived.
     Durable,
-    /// Bounded staleness: a read is no older than it reports or than the client allowed.
+    /// Bounded staleness: the data that a read returns is no older than the age stated in the response, and no older
+    /// than the client allowed.
     Age,
     /// No lost updates: lists and counters contain each update exactly once.
     Values,

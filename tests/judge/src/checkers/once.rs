@@ -12,7 +12,8 @@ use kv_core::{error::Outcome, types::Revision};
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, Previous, Stamp, index::token_of};
 
-/// A put's index in the history, and the revision at which its value was first observed, with the observing operation.
+/// What the history reveals about one put: its index in the history and, if its value was observed, the value's
+/// revision and the index of the first operation that reported it.
 struct Put {
     op_index: usize,
     seen: Option<(Revision, usize)>,

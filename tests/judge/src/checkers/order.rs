@@ -18,10 +18,11 @@ use crate::{
 /// Maximum number of steps in the linearizability search for one key. A step takes about 100 ns, and uses 50 bytes
 /// until the key is finished.
 pub const STEPS_MAX: u64 = 5_000_000;
-/// The per-key step limit that applies once the search has hit its limit for [`UNDECIDED_KEYS_MAX`] keys. The run has
-/// already failed by then, so the remaining keys get less time.
+/// The reduced limit on linearizability search steps per key, which applies after [`UNDECIDED_KEYS_MAX`] keys have hit
+/// the full limit. The run can no longer pass by then, so less time is spent on the remaining keys.
 pub const REDUCED_STEPS_MAX: u64 = 100_000;
-/// Number of keys that may hit the full step limit before the limit is reduced for the remaining keys.
+/// Number of keys whose linearizability search may hit the full step limit. After that, the remaining keys get a lower
+/// limit.
 pub const UNDECIDED_KEYS_MAX: usize = 4;
 
 /// Checks that every key is linearizable, using the default step limit.
@@ -68,8 +69,8 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
     ))
 }
 
-/// Prepares an operation for the linearizability search: converts a read's age to the history's clock, and drops the
-/// fields that the search ignores.
+/// Prepares an operation for the linearizability search. Adjusts the staleness that a read reported for clock drift and
+/// rounding, and drops the fields that the search ignores.
 fn normalized(operation: &Operation, settings: &Settings) -> Operation {
     let Operation { id, client, call, invoked, completed, .. } = operation;
     let call = call.clone();
@@ -93,8 +94,8 @@ fn is_informative(operation: &Operation) -> bool {
     }
 }
 
-/// Creates a synthetic `wait_durable` operation that confirms the async write at index `op_index`, at the time when
-/// operation `by` showed that write to be durable.
+/// Creates a synthetic `wait_durable` operation that reports the async write `operations[place]` as durable. `by` is
+/// the real operation that proved the write durable, and supplies the invocation and completion times.
 fn synthetic_wait_durable(op_index: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
     let call = Call::WaitDurable { token: token_of(&operations[op_index])? };
     let (at, _) = by.completed.as_ref()?;

@@ -8,7 +8,7 @@ use super::{CheckResults, Status, Verdict, text};
 /// The outcome of a test run, which passed if there are no problems.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// The problems, in the order in which they were found.
+    /// The reasons why the test run did not pass, in the order in which they were found.
     pub problems: Vec<Problem>,
     /// The name, result and summary of each workload whose operations are not recorded in the history.
     pub workloads: Vec<(&'static str, Verdict, String)>,
@@ -21,20 +21,22 @@ pub struct Problem {
     pub kind: Kind,
     /// A human-readable description of the problem.
     pub what: String,
-    /// The operations that demonstrate the problem, formatted for a terminal. The report page draws them instead.
+    /// The operations that demonstrate the problem, formatted for a terminal. The HTML report doesn't use this text,
+    /// because it draws the operations.
     pub evidence: Option<String>,
 }
 
 /// The kinds of problems that a test run can have, in increasing order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// The user's command succeeded, but was not exposed to any fault.
+    /// The user-supplied command under test succeeded, but no fault was injected while it ran.
     NotTested,
     /// A guarantee could not be checked.
     Undecided,
-    /// The cluster missed a deadline while the machine was overloaded.
+    /// The cluster missed a deadline, but the test machine was overloaded, so the result is inconclusive.
     Slow,
-    /// The run did not do everything that was requested.
+    /// The test run could not be carried out as requested, for example because too few faults were injected or the
+    /// report could not be written.
     Incomplete,
     /// A command supplied by the user failed.
     Application,

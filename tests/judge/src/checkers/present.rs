@@ -9,7 +9,7 @@ use kv_core::types::Revision;
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Consistency, Operation, Previous, index::Index};
 
-/// What clients observed about a key before its final read.
+/// What clients observed about a key before the final read that checks the key at the end of the run.
 #[derive(Clone, Copy, Default)]
 struct KeyFacts {
     revision: Revision,
@@ -21,8 +21,8 @@ struct KeyFacts {
     final_read: Option<usize>,
 }
 
-/// Checks that the final read of each key reflects all committed writes. The final reads are those invoked at or after
-/// the event `final_reads_from`.
+/// Checks that no committed write is missing when each key is read at the end of the run. These final reads are the
+/// reads invoked at or after the event number `final_reads_from`.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u64>) -> Status {
     let Some(from) = final_reads_from else { return Status::NotApplicable("the run has no final reads") };
@@ -67,8 +67,11 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 }
 
 impl KeyFacts {
-    /// Records what `operation` revealed about the key before the final read was invoked at event `read_from`. For
-    /// writes that were still in flight at that point, only their existence is taken into account.
+    /// Records what `operation`, at history index `place`, reveals about the key's state before the run's final read of
+    /// that key. `read_from` is the event number at which the final read was invoked.
+    ///
+    /// A write that was still in flight at that point may have changed the key, but the final read doesn't have to
+    /// reflect it.
     fn observe(&mut self, operation: &Operation, op_index: usize, read_from: u64) {
         let is_before = operation.completed.as_ref().is_some_and(|(at, _)| at.event < read_from);
         let mut record_revision = |revision: Revision, is_delete| {

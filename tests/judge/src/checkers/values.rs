@@ -93,8 +93,8 @@ fn check_list(observations: &[Observation<'_>], _: &[Operation], _: u64) -> Mayb
     Some((format!("element {} stands in the list twice", twice[0]), vec![op_index]))
 }
 
-/// Checks the observed values of a counter. Each put adds one, so the count must increase with each revision and never
-/// exceed the number of `possible` puts.
+/// Checks the observed values of a counter. Each put increments the counter by one, so the count must increase with
+/// each revision. It must also never exceed `possible`, the number of puts that may have taken effect.
 fn check_counter(observations: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;

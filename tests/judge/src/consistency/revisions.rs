@@ -139,8 +139,8 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
     Some(RevisionViolation { reason, op_indexes: vec![one, other] })
 }
 
-/// An observation of an entry: the key's shard group, the revision, the key, the contents, and the index of the
-/// observing operation.
+/// An observation of a key at some revision, as (shard group, revision, key index, contents, index of the observing
+/// operation). A shard group is a set of keys that are known to share a shard.
 type Entry<'a> = (usize, Revision, usize, Contents<'a>, usize);
 
 /// The contents of a key at some revision, to the extent that a response reveals them.
@@ -153,7 +153,8 @@ enum Contents<'a> {
     UnknownValue,
 }
 
-/// A revision reported in a response, with the response's event, the key's group, and the operation's index.
+/// A revision that a response reported. Also holds the response's event number, the group of same-shard keys that the
+/// revision applies to, and the operation's index in the history.
 struct ReportedRevision {
     event: u64,
     group: usize,
@@ -175,9 +176,11 @@ fn reported_in_order(
     all
 }
 
-/// Calls `judge` for each operation in invocation order, passing the highest revision reported in its group before its
-/// invocation and the operation that reported it. Returns the indexes of the first pair of operations for which `judge`
-/// returns `false`.
+/// Checks each operation against the highest revision that had been reported for its shard (its `group`) before the
+/// operation was invoked.
+///
+/// Calls `judge` for each operation in invocation order, with that revision and the earlier operation that reported it.
+/// At the first `false`, returns the indexes of the earlier and the later operation.
 fn find_first_below_floor(
     operations: &[Operation],
     groups: usize,

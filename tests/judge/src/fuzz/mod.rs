@@ -83,9 +83,12 @@ const SHRINK_MAX: usize = 2_000;
 const SLOW_MICROS: f64 = 50.0;
 
 impl Target<'_> {
-    /// Runs `test` on the corpus and on generated inputs. `test` describes each input in one or more lines. An input is
-    /// kept for further mutation if one of its lines is new, ignoring digits. It is also kept if it is the first to
-    /// reach one of the core's coverage points, or if its hit count for a point falls into a new power-of-two bucket.
+    /// Runs `test` on the corpus and on generated inputs. `test` returns one or more lines that describe how it
+    /// interpreted the input.
+    ///
+    /// An input is kept for further mutation if it produces a new line, ignoring digits. It is also kept if it is the
+    /// first to reach a coverage point (an instrumented branch in kv-core), or if its hit count for such a point falls
+    /// into a new power-of-two bucket.
     ///
     /// # Panics
     /// Panics if `test` panics.
@@ -167,7 +170,7 @@ impl Target<'_> {
         });
     }
 
-    /// Like [`Self::run`], but for text inputs. `test` is called a second time for each input, with one of its numbers
+    /// Like [`Self::run`], but for text inputs. For each input, also calls `test` on a copy in which one number is
     /// replaced by a huge value, because a fuzzer would rarely produce the 20 digits needed to cause an overflow.
     pub fn run_on_text(self, test: impl Fn(&[u8]) -> String) {
         self.run(|input| {
@@ -229,7 +232,7 @@ impl Target<'_> {
 }
 
 /// Replaces one decimal number in `input` with the maximum value of an integer type, or returns `None` if there is no
-/// number. Both are chosen based on the input's hash, so that failures are reproducible.
+/// number. The number and the type are chosen based on the input's hash, so that failures are reproducible.
 fn with_huge_number(input: &[u8]) -> Option<Vec<u8>> {
     let mut random = fastrand::Rng::with_seed(xxh3_64(input));
     let huge = random.choice([u64::MAX, i64::MAX as u64, u32::MAX.into()])?.to_string();
@@ -245,17 +248,20 @@ fn output_directory() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/fuzzing"))
 }
 
-/// The behaviours that the fuzz inputs have triggered so far: distinct output lines and coverage points.
+/// The behaviours that the fuzz inputs have triggered so far: the fuzz target's distinct output lines, and the coverage
+/// points (instrumented branches) that were reached.
 #[derive(Default)]
 struct Coverage {
     lines: BTreeSet<u64>,
-    /// The core's coverage points that were reached, each with the base-2 logarithm of a single input's hit count.
+    /// The coverage points (instrumented branches in kv-core) that fuzz inputs reached. Each is paired with a hit count
+    /// bucket: the base-2 logarithm of how often one input hit the point.
     points: BTreeSet<(Point, u32)>,
 }
 
 impl Coverage {
-    /// Records an input's output and coverage counts. If they contain a new kind of line, or a new coverage point or
-    /// hit count bucket, returns that line or the point's name.
+    /// Records the output and the coverage counts of one fuzz input, and returns a label for any new behaviour. The
+    /// label is an output line that is new apart from its digits, or the name of a coverage point whose hit count fell
+    /// into a new power-of-two bucket.
     fn find_new(&mut self, output: &str, counts: &Counts) -> Option<String> {
         let mut new_behaviour = None;
         for point in Point::ALL {

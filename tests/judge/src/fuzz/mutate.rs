@@ -67,10 +67,12 @@ fn change(input: &mut Vec<u8>, kept: &[Vec<u8>], random: &mut Rng) {
     }
 }
 
-/// Mutates `input` as if a length-prefixed list started at a random position, usually near the front, where formats
-/// tend to have an item count. Increases the count, and inserts a matching number of copies of a later chunk, or
-/// sometimes fewer or none. This finds bugs at a list's maximum length, and where the count doesn't match the items.
-/// Random mutations would have to hit the count and the items at the same time.
+/// Mutates `input` by lengthening what may be a length-prefixed list.
+///
+/// Picks a random position, usually near the front where formats tend to have an item count, and increases the varint
+/// there. Then duplicates a later chunk of bytes once per added item, or sometimes less often. This finds bugs at a
+/// list's maximum length, and bugs where the count doesn't match the items. Purely random mutations would rarely change
+/// both the count and the items.
 fn lengthen(input: &mut Vec<u8>, random: &mut Rng) {
     let start_max = if random.bool() { input.len().min(8) } else { input.len() };
     let start = random.usize(..=start_max);

@@ -63,7 +63,8 @@ struct List<'a> {
     /// The index in `appends` of each appended element.
     indexes: HashMap<&'a Element, usize>,
     reads: Vec<Read<'a>>,
-    /// The elements of the longest read, as indexes into `appends`.
+    /// The order in which elements were appended to the list, according to the longest list that any transaction read.
+    /// Each item is an index into `appends`.
     order: Vec<usize>,
 }
 

@@ -21,8 +21,8 @@ pub struct Transaction<K> {
     pub invoked: u64,
     /// The time of the transaction's response, or `None` if it may have taken effect at any time after its invocation.
     pub completed: Option<u64>,
-    /// The keys that the transaction read, each with the version it observed. An absent key must have a version number
-    /// too.
+    /// The keys that the transaction read, each with the version it observed. A read that found the key absent also
+    /// needs a version number, which stands for the absent state.
     pub reads: Vec<(K, u64)>,
     /// The keys that the transaction wrote, each with the version it created. Version numbers may have gaps.
     pub writes: Vec<(K, u64)>,

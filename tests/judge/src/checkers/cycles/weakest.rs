@@ -19,8 +19,8 @@ const VISITS_MAX: usize = 2_000_000;
 /// Maximum number of cycles that a search collects before it picks the shortest.
 const CANDIDATES_MAX: usize = 200;
 
-/// The cycle patterns for G0, G1c, G-single and G2: the kind of edge that the cycle must contain, and the kinds allowed
-/// for its other edges.
+/// The dependency cycles that define Adya's anomaly classes G0, G1c, G-single and G2, in that order. Each pair holds
+/// the kind of edge that the cycle must contain, and the kinds allowed for its other edges.
 const CLASSES: [(Dependency, &[Dependency]); 4] = [
     (WriteWrite, &[WriteWrite]),
     (WriteRead, &[WriteWrite, WriteRead]),

@@ -36,8 +36,8 @@ pub struct MinimalHistory {
     pub steps: u64,
 }
 
-/// Returns a small non-linearizable subset of `operations`, or `None` if none is found within the step limit.
-/// `furthest` is the partial order with which the linearizability search got furthest.
+/// Returns a small non-linearizable subset of `operations`, or `None` if no such subset is found within the search step
+/// limit. `furthest` holds the operation ids of the partial linearization with which the failed search got furthest.
 pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option<MinimalHistory> {
     let all = steps(operations);
     let stuck = stuck_at(&all, furthest)?;
@@ -52,8 +52,8 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
     })
 }
 
-/// Searches for a counterexample that ends with the operation invoked at event `last`, starting from up to `before_max`
-/// preceding operations. `steps` is the number of search steps already spent.
+/// Searches for a counterexample that ends with the operation invoked at event number `last`. `before_max` limits how
+/// many of the preceding operations are tried as starting points. `steps` is the number of search steps already spent.
 fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<MinimalHistory> {
     let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
     let beginning = truncate_at(operations, end);
@@ -69,15 +69,18 @@ fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, ste
 }
 
 struct Shrinker {
-    /// The invocation event of the operation that can't be linearized.
+    /// The event number at which the operation that can't be linearized was invoked.
     last: usize,
     steps: u64,
     hit_step_limit: bool,
 }
 
 impl Shrinker {
-    /// Finds a non-linearizable subset that consists of the last operation, as few as possible of the most recent
-    /// preceding operations that match `is_candidate`, and everything these depend on.
+    /// Finds a small non-linearizable subset of the history prefix `beginning`.
+    ///
+    /// Each candidate consists of the operation that can't be linearized, the most recent earlier operations that match
+    /// `is_meant`, and all writes that these operations depend on. The number of earlier operations doubles with each
+    /// attempt, until it reaches `before_max`.
     fn shrink_to_recent(
         &mut self,
         beginning: &[RegisterOperation],
@@ -151,15 +154,17 @@ impl Shrinker {
     }
 }
 
-/// Returns whether `left` contains the operation `last` and every operation of `beginning` that it depends on.
-/// Previously removed operations are checked too, because removing another operation can make them necessary again.
+/// Returns whether the candidate subset `left` contains the operation invoked at event `last`, and every operation in
+/// the history prefix `beginning` that the subset depends on. Operations that were removed in earlier rounds are
+/// checked too, because a later removal can make them necessary again.
 fn has_all_dependencies(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
     let needs = NeededValues::of(left);
     let is_left = |event| left.binary_search_by_key(&event, |operation| operation.event).is_ok();
     is_left(last) && beginning.iter().all(|operation| needs.is_removable(operation) || is_left(operation.event))
 }
 
-/// Returns the operations invoked at `events`, plus, transitively, all writes whose values they may have observed.
+/// Returns the operations whose invocation event numbers are in `events`, together with their transitive dependencies.
+/// An operation depends on every write whose value it may have observed.
 fn with_dependencies(operations: &[RegisterOperation], mut events: HashSet<usize>) -> Vec<RegisterOperation> {
     loop {
         let kept: Vec<_> = operations.iter().filter(|operation| events.contains(&operation.event)).cloned().collect();
@@ -182,11 +187,12 @@ fn truncate_at(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOp
     kept
 }
 
-/// The values that a subset of operations observes, which determines the writes that can be removed.
+/// The register values that a subset of a history's operations observed. The shrinker uses them to decide which writes
+/// it can remove.
 struct NeededValues<'a> {
-    /// For each value that an operation reads or compares against, a cutoff event. A write of the value that completed
-    /// before the cutoff can't be the observed one, because another write came in between. 0 if any write of the value
-    /// could be.
+    /// Maps each observed value to a cutoff event number. A write of the value that completed before the cutoff was
+    /// overwritten before any read or compare-and-set could observe it. The cutoff is 0 if any write of the value may
+    /// have been observed.
     superseded: HashMap<&'a Option<String>, usize>,
 }
 
@@ -216,8 +222,8 @@ impl<'a> NeededValues<'a> {
         Self { superseded }
     }
 
-    /// Returns whether removing `gone` preserves every valid order, because it doesn't change the register or no
-    /// remaining operation can observe its value.
+    /// Returns whether the operation `gone` can be removed from the history without introducing a violation. That is
+    /// the case if it doesn't change the register, or if no remaining operation can have observed the value it wrote.
     fn is_removable(&self, gone: &RegisterOperation) -> bool {
         let leaves = match &gone.call {
             RegisterCall::Read(_) => return true,
@@ -231,8 +237,8 @@ impl<'a> NeededValues<'a> {
     }
 }
 
-/// Returns the completion and invocation events of a successful write or compare-and-set, or `None` for any other
-/// operation.
+/// Returns the event numbers at which a successful write or compare-and-set completed and was invoked, in that order.
+/// Returns `None` for any other operation.
 fn completed_write(operation: &RegisterOperation) -> Option<(usize, usize)> {
     match (&operation.call, operation.end) {
         (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, OperationOutcome::Ok))) => {

@@ -27,8 +27,8 @@ pub use self::core::MinimalHistory;
 
 /// Maximum number of steps in the linearizability search for a register. A step takes about 100 ns.
 pub const STEPS_MAX: u64 = 20_000_000;
-/// Step limit of the first, short search. If it is reached, the checker looks for a violation near where the search got
-/// stuck before it runs the full search.
+/// Step limit for a quick first pass of the linearizability search. If that pass hits the limit, the checker looks for
+/// a violation near the operation where it got stuck, before running the full search.
 const FIRST_STEPS_MAX: u64 = 200_000;
 
 /// The interned value `nil`, which a register holds before any write.
@@ -105,8 +105,8 @@ pub fn judge(operations: &[RegisterOperation]) -> RegisterVerdict {
 /// The value that registers hold before their first write.
 #[derive(Clone, Debug, Default)]
 pub enum InitialValue {
-    /// No initial value was specified, so `nil` is assumed. Many tests start with 0, so a history that is only valid
-    /// for 0 is reported as undecided instead of as a violation.
+    /// No initial value was specified, so registers are assumed to start as `nil`. Many Jepsen tests start them at 0
+    /// instead, so a history that is only linearizable from 0 is reported as undecided, not as a violation.
     #[default]
     Assumed,
     /// The initial value was specified explicitly. `None` means `nil`.
@@ -221,11 +221,11 @@ fn steps(operations: &[RegisterOperation]) -> Steps<RegisterEffect> {
     steps
 }
 
-/// Removes the optional steps whose value no required step observes, either directly or through optional
-/// compare-and-sets.
+/// Removes the writes with an unknown outcome whose value no successful operation observed, either directly or through
+/// a chain of compare-and-sets with an unknown outcome.
 ///
-/// This doesn't change the result: in a valid order, each remaining read or compare-and-set observes a value written by
-/// a remaining step, so the order is still valid without the removed steps.
+/// This doesn't change whether the history is linearizable. In a valid order, each remaining read or compare-and-set
+/// observes a value from a remaining write, so the order is still valid without the removed writes.
 fn drop_unobserved(steps: &mut Steps<RegisterEffect>) {
     let mut sources: HashMap<usize, Vec<usize>> = HashMap::new();
     for step in &steps.may {

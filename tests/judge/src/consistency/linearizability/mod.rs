@@ -33,8 +33,8 @@ use search::Verdict;
 /// The name under which linearizability violations are reported.
 pub const NAME: &str = "linearizability";
 
-/// Maximum number of steps in the linearizability search for one key. Hitting the limit counts as a violation. A step
-/// takes about 100 ns.
+/// Maximum number of steps in the linearizability search for one key, at about 100 ns per step. A search that hits the
+/// limit proved nothing, and is reported as a violation.
 pub const STEPS_MAX: u64 = 50_000_000;
 
 /// Checks that every key in a history is linearizable.
@@ -92,8 +92,8 @@ fn explain(key: &Name, operations: Vec<Operation>, verdict: Verdict) -> Violatio
     Violation { property: NAME, what, at: at.unwrap_or(Moment::default()) }
 }
 
-/// Groups a history's operations by key, in invocation order. Each `wait_durable` is appended to every key that has a
-/// write with its token.
+/// Groups a history's operations by key, in invocation order. A `wait_durable` call has no key of its own, so it is
+/// appended to the group of each write whose token it waits for.
 fn by_key(history: &History) -> BTreeMap<Name, Vec<Operation>> {
     let mut keys: BTreeMap<Name, Vec<Operation>> = BTreeMap::new();
     let mut keys_of_token: BTreeMap<_, Vec<Name>> = BTreeMap::new();

@@ -32,7 +32,8 @@ const DESCRIBED_MAX: usize = 12;
 pub enum Verdict {
     /// The operations have a valid order.
     Linearizable,
-    /// No valid order exists. Holds the ids of the operations in the partial order that got furthest.
+    /// The operations have no valid linearization. Holds the operation ids of the partial linearization with which the
+    /// search got furthest.
     NotLinearizable(Vec<u64>),
     /// No valid order exists, because of a contradiction that was found without searching. Holds its description.
     Impossible(String),
@@ -71,11 +72,12 @@ pub trait Model: Ord {
     /// Returns a 128-bit hash of `state`. Collisions are assumed to be negligible.
     fn hash(state: &Self::State) -> u128;
 
-    /// Returns whether the step is read-only, so that the search can apply it immediately whenever it is possible and
-    /// leaves the state unchanged.
+    /// Returns whether the operation is read-only. If a read-only operation is possible and leaves the model's state
+    /// unchanged, the search applies it immediately, without trying alternatives.
     fn is_read_only(&self) -> bool;
 
-    /// Returns the step's sort key among the steps whose relative order is known, or `None` if it isn't one of them.
+    /// Returns a sort key, such as a write's revision, if the operation's place in the order is known in advance. The
+    /// search applies such operations in ascending order of this key. Returns `None` for all other operations.
     fn rank(&self) -> Option<u64>;
 
     /// Returns whether the step is a blind overwrite: it is possible in every state and always produces the same state.
@@ -115,11 +117,12 @@ impl Model for Effect {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Register {
     present: bool,
-    /// The id of the write that stored the current value, if reads can identify that write.
+    /// The operation id of the write that stored the register's current value. `None` if the register is empty, or if
+    /// no operation observed that write's revision.
     writer: Option<u64>,
     /// The revision of the current value, if known.
     revision: Option<Revision>,
-    /// A lower bound on the revision of the most recent change.
+    /// A lower bound on the revision of the most recent put or delete that changed the register.
     floor: u64,
 }
 
@@ -143,8 +146,8 @@ impl Register {
         }
     }
 
-    /// Returns the register constrained to have `revision`, or `None` if that is impossible. Revision 0 means that the
-    /// register is empty. An unknown revision is bound to the given value.
+    /// Checks whether the register can be at `revision`, where 0 means empty, and returns `None` if it can't. On
+    /// success, returns the register, with its revision set to `revision` if that was still unknown.
     fn at(mut self, revision: Revision) -> Option<Self> {
         if revision == Revision(0) || !self.present {
             return (self.present == (revision != Revision(0))).then_some(self);
@@ -203,7 +206,7 @@ pub fn search<E: Model>(steps: &Steps<E>, steps_max: u64) -> Verdict {
 pub struct Attempt {
     /// Whether a valid order was found.
     pub verdict: Verdict,
-    /// The ids of the operations in the partial order that got furthest in time.
+    /// The operation ids of the partial linearization that got furthest through the history.
     pub furthest: Vec<u64>,
     /// Number of steps that the search took.
     pub steps: u64,
@@ -220,8 +223,8 @@ pub fn attempt<E: Model>(steps: &Steps<E>, state: E::State, steps_max: u64) -> A
     Attempt { verdict, furthest, steps }
 }
 
-/// Returns the step at which a search got stuck: of the required steps that are missing from `furthest`, the one with
-/// the earliest response.
+/// Returns the operation at which a linearizability search got stuck. Among the operations that must take effect but
+/// are missing from the partial linearization `furthest`, this is the one that completed first.
 pub fn stuck_at<'a, E>(steps: &'a Steps<E>, furthest: &[u64]) -> Option<&'a Step<E>> {
     let done: HashSet<_> = furthest.iter().collect();
     steps.must.iter().filter(|step| !done.contains(&step.id)).min_by_key(|step| step.until)
@@ -232,9 +235,11 @@ struct Search<'a, E: Model> {
     /// The invocations and responses of the steps that have not taken effect yet. Steps are unlinked as they are
     /// applied and relinked on backtracking.
     list: List,
-    /// The optional steps, grouped into classes with the same effect.
+    /// The writes with an unknown outcome, grouped by their effect on the register. Writes in the same group are
+    /// interchangeable.
     classes: Vec<Class<'a, E>>,
-    /// For each required write with a known revision, its position among such writes in revision order.
+    /// For each operation in `must`, its position in revision order if it is a write with a known revision, or `None`
+    /// if not.
     rank: Vec<Option<usize>>,
     ranks_done: usize,
     register: E::State,
@@ -246,7 +251,7 @@ struct Search<'a, E: Model> {
 
 struct Class<'a, E> {
     effect: &'a E,
-    /// The invocation event and id of each operation in the class, in ascending order.
+    /// The interchangeable writes in this group, as (invocation event number, operation id), in ascending order.
     members: Vec<(u64, u64)>,
     used: usize,
 }
@@ -259,7 +264,8 @@ enum Choice {
 
 struct Frame<S> {
     choice: Choice,
-    /// Whether the choice was forced, so that backtracking doesn't need to try alternatives.
+    /// Whether the search applied this read-only operation without considering alternatives, in which case backtracking
+    /// doesn't need to try any.
     forced: bool,
     before: S,
 }
@@ -344,8 +350,8 @@ impl<'a, E: Model> Search<'a, E> {
         (Verdict::Undecided, steps_max)
     }
 
-    /// Finds a pending read-only step whose result matches the current state, which can be applied without trying
-    /// alternatives.
+    /// Finds a pending read-only operation whose result matches the register's current state. The search can apply such
+    /// an operation without trying alternatives, which is what the returned flag (always `true`) records.
     fn forced(&self) -> Option<(Choice, bool)> {
         let mut at = self.list.first_call(None);
         while let Some(i) = at {
@@ -357,7 +363,8 @@ impl<'a, E: Model> Search<'a, E> {
         None
     }
 
-    /// Returns the next possible choice after `tried`, or the first possible choice if `tried` is `None`.
+    /// Returns the next operation that the search can try to apply in the current state. Candidates are enumerated
+    /// starting after `tried`, or from the beginning if `tried` is `None`.
     fn next_after(&self, tried: Option<Choice>) -> Option<Choice> {
         // An order that overwrites an optional step is also valid without that step, and the previous configuration
         // already tries that variant. So the memo doesn't need to record how a configuration was reached.
@@ -392,7 +399,8 @@ impl<'a, E: Model> Search<'a, E> {
         })
     }
 
-    /// Applies a choice and returns `true`, or returns `false` if the resulting configuration was already explored.
+    /// Applies the chosen operation to the register and returns `true`. Returns `false` without applying it if the
+    /// search already explored the resulting register state with the same set of applied operations.
     fn enter(&mut self, choice: Choice, forced: bool) -> bool {
         let register = self.effect(choice).after(self.register).expect("only possible choices are made");
         let set = self.set ^ self.number(choice);
@@ -413,8 +421,8 @@ impl<'a, E: Model> Search<'a, E> {
         true
     }
 
-    /// Undoes steps up to and including the most recent unforced choice, and returns that choice. Returns `None` if the
-    /// search is exhausted.
+    /// Undoes applied operations, up to and including the most recent one that may have alternatives, and returns that
+    /// operation's `Choice`. Returns `None` if the search is exhausted.
     fn backtrack(&mut self) -> Option<Choice> {
         loop {
             let frame = self.path.pop()?;
@@ -441,8 +449,8 @@ impl<'a, E: Model> Search<'a, E> {
         }
     }
 
-    /// Returns the pseudorandom 128-bit number of a choice: that of the required step, or of the next unused member of
-    /// an optional class.
+    /// Returns a pseudorandom 128-bit number that identifies the operation that `choice` would apply. The search
+    /// represents a set of applied operations as the XOR of these numbers.
     fn number(&self, choice: Choice) -> u128 {
         let (kind, a, b) = match choice {
             Choice::Must(i) => (0_u8, i, 0),
@@ -493,14 +501,16 @@ impl List {
         list
     }
 
-    /// Returns the step invoked right after step `i`, or the first step if `i` is `None`. Returns `None` if a pending
-    /// response comes first.
+    /// Iterates over the operations that may take effect next: returns the index of the operation invoked right after
+    /// operation `i`, or of the first operation if `i` is `None`. Returns `None` on reaching a response, because no
+    /// later operation can take effect yet.
     fn first_call(&self, i: Option<usize>) -> Option<usize> {
         let node = self.next[i.map_or(0, |i| 2 * i + 1)];
         (node % 2 == 1).then(|| (node - 1) / 2)
     }
 
-    /// Returns the event of the earliest pending response. Any step that was invoked before it may take effect next.
+    /// Returns the event number of the earliest response among the operations that the search has not applied yet. Only
+    /// operations invoked before that event may take effect next.
     fn first_answer<E>(&self, steps: &[Step<E>]) -> u64 {
         let mut node = self.next[0];
         while node % 2 == 1 {

@@ -14,13 +14,13 @@ use super::{
 };
 use crate::history::{Answer, Call, Name, ObservedEntry, Operation, Previous};
 
-/// Maximum number of search steps for checking one smaller candidate history. If it is reached, the larger history is
-/// kept.
+/// Maximum number of search steps that the shrinker spends on checking one candidate history. If the limit is reached,
+/// the candidate is discarded.
 const TRIAL_STEPS_MAX: u64 = 20_000;
 /// Maximum number of search steps for all shrinking attempts together. When it is reached, the remaining operations are
 /// reported as they are.
 pub const STEPS_MAX: u64 = 2_000_000;
-/// Number of most recent operations among which the shrinker tries all pairs as part of a counterexample.
+/// Number of operations at the end of a history that the shrinker searches for a pair that completes a counterexample.
 const PAIRS_OPERATIONS_MAX: usize = 600;
 
 /// The note added to a counterexample that may not be minimal because shrinking hit its step limit.
@@ -81,9 +81,11 @@ impl Shrinker {
         matches!(self.judge(operations), Verdict::NotLinearizable(_) | Verdict::Impossible(_))
     }
 
-    /// Searches for a very small counterexample. Most violations involve only the last response, the write it observed,
-    /// and one or two other operations. The conditions of those other operations are dropped at first, because they
-    /// rarely matter but would pull in the operations that satisfied them.
+    /// Searches for a very small counterexample. Most violations involve only the operation that completed last, the
+    /// write that it observed, and one or two other operations.
+    ///
+    /// The first attempt treats those writes as unconditional. Their conditions rarely matter, but would require
+    /// including the operations that satisfied them.
     fn small_core(&mut self, operations: &[Operation]) -> Option<Vec<Operation>> {
         self.core_of_few(operations, |operation| unconditional(without_previous(operation)))
             .or_else(|| self.core_of_few(operations, without_previous))
@@ -113,8 +115,8 @@ impl Shrinker {
         (0..near.len()).find_map(|i| near[..i].iter().find_map(|other| with(&[other, &near[i]])))
     }
 
-    /// Shrinks the shortest non-linearizable prefix of the history. Returns the counterexample, and whether shrinking
-    /// hit its step limit.
+    /// Finds the shortest non-linearizable prefix of the history, and shrinks it to a counterexample. Returns the
+    /// counterexample, and whether shrinking hit its limit on search steps.
     fn core_of_prefix(&mut self, operations: Vec<Operation>) -> (Vec<Operation>, bool) {
         let operations = self.shortest_prefix(operations);
         if let Some(core) = self.small_core(&operations) {
@@ -178,7 +180,7 @@ impl Shrinker {
     }
 }
 
-/// Returns a copy of `operation` without the previous entry in its response.
+/// Returns a copy of `operation` whose response no longer reports the entry that the key had before the write.
 fn without_previous(operation: &Operation) -> Operation {
     let mut operation = operation.clone();
     if let Some((_, Answer::Written { previous, .. })) = &mut operation.completed {
@@ -187,7 +189,8 @@ fn without_previous(operation: &Operation) -> Operation {
     operation
 }
 
-/// Removes the condition from a write that succeeded or may have succeeded. Other operations are returned unchanged.
+/// Turns a conditional write that succeeded, or may have succeeded, into an unconditional write. All other operations
+/// are returned unchanged.
 fn unconditional(mut operation: Operation) -> Operation {
     let is_refused = matches!(operation.answer(), Some(Answer::Failed { .. })) && !operation.is_open_write();
     if let Call::Write { condition, .. } = &mut operation.call
@@ -207,8 +210,9 @@ fn truncate_at(operations: &[Operation], event: u64) -> Vec<Operation> {
     kept
 }
 
-/// Returns whether `left` is a valid counterexample without the operations in `gone`: `verdict` must show that `left`
-/// is not linearizable, and the removal must not be what caused that.
+/// Returns whether the remaining operations, `left`, still prove a violation after the operations in `gone` were
+/// removed. `verdict` must show that `left` is not linearizable, and no operation in `left` may depend on a removed
+/// operation.
 fn are_all_removable<'a>(gone: impl IntoIterator<Item = &'a Operation>, left: &[Operation], verdict: &Verdict) -> bool {
     match verdict {
         // A contradiction that is found without searching only depends on which operation wrote which value.
@@ -225,7 +229,8 @@ fn is_named(operation: &Operation, left: &[Operation]) -> bool {
     }
 }
 
-/// Returns whether removing `operation` preserves every valid order, because nothing in `left` depends on it.
+/// Returns whether `operation` can be removed from a history without introducing a violation, because none of the
+/// remaining operations in `left` depends on it.
 fn is_removable(operation: &Operation, left: &[Operation]) -> bool {
     let Call::Write { value, .. } = &operation.call else { return true };
     if matches!(operation.answer(), Some(Answer::Failed { .. })) && !operation.is_open_write() {

@@ -17,7 +17,7 @@ use crate::history::{Answer, Call, Consistency, Durability, Moment, Name, Observ
 /// The operations on one key, prepared for the linearizability search.
 #[derive(Debug)]
 pub struct Steps<E = Effect> {
-    /// The steps that must take effect, in no particular order.
+    /// The operations that must take effect, such as successful reads and writes. The list is not sorted.
     pub must: Vec<Step<E>>,
     /// The steps that may take effect: writes with an unknown outcome whose effect no operation is known to have
     /// observed.
@@ -35,11 +35,12 @@ impl<E> Default for Steps<E> {
 pub struct Step<E = Effect> {
     /// The id of the operation that this step represents.
     pub id: u64,
-    /// The earliest event at which the step can take effect.
+    /// The earliest event number in the history at which the operation can take effect.
     pub from: u64,
-    /// The event before which the step must take effect, or `u64::MAX` if there is no deadline.
+    /// The event number in the history before which the operation must take effect, or `u64::MAX` if there is no
+    /// deadline.
     pub until: u64,
-    /// The step's preconditions and its effect on the register.
+    /// The operation's preconditions on the register, and how it changes the register.
     pub effect: E,
 }
 
@@ -49,7 +50,8 @@ pub enum Effect {
     /// A read, which requires the register to hold the given entry (the id of the write that stored it, and its
     /// revision), or to be empty if `None`.
     Read(Option<(u64, Revision)>),
-    /// A conditional write whose condition failed, which requires the register to have the reported revision.
+    /// A conditional write that was rejected because its condition failed. The register must have the revision that the
+    /// error reported.
     Conflict {
         /// The revision that the write's condition required.
         condition: RequiredRevision,
@@ -63,14 +65,15 @@ pub enum Effect {
 /// A put or delete on a key's register, with everything that is known about it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
-    /// The write's operation id, by which reads identify it, if it is a put with a known revision. `None` for a delete,
-    /// or for a put whose revision no operation observed.
+    /// The operation id by which reads identify this write. It is only set for a put with a known revision, so it is
+    /// `None` for a delete and for a put whose revision no operation observed.
     pub writer: Option<u64>,
     /// Whether the write is a delete, which empties the register.
     pub delete: bool,
     /// The revision that the register must have for the write to apply, if the write is conditional.
     pub condition: RequiredRevision,
-    /// The entry that the register must hold before the write. The outer `None` means that it is unknown.
+    /// The entry that the register must hold before the write, according to the write's response. `None` if the
+    /// response didn't report it, and `Some(None)` if the register must be empty.
     pub previous: ReportedPrevious,
     /// The revision assigned to the write, if known. It is 0 for a delete of an empty register.
     pub revision: Option<Revision>,
@@ -159,7 +162,8 @@ pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
     Ok(steps)
 }
 
-/// Adds a step for each write that must or may take effect. Call this once everything about the writes is known.
+/// Adds each write that must or may have taken effect to `steps`, the input of the linearizability search. Call this
+/// only after all evidence about the writes has been collected in `writes`.
 fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of: &BTreeMap<u64, ReportedPrevious>) {
     for (id, write) in writes {
         let Call::Write { value, condition, .. } = &write.operation.call else { continue };
@@ -188,7 +192,8 @@ fn required(condition: Condition) -> RequiredRevision {
     }
 }
 
-/// Collects what each write's own response reveals about it, keyed by operation id.
+/// Collects what each write's response reveals: whether the write took effect, at which revision, and by when. The
+/// result is keyed by operation id.
 fn writes_of(operations: &[Operation]) -> Result<BTreeMap<u64, Write<'_>>, String> {
     let mut writes = BTreeMap::new();
     for operation in operations {
@@ -284,7 +289,8 @@ impl Clock {
         Self { moments }
     }
 
-    /// Returns the earliest event that is at most `micros` microseconds before `now`.
+    /// Returns the number of the earliest event in the history that occurred at most `micros` microseconds before
+    /// `now`.
     fn back(&self, now: Moment, micros: u64) -> u64 {
         let earliest = now.micros.saturating_sub(micros);
         let first = self.moments.partition_point(|moment| moment.micros < earliest);

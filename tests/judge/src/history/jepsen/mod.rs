@@ -162,8 +162,8 @@ struct HistoryBuilder<'a> {
     events: usize,
     first_nanos: Option<f64>,
     times: TimeOrderCheck<'a>,
-    /// For writes and for read completions, the line of the first entry without a `:value`. It becomes `None` as soon
-    /// as any entry of that kind has one.
+    /// Detects histories that never use the `:value` field. For writes and for read completions, holds the line number
+    /// of the first such entry without a `:value`, or `None` once any such entry has had one.
     without_values: BTreeMap<&'a str, Option<usize>>,
 }
 

@@ -96,8 +96,9 @@ fn extend<'a>(left: &mut Vec<Timed<'a>>, order: &mut Vec<&'a Operation>) -> bool
     false
 }
 
-/// Replays `order` on an empty register, and returns whether it explains all responses. The revisions of changes start
-/// out unknown, and a final check verifies that increasing revisions exist that match the responses.
+/// Replays the operations in `order` on an empty register, and returns whether that order is consistent with all their
+/// responses. Revisions that no response reported are left open, and a final check verifies that they can be filled in
+/// so that revisions increase.
 fn play(order: &[&Operation]) -> bool {
     let mut register = Register::default();
     order.iter().all(|operation| register.try_apply(operation)) && register.has_revisions()
@@ -106,9 +107,11 @@ fn play(order: &[&Operation]) -> bool {
 /// The state of the brute-force checker's register while it replays an order of operations.
 #[derive(Default)]
 struct Register {
-    /// The index of the change that stored the current value, and that value. `None` if the register is empty.
+    /// The register's current value, preceded by the index in `reported_revisions` of the write that stored it. `None`
+    /// if the register is empty.
     held: Option<(usize, Name)>,
-    /// The revision of each change so far, if a response reported it.
+    /// One item for each write that changed the register so far: the write's revision, or `None` if no response
+    /// reported it.
     reported_revisions: Vec<Option<u64>>,
 }
 
@@ -163,7 +166,7 @@ impl Register {
         }
     }
 
-    /// Returns whether the register can have the given revision, where 0 means that it is empty.
+    /// Returns whether the register can be at the given revision. Revision 0 stands for an empty register.
     fn is_at(&mut self, revision: u64) -> bool {
         match self.held {
             None => revision == 0,
@@ -171,7 +174,8 @@ impl Register {
         }
     }
 
-    /// Returns whether the current value can have the given revision, and binds it to that revision if it was unknown.
+    /// Returns whether the register's current value can have the given revision. If the value's revision was unknown,
+    /// it is set to `revision`.
     fn try_bind_revision(&mut self, revision: u64) -> bool {
         self.held
             .as_ref()

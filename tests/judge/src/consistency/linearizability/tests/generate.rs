@@ -182,8 +182,8 @@ fn numbered(drafts: Vec<Draft>) -> History {
     History::from_operations(operations)
 }
 
-/// Returns a copy of `history` in which one random response may be altered, either arbitrarily or to match another
-/// operation's entry.
+/// Returns a copy of `history` with the response of one random operation falsified, for example by changing its outcome
+/// or revision, or by substituting another operation's entry. The copy may be unchanged or still linearizable.
 pub(super) fn mutated(rng: &mut fastrand::Rng, history: &History) -> History {
     let mut operations = history.operations().to_vec();
     let i = rng.usize(0..operations.len());
