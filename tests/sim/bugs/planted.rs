@@ -57,12 +57,14 @@ pub fn draw() -> u32 {
     DRAWN.get()
 }
 
-/// Records that a watch requested the changes after the given revision.
+/// Records that a watch requested the changes after the given revision. Mutants (planted bugs) read it back with
+/// `watched`.
 pub fn set_watched(after: Option<Revision>) {
     WATCHED.set(after);
 }
 
-/// Returns the revision after which a watch most recently requested changes.
+/// Returns the start revision of the most recent watch request, as recorded by `set_watched`. Only mutants (planted
+/// bugs) use this.
 pub fn watched() -> Option<Revision> {
     WATCHED.get()
 }

@@ -104,8 +104,8 @@ pub struct Operation {
     pub call: Call,
     /// When the client invoked the operation.
     pub invoked: Moment,
-    /// The request ids under which the operation was sent, in order. A new id is only used after the attempts under all
-    /// earlier ids are known not to have been applied.
+    /// The request ids under which the operation was sent, in order. A client only switches to a new id once it knows
+    /// that no earlier attempt was applied.
     pub stamps: Vec<Stamp>,
     /// When the response arrived and what it was, or `None` if there was no response.
     pub completed: Option<(Moment, Answer)>,
@@ -179,10 +179,11 @@ pub enum Answer {
     Read {
         /// The entry that was read, or `None` if the key was absent.
         entry: Option<ObservedEntry>,
-        /// The shard's revision in the state that was read, if the response included it.
+        /// The shard's revision at the point in time that the read observed, if the response included it.
         at: Option<Revision>,
-        /// Upper bound on the age of the state when the response was created, in microseconds of *simulated* time, or 0
-        /// for a linearizable read. A recorder that gets the age from a node's own clock converts it, rounding up.
+        /// Upper bound on how stale the returned data was when the response was created, in microseconds of *simulated*
+        /// time. It is 0 for a linearizable read. If a node measured the staleness on its own clock, the program that
+        /// records the history converts it, rounding up.
         age_micros: u64,
     },
     /// The write was committed and applied. Both sync and async writes can get this response.
@@ -224,7 +225,7 @@ pub struct ObservedEntry {
 /// What a client learned about a key's entry before its write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// The previous entry is unknown, because the client didn't request it or the node no longer has it.
+    /// The key's entry before the write is unknown, because the client didn't request it or the node no longer had it.
     Unknown,
     /// The key did not exist before the write.
     Absent,
@@ -239,7 +240,7 @@ pub enum Durability {
     Durable,
     /// The write was not applied and never will be.
     Lost,
-    /// The write is too old to determine whether it was applied.
+    /// It can no longer be determined whether the write was applied, because the write is too old.
     Unknown,
 }
 
@@ -267,8 +268,8 @@ impl Name {
     }
 }
 
-/// Escapes unprintable bytes, spaces, `~` and `:`, so that a name can't be mistaken for several fields of a history
-/// line. Empty input becomes `\0`, which no other input produces (a zero byte becomes `\x00`).
+/// Escapes unprintable bytes, spaces, `~` and `:`, so that a key or value can't be mistaken for several fields in the
+/// text format of a history. Empty input becomes `\0`, which no other input produces (a zero byte becomes `\x00`).
 fn escaped(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "\\0".into();
@@ -365,7 +366,8 @@ impl History {
     /// meant for histories written by other programs.
     ///
     /// # Errors
-    /// Returns a description of two moments that can't belong to the same run.
+    /// Returns a description of the inconsistency if an operation completes before it is invoked, if two events share a
+    /// number, or if time goes backwards.
     pub fn in_order(mut self) -> Result<Self, String> {
         self.operations.sort_by_key(|operation| operation.invoked);
         let answered =

@@ -61,7 +61,7 @@ pub struct Settings {
     pub sessions: bool,
     /// Maximum drift of a node's clock against the history's clock, in parts per million.
     pub clock_drift_ppm: u64,
-    /// Microseconds added to every age that a node reports, to allow for rounding.
+    /// Microseconds added to the staleness (age) that a node reports for each read, to allow for rounding.
     pub age_slack_micros: u64,
     /// Maximum number of async writes per shard that a leader may have acknowledged but not yet committed.
     pub async_commands_max: u64,
@@ -185,8 +185,9 @@ impl Run {
             .max()
     }
 
-    /// Checks whether the run is known to record its faults. That is the case if it contains a fault or was produced by
-    /// `chaos`. Any other run may have had no faults, or faults that nothing recorded.
+    /// Checks whether the run's list of injected faults can be relied on. That is the case if the run lists at least
+    /// one fault, or was produced by the `chaos` tool. In any other run, faults may have occurred without being
+    /// recorded.
     #[must_use]
     pub fn records_faults(&self) -> bool {
         self.about.program == "chaos"

@@ -52,8 +52,8 @@ impl Transaction {
         self.completed.map_or(OperationOutcome::Info, |(_, end)| end)
     }
 
-    /// Replaces the steps with those of a successful response, which include the lists that were read. Fails if they
-    /// don't match the invocation's steps.
+    /// Replaces the transaction's reads and appends with those in its successful response, which include the lists that
+    /// were read. Fails if the response has different reads or appends than the invocation.
     pub(super) fn fill(&mut self, answered: Vec<Step>) -> Result<(), String> {
         let is_same = |pair: (&Step, &Step)| match pair {
             (Step::Read(asked, _), Step::Read(answered, _)) => asked == answered,

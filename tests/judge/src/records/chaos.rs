@@ -28,8 +28,8 @@ pub struct ChaosRunRecord {
     pub faults: BTreeMap<String, u64>,
     /// Number of client operations in the run.
     pub operations: u64,
-    /// Failover times in milliseconds, measured from each kill of the busiest node to the first write to each shard
-    /// that the node led.
+    /// Failover times in milliseconds. The test kills the node that leads the most shards, and for each of those shards
+    /// measures the time from the kill to the first write.
     pub failover_ms: Vec<u64>,
     /// The guarantees that the run violated.
     pub violations: Vec<String>,

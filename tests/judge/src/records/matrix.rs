@@ -10,13 +10,16 @@ pub struct Row {
     pub fault: &'static str,
     /// The names of the `sim` fault counters for this fault.
     pub simulated: &'static [&'static str],
-    /// Another way in which the simulator produces the fault, or the only way if `sim` has no counter for it.
+    /// A note for the fault matrix's "simulated" column. It describes how the simulator produces the fault, apart from
+    /// the ways that have a fault counter.
     pub simulated_note: &'static str,
     /// The names of the `chaos` fault counters for this fault.
     pub real: &'static [&'static str],
-    /// Another test of the fault on real processes, or a limitation of the `chaos` fault.
+    /// A note for the fault matrix's "real processes" column. It names another test that covers the fault, or a
+    /// limitation in how the `chaos` tool injects the fault.
     pub real_note: &'static str,
-    /// The guarantees that are checked under this fault, abbreviated with the letters from docs/reliability.md.
+    /// The guarantees that are checked under this fault, as the one-letter codes defined in docs/reliability.md. For
+    /// example, `L` stands for linearizability.
     pub checks: &'static str,
 }
 
@@ -164,8 +167,8 @@ pub const ROWS: &[Row] = &[
     row("garbage from disk or network; floods", NONE, "fuzzing", NONE, "`attack`", "B, no panic"),
 ];
 
-/// Renders the fault matrix as a Markdown table. A cell reads "yes" if the given counts show that a recorded run
-/// injected the fault.
+/// Renders the fault matrix, which lists how each kind of fault is tested, as a Markdown table. `simulated` and `real`
+/// count the faults that recorded runs injected, by name. A cell reads "yes" if its fault was injected at least once.
 #[must_use]
 pub fn table(simulated: &BTreeMap<String, u64>, real: &BTreeMap<String, u64>) -> String {
     let mut table = "| fault | simulated | real processes | checked |\n|---|---|---|---|\n".to_owned();

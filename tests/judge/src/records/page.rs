@@ -16,10 +16,11 @@ pub struct Records<'a> {
     pub chaos: &'a str,
 }
 
-/// Returns `page` with its fault matrix regenerated from the records.
+/// Returns the Markdown text `page` with its table of tested faults regenerated from the test run records.
 ///
 /// # Errors
-/// Fails if a record is invalid, or if a marker has an unknown name or is not terminated.
+/// Fails if a record is invalid, or if a `<!-- records: NAME -->` marker in `page` has an unknown name or is not
+/// terminated.
 pub fn regenerate(page: &str, records: &Records<'_>) -> Result<String, String> {
     let simulated = Campaign::sum(&Campaign::read_all(records.simulated)?);
     let runs = chaos::read_all(records.chaos)?;

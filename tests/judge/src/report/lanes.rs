@@ -15,9 +15,11 @@ const TOP: f64 = 44.0;
 const BOTTOM: f64 = 32.0;
 const FAULT_LANE: f64 = 26.0;
 const SHARD_LANE: f64 = 17.0;
-/// Maximum number of shards shown in the leader chart. More lanes would be indistinguishable.
+/// Maximum number of shards shown in the chart of shard leaders. Each shard gets a row, and more rows would be
+/// indistinguishable.
 const SHARDS_SHOWN_MAX: usize = 64;
-/// Number of node colours. Nodes with this index or higher share the last colour.
+/// Number of distinct colours for nodes in the chart of shard leaders. Nodes with this index or higher share the last
+/// colour.
 const COLOURS: u64 = 7;
 
 /// A fault's bar in the fault chart: its start time, end time and tooltip.

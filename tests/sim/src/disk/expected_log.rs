@@ -2,7 +2,7 @@
 
 use kv_core::log::record::{Boundary, LogBatch, Record, Recovered, RecoveredShard};
 
-/// Applies a WAL batch to `recovered`, the contents that recovery is expected to return.
+/// Applies a WAL batch to `recovered`, a reference model of the state that WAL recovery should return.
 ///
 /// # Panics
 /// Panics if a record refers to a shard that was not created yet.

@@ -14,20 +14,23 @@ use kv_core::{
 
 use super::{SimDisk, SimFileDisk, tree::Inode};
 
-/// A checkpoint file on the simulated disk, opened by a replica's key index tree.
+/// An open checkpoint file on the simulated disk, through which a replica's key index reads.
 #[derive(Debug)]
 pub(super) struct SimOpenFile {
     disk: SimDisk,
     path: String,
     inode: Inode,
-    /// The row cache of the process that opened the file. `number` identifies the file in this cache.
+    /// The row cache that is shared by all files of the simulated process. The `number` field identifies this file in
+    /// the cache.
     rows: Rc<RefCell<RowCache>>,
     number: u64,
-    /// The file's contents when it was opened. Reads fall back to these once the file's inode is gone from the disk.
+    /// A copy of the file's contents from when it was opened. Reads use this copy once the file has been deleted from
+    /// the disk.
     bytes_at_open: Bytes,
     /// Memory used by the file's index, in bytes.
     pub(super) index_bytes: u64,
-    /// Whether a compaction requested that the file be kept open.
+    /// Whether a compaction requested that the file be kept open, so that snapshots can still read it after it is
+    /// deleted.
     pub(super) is_kept_open: Cell<bool>,
 }
 
@@ -58,8 +61,8 @@ impl SimOpenFile {
         self.bytes_at_open.len() as u64
     }
 
-    /// Checks whether a real server could still read this file. A server can close a file at any time and reopen it by
-    /// path, so the file must either be kept open or still exist at its path.
+    /// Checks whether a real server could still read this file. A real server may close the file at any time and reopen
+    /// it by path, so the file is only readable if it is explicitly kept open or still exists at its path.
     pub(super) fn is_reachable(&self) -> bool {
         self.is_kept_open.get() || self.disk.inner.borrow().tree.find(&self.path) == Some(self.inode)
     }

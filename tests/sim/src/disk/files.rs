@@ -13,7 +13,7 @@ const ROOT: &str = "files";
 #[derive(Clone, Debug)]
 pub struct SimFileDisk {
     disk: SimDisk,
-    /// The directories whose entries in their parent directory were synced through this handle.
+    /// The directories that this handle already made durable by syncing their parent directory.
     durable: BTreeSet<String>,
     has_links: bool,
 }

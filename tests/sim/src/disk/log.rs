@@ -12,7 +12,7 @@ const DIRECTORY: &str = "log";
 #[derive(Clone, Debug)]
 pub struct SimLogDisk {
     disk: SimDisk,
-    /// The directories whose entries in their parent directory were synced through this handle. Only the WAL directory
+    /// The directories that this handle already made durable by syncing their parent directory. Only the WAL directory
     /// can be in this set.
     durable: BTreeSet<String>,
 }

@@ -362,8 +362,8 @@ impl Inner {
         self.unlinked_bytes + files.map(|file| file.content().len() as u64).sum::<u64>()
     }
 
-    /// Creates a directory and its parents, and syncs their directory entries unless `durable` shows that they are
-    /// already synced.
+    /// Creates a directory and any missing ancestors, and makes each durable by syncing its parent. `durable` tracks
+    /// the directories that are already durable, which are skipped.
     fn make_directory(&mut self, path: &str, durable: &mut BTreeSet<String>) -> Result<(), DiskError> {
         let mut done = String::new();
         for name in path.split('/').filter(|name| !name.is_empty()) {

@@ -22,14 +22,14 @@ use kv_core::{
 
 use super::{SimDisk, SimFileDisk, file_trees::SimOpenFile};
 
-/// An index plan with a memory budget large enough that it never limits the file indexes.
+/// Parameters for building checkpoint file indexes, with a memory budget so large that it never limits an index.
 pub const AMPLE_PLAN: IndexPlan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
 
-/// The possible row cache sizes in bytes, from too small for any row to large enough for all rows. Each process picks
-/// one based on its seed.
+/// The possible row cache sizes in bytes, from too small for any row to large enough for all rows. Each simulated
+/// process picks one of these sizes based on its seed.
 const ROW_CACHE_BYTES: [usize; 4] = [0, 500, 2_000, 1 << 16];
 
-/// Maximum number of writes to persisted indexes that the journal can undo.
+/// Maximum number of recent writes to persisted checkpoint file indexes that can be undone to simulate lost writes.
 const JOURNAL_WRITES_MAX: usize = 64;
 
 /// A simulated node's key index, held in memory, with fault injection. Clones share the same state.
@@ -43,12 +43,15 @@ type FileId = (ReplicaId, u128);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The disk and index plan of the current process, or `None` before the first process starts.
+    /// The disk of the current simulated process, and its parameters for building checkpoint file indexes. `None`
+    /// before the first process starts.
     process: Option<(SimDisk, IndexPlan)>,
     trees: BTreeMap<ReplicaId, FileTree<SimOpenFile>>,
-    /// For each pin, the pinned files and the id of the tree that they were taken from.
+    /// The pins (sets of checkpoint files retained for snapshots) by id, each with the id of the replica whose files it
+    /// retains.
     pins: BTreeMap<ReplicaId, (FileTree<SimOpenFile>, ReplicaId)>,
-    /// For each tree, a key that lookups fail to find until the tree is rebuilt. This simulates a corrupt Bloom filter.
+    /// For each replica, a key that lookups fail to find until the replica's key index is rebuilt. This simulates a
+    /// corrupt Bloom filter.
     hidden_keys: BTreeMap<ReplicaId, Bytes>,
     stored: BTreeMap<FileId, Bytes>,
     /// An undo journal with the previous contents of recently written persisted indexes, oldest write first. `None` if
@@ -61,8 +64,8 @@ struct Inner {
 }
 
 impl MemoryStore {
-    /// Resets the store for a new process, which starts without trees or pins. Its trees will read their files from
-    /// `disk`.
+    /// Resets the key index for a newly started process, which has no checkpoint files open, either for replicas or for
+    /// snapshots. The process will read checkpoint files from `disk`, and build their indexes according to `plan`.
     pub fn begin(&self, disk: &SimDisk, plan: IndexPlan) {
         self.drop_pins();
         let mut inner = self.inner.borrow_mut();
@@ -73,7 +76,8 @@ impl MemoryStore {
         inner.rows.replace(RowCache::new(row_bytes, plan.seed));
     }
 
-    /// Releases all pins and closes their files, as happens when a process exits.
+    /// Releases and closes all checkpoint files that are retained (pinned) for snapshots, as happens when a process
+    /// exits.
     pub fn drop_pins(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.pins.clear();
@@ -94,12 +98,14 @@ impl MemoryStore {
         inner.journal.iter_mut().for_each(VecDeque::clear);
     }
 
-    /// Starts journalling writes to persisted indexes, so that the most recent ones can be undone.
+    /// Starts recording writes to the persisted indexes of checkpoint files, so that `undo_writes` can revert the most
+    /// recent writes.
     pub fn keep_journal(&self) {
         self.inner.borrow_mut().journal.get_or_insert_default();
     }
 
-    /// Undoes up to `writes` of the most recent writes and deletions of persisted indexes.
+    /// Simulates lost writes by undoing up to `writes` of the most recent writes and deletions of persisted checkpoint
+    /// file indexes.
     pub fn undo_writes(&self, writes: usize) {
         let mut inner = self.inner.borrow_mut();
         for _ in 0..writes {
@@ -108,21 +114,22 @@ impl MemoryStore {
         }
     }
 
-    /// Truncates about half of the persisted indexes, as if they had not been synced before a crash.
+    /// Truncates the persisted indexes of about half of the checkpoint files, as if they had not been synced before a
+    /// crash.
     pub fn truncate_indexes(&self) {
         for (_, bytes) in self.inner.borrow_mut().stored.iter_mut().filter(|((_, hash), _)| hash % 2 == 1) {
             bytes.truncate(bytes.len() / 2);
         }
     }
 
-    /// Returns a new, independent store with a copy of the persisted indexes and no other state.
+    /// Returns a new, independent store that contains only a copy of this store's persisted checkpoint file indexes.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self { inner: Rc::new(RefCell::new(Inner { stored: self.inner.borrow().stored.clone(), ..Inner::default() })) }
     }
 
-    /// Silently corrupts or removes a random persisted index. Returns the index's replica, or `None` if there are no
-    /// persisted indexes.
+    /// Silently corrupts or removes the persisted index of a random checkpoint file. Returns the id of the file's
+    /// replica, or `None` if there are no persisted indexes.
     pub fn corrupt_stored_index(&self, random: &mut fastrand::Rng) -> Option<ReplicaId> {
         let mut inner = self.inner.borrow_mut();
         let (&file, bytes) = random.choice(&inner.stored)?;
@@ -159,16 +166,18 @@ impl MemoryStore {
         std::mem::take(&mut self.inner.borrow_mut().scanned_bytes)
     }
 
-    /// Returns the hashes of the files that have a persisted index.
+    /// Returns the hashes of the checkpoint files whose index is persisted.
     #[must_use]
     pub fn indexed_files(&self) -> Vec<u128> {
         self.inner.borrow().stored.keys().map(|(_, hash)| *hash).collect()
     }
 
-    /// Adds a file to a tree like [`FileTrees::attach`], but opens the file on the given disk.
+    /// Adds a checkpoint file to a replica's tree of files like [`FileTrees::attach`], but opens the file on the given
+    /// disk.
     ///
     /// # Errors
-    /// Fails if the tree or the file is missing, or if the file doesn't fit onto the tree.
+    /// Fails if the tree or the file is missing, or if the files would not form a chain in which each builds on the
+    /// previous file.
     pub fn attach_from(&self, disk: &SimDisk, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
         inner.opened_files += 1;
@@ -179,7 +188,8 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// Runs `read` on a tree or pin. Fails instead if this read is scheduled to fail, or if a pinned file was deleted.
+    /// Calls `read` with the checkpoint files of `tree`, which identifies either a replica or a pin (files retained for
+    /// a snapshot). Fails without calling it if a read failure is injected, or if a pinned file was deleted.
     fn read<T>(
         &self,
         tree: ReplicaId,
@@ -204,8 +214,8 @@ impl MemoryStore {
         self.inner.borrow().hidden_keys.get(&tree).is_some_and(|missed| missed == key)
     }
 
-    /// Returns an error if lookups in the tree were made to miss a key. This simulates the Bloom filter check performed
-    /// by the scrub and by scans that run outside an event loop turn.
+    /// Returns an error if a corrupt Bloom filter was injected into the key index of replica `tree`. This simulates the
+    /// filter verification that background scrubs and scans outside the event loop perform.
     fn check_filters(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.inner
             .borrow()
@@ -232,7 +242,8 @@ impl Inner {
         replaced
     }
 
-    /// Updates the disk's usage with the size of the replaced files that pins keep open.
+    /// Updates the simulated disk's space usage to include the files that compaction replaced but that snapshots still
+    /// keep open.
     fn charge_disk(&self) {
         if let Some((disk, _)) = &self.process {
             disk.inner.borrow_mut().unlinked_bytes = self.replaced(self.pins.keys()).file_bytes;

@@ -218,7 +218,8 @@ impl Tree {
         self.pending.push(Operation { changes, waits_for });
     }
 
-    /// Makes a directory entry change durable. Returns whether an inode may have lost its last link.
+    /// Makes a directory entry change durable. Returns whether the change may have removed the last link to some inode,
+    /// which could then be freed.
     fn make_durable(&mut self, operation: Operation) -> bool {
         let mut unnamed = false;
         for (directory, name, inode) in &operation.changes {

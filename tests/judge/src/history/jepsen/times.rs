@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use super::entries::Entry;
 use crate::history::ReadError;
 
-/// Maximum tolerated clock skew, in nanoseconds. A completion may appear this much older than an entry before its
-/// invocation.
+/// Maximum tolerated clock skew in a Jepsen history, in nanoseconds. An operation's completion timestamp may be this
+/// much earlier than the timestamp of an entry that was logged before the operation was invoked.
 const SLACK_NANOS_MAX: f64 = 1e8;
 /// Maximum tolerated clock skew, as a fraction of the history's duration. Unlike an absolute limit, this works for
 /// timestamps in any unit.
@@ -20,16 +20,18 @@ const SLACK_SHARE_MAX: f64 = 0.1;
 /// An entry's timestamp and line number.
 type TimedLine = (f64, usize);
 
-/// Finds the completion whose timestamp most strongly contradicts the order of a history's entries.
+/// Checks that the timestamps in a Jepsen history agree with the order of its entries, by tracking the largest
+/// discrepancy.
 #[derive(Default)]
 pub(super) struct TimeOrderCheck<'a> {
     earliest: Option<f64>,
     latest: Option<TimedLine>,
-    /// For each process with a pending invocation, the highest timestamp that preceded the invocation, with its line
-    /// number.
+    /// For each Jepsen process with an operation in flight, the highest timestamp in the history before that operation
+    /// was invoked, and the number of the line with that timestamp.
     before_calls: HashMap<&'a str, TimedLine>,
-    /// The worst contradiction so far: the amount by which a completion is too old, the completion's line number, and
-    /// the number of the preceding line with the later timestamp.
+    /// The largest timestamp discrepancy so far, as (amount, line of the completion, line of the earlier entry). A
+    /// discrepancy is a completion whose timestamp is lower than that of an entry logged before the operation was
+    /// invoked.
     worst: Option<(f64, usize, usize)>,
 }
 

@@ -164,8 +164,8 @@ struct Entry<'a> {
     value: Cow<'a, str>,
 }
 
-/// The `previous` field of a write. In an invocation, it is `true` to request the key's previous entry. In a
-/// completion, it is that entry, or `null` if the key was absent.
+/// The `previous` field of a write in a run file. In an invocation, the field is `true` if the client requested the
+/// key's previous entry. In a completion, the field holds that entry, or `null` if the key was absent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum PreviousField<'a> {

@@ -63,8 +63,8 @@ struct RunReader {
     /// Maps a transaction id to its index in `transactions`.
     transaction_indexes: HashMap<u64, usize>,
     events: Vec<RunEvent>,
-    /// Interned keys and values. Sharing them saves memory, because even a run with a million operations has few keys,
-    /// and reads repeat the values of puts.
+    /// Interned keys and values. Interning saves memory, because even a run with a million operations has few distinct
+    /// keys, and reads return the same values that puts wrote.
     names: HashSet<std::sync::Arc<str>>,
     /// The keys and values that had to be escaped, in their escaped form.
     escaped_names: HashSet<Name>,

@@ -15,7 +15,8 @@ use std::{
 use kv_judge::records::simulated;
 use kv_sim::simulator::report::Report;
 
-/// The seed at which the first campaign starts. It is far above the seeds that people try by hand.
+/// The first seed of the first simulation campaign (a long, recorded series of runs). It is far above the seeds that
+/// developers try by hand.
 const SEED_FIRST: u64 = 1_000_000;
 
 /// Number of runs between updates of the campaign file.
@@ -24,9 +25,9 @@ const RUNS_BETWEEN_WRITES: u64 = 100;
 /// A simulation campaign in progress: a long series of runs whose totals are recorded in a file.
 pub(crate) struct Campaign {
     path: PathBuf,
-    /// The lines that the file had before this campaign started.
+    /// The lines that the campaign file contained before this simulation campaign started.
     before: Vec<String>,
-    /// Total simulated hours of all earlier campaigns in the file.
+    /// Total simulated hours of the earlier simulation campaigns that are recorded in the campaign file.
     hours_before: f64,
     first: u64,
     last: u64,

@@ -7,11 +7,12 @@ use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
 use super::out::print_line;
 
-/// Number of disk states to check for each additional run in which the whole cluster keeps running after a crash.
+/// Number of post-crash disk states that the crash test checks per whole-cluster run. In a whole-cluster run, the
+/// cluster keeps running after the crash and must pass all checks.
 const STATES_PER_CLUSTER: u64 = 5_000;
 
-/// Tests crash recovery from about `states` disk states for each of `runs` seeds. The states are divided evenly between
-/// the two kinds of recorded run.
+/// Tests crash recovery for `runs` consecutive seeds, checking about `states` post-crash disk states per seed. Half of
+/// the states come from a run with injected faults, and half from a run in which the cluster grows.
 pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bool) -> ExitCode {
     let mut failed = false;
     let began = super::cpu_seconds();

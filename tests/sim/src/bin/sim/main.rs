@@ -32,7 +32,7 @@ use self::{
     seeds::{FinishedRun, cpu_seconds},
 };
 
-/// Runs kv's whole algorithm under injected faults in simulated time
+/// Runs a simulated kv cluster with injected faults, and checks its guarantees
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The first seed to run.
@@ -53,14 +53,15 @@ struct Arguments {
     /// Maximum CPU time to spend on shrinking a failed run, in seconds. 0 disables shrinking.
     #[arg(long, default_value_t = 60.0)]
     shrink_secs: f64,
-    /// Saves the plan as tests/sim/seeds/NAME.seed. This is the shrunk plan of the first failed run, or the plan of a
-    /// single run.
+    /// Saves a simulation plan as tests/sim/seeds/NAME.seed. If a run fails, the shrunk plan of the first failed run is
+    /// saved. The plan of a passing run is only saved with `--runs 1`.
     #[arg(long, value_name = "NAME")]
     save: Option<String>,
     /// With `--save`: a sentence that explains why the plan is worth keeping.
     #[arg(long, value_name = "SENTENCE", requires = "save")]
     why: Option<String>,
-    /// Adds the totals of these runs to the given campaign file, starting after the last seed recorded in it.
+    /// Adds the totals of these runs to the given campaign file, which records how much has been simulated. The runs
+    /// start after the last seed recorded in that file.
     #[arg(long, value_name = "FILE")]
     campaign: Option<PathBuf>,
     /// Runs consecutive seeds until the total simulated time reaches this number of days.
@@ -72,23 +73,26 @@ struct Arguments {
     /// Measures the simulator's speed with a light workload: no faults, 3 nodes, 4 shards and 10 operations per second.
     #[arg(long)]
     light: bool,
-    /// Uses short runs that focus on scans, watches, expiry and transactions, with many shard splits.
+    /// Generates short simulation runs that focus on scans, watches, key expiry and transactions, with many shard
+    /// splits.
     #[arg(long, conflicts_with_all = ["plan", "campaign"])]
     data: bool,
     /// Uses short runs that focus on cross-shard transactions.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data"])]
     transactions: bool,
-    /// Uses short runs in which leaders that hold read leases are repeatedly deposed.
+    /// Generates short simulation runs in which leaders that hold read leases are repeatedly deposed.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions"])]
     leases: bool,
-    /// Takes backups continuously. Most runs also have many cross-shard transactions, replica moves and shard splits.
+    /// Takes backups continuously during each simulation run. Most runs also have many cross-shard transactions,
+    /// replica moves and shard splits.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases"])]
     backups: bool,
-    /// Uses short runs with a topic's publishers, consumers and subscribers. A third of the runs also take backups.
+    /// Generates short simulation runs in which clients publish to, consume from and subscribe to a message topic. A
+    /// third of the runs also take backups.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups"])]
     topics: bool,
-    /// Uses short runs that open many read snapshots, and injects faults at random steps while the snapshots' cuts are
-    /// taken.
+    /// Generates short simulation runs that open many read snapshots, and injects faults at random points while the
+    /// shards agree on each snapshot's log positions.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics"])]
     snapshots: bool,
     /// Writes a text trace of all events to this file, or to standard output for `-`.
@@ -103,11 +107,11 @@ struct Arguments {
     /// Continues with the next seed after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Crashes one machine at every disk operation in two recorded runs: one with faults, and one with a node join,
-    /// replica moves and a shard split.
+    /// Tests crash recovery by crashing one machine at each of its disk operations. This is done for two recorded runs:
+    /// one with injected faults, and one with a node join, replica moves and a shard split.
     #[arg(long)]
     crash_points: bool,
-    /// With `--crash-points`: the approximate number of disk states to visit.
+    /// With `--crash-points`: the approximate number of post-crash disk states from which to test recovery.
     #[arg(long, default_value_t = 100_000)]
     states: u64,
     /// Builds a copy of the sources with all mutants (planted bugs), and checks that the simulator detects each one.
@@ -119,35 +123,35 @@ struct Arguments {
     /// Runs with one mutant from tests/sim/bugs enabled, using the copy of the sources that `--mutants` builds.
     #[arg(long, value_name = "BUG")]
     mutant: Option<String>,
-    /// Runs a five-node cluster under every directed network topology. It must be safe in all of them, and live
-    /// whenever some node can reach a quorum.
+    /// Runs a five-node cluster under every directed network topology (every combination of working one-way links). The
+    /// cluster must be safe in all topologies, and must make progress whenever some node can reach a quorum.
     #[arg(long)]
     networks: bool,
     /// Measures the cluster's peak throughput, then offers ten times that load and checks goodput, elections and queue
     /// sizes.
     #[arg(long)]
     overload: bool,
-    /// Makes a cluster lose nodes permanently, and recovers it from the remaining disks.
+    /// Tests disaster recovery: the cluster permanently loses nodes, and is then recovered from the remaining disks.
     #[arg(long)]
     recoveries: bool,
-    /// Injects faults at individual steps of replica moves and shard splits. Consecutive seeds cycle through the
-    /// scenarios.
-    #[arg(long)]
-    changes: bool,
-    /// Checks the time and work limits of scans, watches, expiry and transactions. Consecutive seeds cycle through the
-    /// scenarios.
-    #[arg(long)]
-    limits: bool,
-    /// Checks how long clients stall when nodes fail or are slow, and where leaders are placed. Consecutive seeds cycle
+    /// Runs scenarios that inject a fault at a specific stage of a replica move or shard split. Consecutive seeds cycle
     /// through the scenarios.
     #[arg(long)]
-    pauses: bool,
-    /// Checks that shards keep committing and keys keep expiring during sustained faults, with all features in use.
+    changes: bool,
+    /// Runs scenarios that check upper bounds on the latency and work of scans, watches, key expiry and transactions.
     /// Consecutive seeds cycle through the scenarios.
     #[arg(long)]
+    limits: bool,
+    /// Runs scenarios that check leader placement, and how long clients stall when nodes fail or are slow. Consecutive
+    /// seeds cycle through the scenarios.
+    #[arg(long)]
+    pauses: bool,
+    /// Runs scenarios with sustained faults and all features in use, and checks that shards keep committing and keys
+    /// keep expiring. Consecutive seeds cycle through the scenarios.
+    #[arg(long)]
     troubles: bool,
-    /// Checks that no request to a healthy cluster has to wait for a timer tick. Consecutive seeds cycle through the
-    /// scenarios.
+    /// Runs scenarios that check that no request to a healthy cluster has to wait for a timer tick. Consecutive seeds
+    /// cycle through the scenarios.
     #[arg(long)]
     wakes: bool,
     /// With `--networks`: the index of the first network topology to run.
@@ -159,8 +163,8 @@ struct Arguments {
     /// Prints how often each coverage point in the core was reached, starting with the points that were never reached.
     #[arg(long)]
     points: bool,
-    /// Fails if a required coverage point was never reached. `day` requires the points that every simulated day should
-    /// reach, and `runs` also requires the rare points.
+    /// Fails if the runs never reached a required coverage point (an instrumented branch in kv-core). `day` requires
+    /// the points that one day of simulated time should reach, and `runs` also requires the rare points.
     #[arg(long, value_name = "WHICH")]
     points_required: Option<points::RequiredPoints>,
     /// Stops starting new runs after this many seconds of CPU time.

@@ -25,7 +25,8 @@ use super::out::print_line;
 /// Maximum CPU time to search for a mutant, in seconds. A mutant that is not detected in this time counts as missed.
 const CPU_SECS_MAX: f64 = 60.0;
 
-/// Number of seeds per scenario in a control run, which has no mutant enabled.
+/// Number of seeds per scenario in a control run, which checks that the simulator passes with no mutant (planted bug)
+/// enabled.
 const CONTROL_RUNS: u64 = 5;
 
 /// A copy of the Cargo workspace with all mutants (planted bugs) patched in.
@@ -62,8 +63,8 @@ pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Searches for the mutants named in `only`, or for all mutants if it is empty. Returns a successful exit code only if
-/// every mutant is detected and the control runs pass.
+/// Checks that the simulator detects the mutants (planted bugs) named in `only`, or all mutants if `only` is empty.
+/// Returns a successful exit code only if every mutant is detected and the control runs without a mutant pass.
 pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     let variant = MutantWorkspace::build(only)?;
     let bugs: Vec<_> = variant.bugs.iter().filter(|bug| only.is_empty() || only.contains(&bug.name)).collect();
@@ -148,7 +149,8 @@ impl MutantWorkspace {
         sim
     }
 
-    /// Replays the mutant's known reproducing seed, and searches for a new one if that seed no longer fails.
+    /// Looks for a seed that fails with the mutant (planted bug) `bug` enabled. First replays the seed that last
+    /// reproduced the bug, and only tries other seeds if that run passes.
     fn find(&self, bug: &Bug) -> Option<SearchResult> {
         let from = |seed| {
             let mut sim = self.sim(Some(&bug.name));
@@ -177,21 +179,21 @@ impl MutantWorkspace {
         }
     }
 
-    /// Checks that the seed that detected a mutant passes with the mutant disabled.
+    /// Checks that `seed`, which fails with the mutant `bug` enabled, passes when the mutant is disabled.
     fn passes_without(&self, bug: &Bug, seed: u64) -> bool {
         let ended = self.sim(None).args(search_arguments(&bug.search, &bug.hint, seed)).output();
         ended.is_ok_and(|ended| ended.status.success())
     }
 
-    /// Checks whether the tests that match `filter` pass at their default small size, as under `cargo test`, optionally
-    /// with a mutant enabled.
+    /// Checks whether the simulator tests that match `filter` pass, with the mutant `bug` enabled if one is given. The
+    /// tests run at the small default size of `cargo test`, regardless of `KV_SWEEP`.
     fn tests_pass(&self, filter: &str, bug: Option<&str>) -> bool {
         let mut tests = self.cargo("test");
         tests.env(VARIABLE, bug.unwrap_or_default()).env_remove("KV_SWEEP").args(["--test", "sim", filter]);
         tests.output().is_ok_and(|ended| ended.status.success())
     }
 
-    /// Runs the first few seeds of a search with no mutant enabled, as a control.
+    /// Runs the first few seeds of the simulator mode named by `search` with no mutant enabled, as a control.
     fn control(&self, search: &str) -> Option<SearchResult> {
         let scenarios = match search {
             "changes" => changes::SCENARIO_COUNT,

@@ -8,9 +8,9 @@ use crate::out::print_line;
 /// Selects which coverage points the runs must reach.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum RequiredPoints {
-    /// The points that every simulated day should reach.
+    /// The coverage points that one day of simulated time should reach.
     Day,
-    /// All points that random runs can reach, including rare ones.
+    /// All coverage points that randomly generated simulation runs can reach, including the rare points.
     Runs,
 }
 

@@ -27,11 +27,11 @@ pub(crate) struct FinishedRun {
 /// Capacity of the channel that carries finished runs from the worker threads to the reporting thread.
 const BUFFERED_RESULTS_MAX: usize = 16;
 
-/// Runs the plans that `plans` returns for 0, 1, 2 and so on, and passes the results to `take` in that order. Stops
-/// when `plans` returns `None` or `take` returns `false`.
+/// Runs the simulation plans `plans(0)`, `plans(1)` and so on, on `jobs` threads, and passes the results to `take` in
+/// that order. Stops when `plans` returns `None` or `take` returns `false`.
 ///
-/// With one job, everything runs on the current thread and each run gets a trace from `trace`. With more jobs, tracing
-/// is disabled.
+/// If `jobs` is 1, everything runs on the current thread, and `trace` is called to create each run's trace. With more
+/// threads, tracing is disabled.
 pub(crate) fn run_each(
     jobs: usize,
     plans: impl Fn(u64) -> Option<Plan> + Sync,

@@ -29,14 +29,14 @@ struct Call {
     at: Moment,
     run_outcome: Option<CommandOutcome>,
     is_refused: bool,
-    /// The log entry named by the write's async acknowledgement, if there was one. `blocked` lists the entries in which
-    /// a lock blocked the write.
+    /// The index and term of the log entry in which the write was acknowledged as an async write, or `None` if there
+    /// was no such acknowledgement.
     accepted: Option<(LogIndex, Term)>,
     blocked: Vec<(LogIndex, Term)>,
 }
 
-/// Encodes a command without its session stamp, which can change between retries. The result identifies the command
-/// across all attempts.
+/// Encodes a command without its request id (session and sequence number), which can change between retries. The result
+/// identifies the command across all attempts.
 fn identity_of(command: &Command) -> Vec<u8> {
     let mut command = command.clone();
     match &mut command {
@@ -48,8 +48,8 @@ fn identity_of(command: &Command) -> Vec<u8> {
 }
 
 impl AtomicityChecker {
-    /// Records that a client is about to send a command. Returns `false` if an identical command was sent before, in
-    /// which case the client must not send it.
+    /// Records that a client is about to send `command`. Returns `false` if an identical command was sent before. The
+    /// client must then not send it, because the checker needs commands to be unique.
     #[must_use]
     pub fn called(&mut self, command: &Command, at: Moment) -> bool {
         self.0
@@ -59,11 +59,11 @@ impl AtomicityChecker {
             == at
     }
 
-    /// Records that a command was executed. Returns when the client invoked it, or `None` if the command is not
-    /// tracked.
+    /// Records that a command was executed. Returns the time at which the client invoked the command, or `None` if the
+    /// checker doesn't track it.
     ///
     /// # Errors
-    /// Fails if the command was already executed, or its client was told that it never would be.
+    /// Fails if the command was already executed, or if its client was told that it never would be.
     pub fn ran(&mut self, command: &Command, outcome: CommandOutcome) -> Result<Option<Moment>, String> {
         let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(None) };
         if call.run_outcome.is_some() || call.is_refused {
@@ -73,10 +73,11 @@ impl AtomicityChecker {
         Ok(Some(call.at))
     }
 
-    /// Records that a lock blocked a write in the log entry with the given index and term.
+    /// Records that the write `command` was blocked by a transaction's lock when its Raft log entry was applied.
+    /// `entry` is the entry's index and term.
     ///
     /// # Errors
-    /// Fails if the write was already acknowledged as an async write in that entry.
+    /// Fails if the client already received an async acknowledgement for that same log entry.
     pub fn blocked(&mut self, command: &Command, entry: (LogIndex, Term)) -> Result<(), String> {
         let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(()) };
         call.blocked.push(entry);

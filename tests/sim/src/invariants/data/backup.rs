@@ -37,7 +37,8 @@ impl BackupChecker {
         }
     }
 
-    /// Adds the keys written by a topic command to the most recently recorded transaction.
+    /// Adds `writes` to the most recently recorded transaction. These are the keys that the transaction wrote through
+    /// its command on a message topic.
     pub fn also_wrote(&mut self, writes: &[(Key, Revision)]) {
         self.transactions.last_mut().into_iter().for_each(|last| last.extend_from_slice(writes));
     }
@@ -103,7 +104,8 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event, two_keys};
 
-    /// Returns the property that a backup of [`two_keys`] violates, if any, given that the writes in `together` form
+    /// Checks a backup against the [`two_keys`] test history, and returns the name of the violated property, if any.
+    /// The backup started at `began` and contains the (key, revision) pairs in `backup`. The writes in `together` form
     /// one transaction.
     fn violated_property(
         began: u64,
