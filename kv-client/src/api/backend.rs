@@ -47,7 +47,7 @@ pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
 /// Maximum timeout of a call. Longer deadlines are capped at this value.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A client's connection settings, near-caches and operation defaults.
+/// A client's configuration: its connection settings, its client-side caches, and the defaults for its operations.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) dial: dial::settings::Settings,
@@ -85,21 +85,22 @@ pub(crate) trait LocalStore: Debug + Send + Sync {
     fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>>;
 }
 
-/// Executes individual calls on a node, on behalf of a client in the same process. This lets the node reuse the
-/// client's code to serve topics.
+/// Executes a client's calls directly on a node in the same process. This lets the server implement its topic API with
+/// the client library's code.
 pub trait Relay: Debug + Send + Sync {
-    /// Executes one call with `time` as its timeout. The call doesn't belong to a session.
+    /// Executes one call on the local node, with `time` as its timeout. The call is not part of a client session, which
+    /// is the mechanism that deduplicates retried writes.
     fn call(
         &self,
         call: v1::op::Operation,
         time: Duration,
     ) -> BoxFuture<'_, std::result::Result<v1::result::Result, CoreError>>;
 
-    /// Returns the feature level of the node's cluster.
+    /// Returns the cluster feature level, which determines the formats and features that the cluster may use.
     fn level(&self) -> Level;
 
-    /// Returns the maximum number of bytes that a subscriber should read ahead, given that it shares the node's memory
-    /// with other subscribers.
+    /// Returns the maximum number of bytes that a topic subscriber should prefetch. The limit exists because all
+    /// subscribers in the node's process share its memory.
     fn read_ahead_bytes(&self) -> u64 {
         u64::MAX
     }
@@ -124,8 +125,8 @@ impl ConnectedCluster {
     }
 }
 
-/// Closes the cluster and the caches explicitly. Background tasks hold references to them, so they would otherwise
-/// never be dropped.
+/// Explicitly closes the cluster connections and the client-side caches. Both are referenced by background tasks, so
+/// they would otherwise never be dropped.
 impl Drop for ConnectedCluster {
     fn drop(&mut self) {
         self.cluster.close();
@@ -138,8 +139,8 @@ impl Drop for ConnectedCluster {
 #[derive(Clone)]
 pub(crate) struct Backend {
     shared: Arc<Shared>,
-    /// The held locks whose fencing tokens this clone's operations depend on. Empty for the backend of a
-    /// [`Client`](crate::Client).
+    /// The distributed locks that this backend's operations rely on. An operation fails if a cluster restore has
+    /// invalidated the fencing token of any of them. Empty for the backend of a [`Client`](crate::Client).
     claims: Vec<Arc<Claim>>,
 }
 
@@ -182,7 +183,7 @@ enum Store {
     },
 }
 
-/// A cluster that is discovered lazily, on first use.
+/// A cluster connection that is established lazily, on first use.
 #[derive(Clone)]
 struct LazyCluster {
     found: Arc<OnceLock<ConnectedCluster>>,
@@ -210,8 +211,8 @@ impl LazyCluster {
 
     /// Discovers the cluster, unless a discovery started by an earlier caller succeeds first.
     ///
-    /// Discovery runs in a task that outlives its caller. If a node is hung, discovery takes half a second, which may
-    /// be longer than any caller is willing to wait.
+    /// Discovery runs in a separate task, so that it can finish even if the caller gives up. This matters when a node
+    /// is hung: discovery then takes half a second, which may be longer than every caller's deadline.
     async fn discover(self, settings: Settings, deadline: Instant) -> Result<()> {
         let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
         let turn = timeout_at(deadline, self.discovery_lock().lock_owned()).await.map_err(late)?;
@@ -249,8 +250,8 @@ impl Backend {
         Self { shared: Arc::new(Shared { store, settings, releases: Arc::default() }), claims: Vec::new() }
     }
 
-    /// Returns a clone whose operations fail if a cluster restore has invalidated the fencing token of any of the given
-    /// locks.
+    /// Returns a clone of this backend that is tied to the given distributed locks. Its operations fail if a cluster
+    /// restore has invalidated the fencing token of any of these locks.
     pub(super) fn with_claims(&self, claims: &[Arc<Claim>]) -> Self {
         Self { shared: self.shared.clone(), claims: claims.to_vec() }
     }
@@ -267,7 +268,7 @@ impl Backend {
         self.shared.settings.durability
     }
 
-    /// Returns the maximum number of bytes that a subscriber should read ahead. See [`Relay::read_ahead_bytes`].
+    /// Returns the maximum number of bytes that a topic subscriber should prefetch. See [`Relay::read_ahead_bytes`].
     pub(crate) fn read_ahead_bytes(&self) -> u64 {
         match &self.shared.store {
             Store::Relayed(relay) => relay.read_ahead_bytes(),
@@ -386,7 +387,8 @@ impl Backend {
         }
     }
 
-    /// Returns the latest cluster feature level known to the client. A cluster's level never decreases.
+    /// Returns the latest cluster feature level known to the client. The level determines which formats and features
+    /// the cluster may use, and it never decreases.
     pub(super) async fn level(&self) -> Result<Level> {
         match &self.shared.store {
             Store::Cluster(_) | Store::Snapshot { .. } => self.with_map(None, |map| map.members.level).await,

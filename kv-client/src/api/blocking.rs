@@ -81,8 +81,8 @@ impl Client {
         Ok(Self { client, runtime: Runtime::start()? })
     }
 
-    /// Runs any call on the async client and blocks until it completes. If the result does work in the background, as a
-    /// watched map does, keep this client alive for as long as that result is in use.
+    /// Runs any call on the async client and blocks until the call completes. Some calls return a value that relies on
+    /// background tasks, such as a watched map. Keep this client alive for as long as you use such a value.
     pub fn run<'a, Call: IntoFuture>(&'a self, call: impl FnOnce(&'a AsyncClient) -> Call) -> Call::Output {
         self.runtime.handle.block_on(async { call(&self.client).await })
     }
@@ -92,7 +92,8 @@ impl Client {
         Iter { stream: Box::pin(stream), runtime: self.runtime.clone() }
     }
 
-    /// Blocks until the background releases of dropped locks and consumers have finished. See [`AsyncClient::close`].
+    /// Blocks until dropped lock guards and topic consumers have finished releasing their locks and messages in the
+    /// background. See [`AsyncClient::close`].
     pub fn close(&self) -> Result<()> {
         self.run(AsyncClient::close)
     }

@@ -26,11 +26,12 @@ use crate::{
 /// Maximum number of addresses that a client can be configured with. A longer list is rejected with `Invalid`.
 pub const ENDPOINTS_MAX: usize = 100;
 
-/// Maximum time to wait for the first DNS lookup of a name, unless the application set a deadline. glibc waits 5 s for
-/// each unresponsive name server, which would use up the default deadline.
+/// Maximum time to wait for the first DNS lookup of a host name, unless the application set its own deadline. This is
+/// longer than the default deadline, because glibc waits 5 s for each unresponsive name server.
 const RESOLVER_WAIT_MAX: Duration = Duration::from_secs(12);
 
-/// The error message for an invalid address that may contain a token, and therefore must not be echoed.
+/// The error message for an invalid address that may contain an access token. The message doesn't quote the address, to
+/// avoid leaking the token.
 const REDACTED_ADDRESS_MESSAGE: &str =
     "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
 
@@ -115,8 +116,10 @@ impl ClientBuilder {
     }
 
     /// Sets the expected cluster id, as shown by `kv status` and [`Client::cluster_id`]. Nodes of other clusters are
-    /// then ignored. Without an id, the client rejects an address list that spans several clusters, but accepts
-    /// whichever cluster is the only one to respond in time.
+    /// then ignored.
+    ///
+    /// If no id is set, the client refuses to connect when nodes from several clusters respond. But if only one cluster
+    /// responds in time, the client connects to it, even if it is not the intended cluster.
     pub fn cluster(mut self, cluster: ClusterId) -> Self {
         self.settings.dial.cluster = Some(cluster);
         self
@@ -182,7 +185,7 @@ impl ClientBuilder {
     }
 
     /// Sets the default durability for plain puts and deletes. If this is not set, the cluster's default applies.
-    /// Conditional writes and writes that return a result are always sync.
+    /// Conditional writes and writes that return a result always use `Durability::Sync`.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.settings.durability = Some(durability);
         self
@@ -194,20 +197,21 @@ impl ClientBuilder {
     /// Each call adds a cache with its own size limit. A key that matches several prefixes uses the cache with the
     /// longest prefix. Calling this again with the same prefix changes the size of that cache.
     ///
-    /// The guarantee of [`Consistency::Bounded`] is unchanged. The cache tracks changes to the keys, and only serves an
-    /// entry while it can confirm that the entry is within the staleness bound. Otherwise the get is sent to the
-    /// cluster. Absent keys are cached too.
+    /// The guarantee of [`Consistency::Bounded`] is unchanged. The cache polls the cluster for changes to the keys, and
+    /// only serves an entry while it can confirm that the entry is within the get's staleness bound. Otherwise the get
+    /// is sent to the cluster. Absent keys are cached too.
     ///
     /// * The cache is only used by [`Client::get`] and [`Client::get_many`], and only with a bound of at least 100 ms.
     /// * An entry's size is that of its key and value plus 192 bytes. The least recently read entry is evicted first.
-    /// * The cache polls each shard that is being read with one or two requests every third of the bound, and at least
-    ///   once a second.
+    /// * The cache polls each shard that is being read. The polling interval is a third of the bound, or one second if
+    ///   that is shorter. Each poll takes one or two requests.
     /// * The user needs permission to read the whole prefix. A user who loses that permission may still get cache hits
     ///   for the duration of the bound, up to a maximum of 10 s.
-    /// * Bounds close to 100 ms cause frequent misses, because a poll of a busy shard waits for the node's next tick.
-    /// * Polling continues for 30 rounds after the last get, and shows up in the audit log.
-    /// * A write by this client invalidates the key's entry. A hung node causes cache misses, but never results that
-    ///   are too stale.
+    /// * Bounds close to 100 ms cause frequent misses, because a poll of a busy shard waits for the node's next Raft
+    ///   tick.
+    /// * Polling continues for 30 intervals after the last get, and shows up in the audit log.
+    /// * A write by this client invalidates the key's entry.
+    /// * A hung node causes cache misses, but never results that are too stale.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {
@@ -228,12 +232,12 @@ impl ClientBuilder {
     }
 
     /// Connects to the cluster and returns the client. The seed nodes are queried for the shard map until one responds.
-    /// This must be called within a Tokio runtime, which then drives the client's connections. With the default
-    /// deadline, a slow DNS resolver is allowed up to 12 s of extra time for the seed nodes' names, and the same again
-    /// for the other nodes' names.
+    /// This must be called within a Tokio runtime, which then drives the client's connections.
     ///
-    /// A slow resolver only delays the first connection to each name. While name servers are failing, the client uses
-    /// their last response. Once a seed address has responded, the client keeps using it.
+    /// If the deadline is left at its default, slow DNS lookups get extra time: up to 12 s for the seed nodes' host
+    /// names, and another 12 s for those of the other nodes. A slow resolver only delays the first connection to each
+    /// host. While name servers are failing, the client uses their last response. Once a seed address has responded,
+    /// the client keeps using that address.
     ///
     /// # Errors
     /// * `Invalid` if there are no addresses, an address is malformed, a [`Tls`] file is unusable, or a near-cache is

@@ -7,18 +7,20 @@ use kv_core::types::{NodeId, ShardId};
 use super::broken_links::BrokenLink;
 use crate::admin::format::{node_names, shard_names, size};
 
-/// The current step of a cluster change, or what the change is waiting for. Displays as a short phrase.
+/// Why a cluster change, such as a replica move or a shard split, has not finished: either what it is doing now, or
+/// what it is waiting for. Displays as a short phrase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The cluster has not accepted the operation yet. The string gives the reason.
+    /// The cluster has not accepted the admin operation yet. The string gives the reason.
     NotTaken(String),
-    /// The change is queued: the cluster has not planned it yet.
+    /// The change to the shard is queued behind other changes, and the cluster has not planned it yet.
     Queued,
-    /// No node can take a new replica. Every other responsive node either has a replica of the shard already or doesn't
-    /// accept replicas.
+    /// No node can take a new replica of the shard. Each responsive node either has one already or doesn't accept
+    /// replicas.
     NoRoom,
-    /// The candidate nodes don't have enough disk space for the shard, or for the half of it that a split has to copy.
+    /// The candidate nodes don't have enough disk space for a replica of the shard or, in a split, for a copy of half
+    /// the shard's data.
     DisksFull {
         /// The nodes that are short of disk space.
         nodes: Vec<NodeId>,
@@ -28,14 +30,15 @@ pub enum Reason {
         /// The nodes that hold a replica of the shard and don't respond.
         silent: Vec<NodeId>,
     },
-    /// The change is waiting for unresponsive nodes, for example nodes that the shard's leader has lost contact with.
+    /// The cluster change is blocked by unresponsive nodes, for example nodes that the shard's leader has lost contact
+    /// with.
     Silent {
-        /// The unresponsive nodes.
+        /// The unresponsive nodes that the cluster change is waiting for.
         nodes: Vec<NodeId>,
     },
-    /// The required nodes are running, but other nodes can't reach them.
+    /// The nodes needed for the cluster change are running, but other nodes can't reach them.
     Unreachable {
-        /// The broken network links that block the change.
+        /// The broken network links between nodes that block the cluster change.
         links: Vec<BrokenLink>,
     },
     /// A node is creating a new replica of the shard.
@@ -47,8 +50,8 @@ pub enum Reason {
     Sending {
         /// The node that holds the new replica.
         node: NodeId,
-        /// Percentage of the shard's Raft log that the new replica has received, or `None` if the replica needs a
-        /// snapshot whose files are not known yet.
+        /// Percentage of the shard's Raft log that the new replica has received. `None` if the replica needs a Raft
+        /// snapshot instead, and the snapshot's files are not known yet.
         percent: Option<u8>,
     },
     /// The files of a Raft snapshot are being sent to a new replica.
@@ -74,7 +77,8 @@ pub enum Reason {
     Splitting {
         /// The new shard that the split creates.
         into: ShardId,
-        /// Nodes that still have to copy the new shard's keys. The split waits until a quorum has copied them.
+        /// Nodes that still have to copy the keys that move to the new shard. The split waits until a quorum of the
+        /// replicas has finished copying.
         copying: Vec<NodeId>,
     },
     /// A leadership transfer is in progress.
@@ -92,7 +96,8 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Returns whether the change is blocked until something else in the cluster changes.
+    /// Returns whether the cluster change is blocked, for example by an unresponsive node or a full disk, rather than
+    /// making progress.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         matches!(
@@ -162,13 +167,14 @@ impl fmt::Display for Reason {
     }
 }
 
-/// A [`Reason`] together with the shard it applies to. Displays as a sentence, such as "shard 7: 62 % sent to node 4".
+/// The progress of a cluster change on one shard: a [`Reason`] together with the shard it applies to. Displays as a
+/// sentence, such as "shard 7: 62 % sent to node 4".
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Step {
-    /// The shard that the step applies to, or `None` if the step is not specific to a shard.
+    /// The shard whose progress is being reported, or `None` if the report is not specific to a shard.
     pub shard: Option<ShardId>,
-    /// What is currently happening, or what the change is waiting for.
+    /// What the cluster change is currently doing, or what it is waiting for.
     pub reason: Reason,
 }
 
@@ -182,8 +188,8 @@ pub(crate) fn percent(part: u64, whole: u64) -> u8 {
     (u128::from(part.min(whole)) * 100 / u128::from(whole.max(1))) as u8
 }
 
-/// Formats steps as sentences. Steps with the same reason share one sentence, such as "shards 1 and 2 wait: node 1 is
-/// silent".
+/// Formats per-shard progress reports as sentences. Shards with the same reason share one sentence, such as "shards 1
+/// and 2 wait: node 1 is silent".
 pub(crate) fn sentences(steps: &[Step]) -> Vec<String> {
     let mut groups: Vec<(&Reason, Vec<ShardId>)> = Vec::new();
     for step in steps {

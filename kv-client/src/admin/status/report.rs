@@ -39,11 +39,11 @@ pub struct NodeDetail {
     /// Whether all of the node's replicas had applied all committed entries when it was queried, or `None` if not
     /// reported.
     pub caught_up: Option<bool>,
-    /// Number of members that run in the node's process, including any that have not joined the cluster yet, or `None`
-    /// if not reported.
+    /// Number of nodes that run in the same server process as this node, including itself and any that have not joined
+    /// the cluster yet. `None` if not reported.
     pub host_members: Option<usize>,
-    /// Number of open snapshots that would be lost if the node stopped, or `None` if not reported. Snapshots of the
-    /// same point in time may count as one.
+    /// Number of open client snapshots that would be lost if the node stopped, or `None` if not reported. Several
+    /// snapshots of the same point in time may be counted as one.
     pub snapshots: Option<usize>,
 }
 
@@ -152,7 +152,8 @@ pub struct ReplicaReport {
     pub lag: u64,
     /// The latest revision in the replica's state machine.
     pub revision: Revision,
-    /// Whether the replica has verified the integrity of its state since it started.
+    /// Whether the replica has verified its data against the expected digest (hash) since its node started. It serves
+    /// no requests until then.
     pub verified: bool,
     /// The reason the replica is out of service. Empty if it is in service.
     pub trouble: String,

@@ -21,7 +21,8 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// Returns all settings, taking the cluster-wide values from the node with the newest settings version.
+    /// Builds the list of runtime settings from the nodes' status responses. The cluster-wide values come from the node
+    /// with the newest version of the settings.
     pub(super) fn all(answers: &BTreeMap<NodeId, &NodeResponse>) -> Vec<Self> {
         let statuses = answers.values().map(|answer| &answer.status);
         let newest = statuses.max_by_key(|status| (status.settings_version, status.settings.len()));

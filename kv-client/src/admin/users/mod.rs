@@ -36,8 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Changed {
-    /// Members that didn't confirm the change within 10 s. They keep applying the old permissions until they are in
-    /// contact with another member.
+    /// Nodes that didn't confirm the user change within 10 s. Each keeps enforcing the old permissions until it is in
+    /// contact with another node.
     pub unconfirmed: Vec<NodeId>,
     /// Whether authentication is enabled on the cluster.
     pub is_enabled: bool,
@@ -61,7 +61,7 @@ pub struct UserList {
     pub is_enabled: bool,
     /// All users, sorted by name.
     pub users: Vec<User>,
-    /// Members that didn't confirm within a second that they have this version of the user list.
+    /// Nodes that didn't confirm, within one second, that they have this version of the user list.
     pub unconfirmed: Vec<NodeId>,
 }
 
@@ -75,11 +75,11 @@ pub struct User {
     pub rights: Rights,
     /// The user's rate and connection limits.
     pub limits: Limits,
-    /// The time until which the token from before the user's last token rotation remains valid, if any.
+    /// When the user's previous access token expires, if a token rotation left it valid for an overlap period.
     pub old_token_until: Option<SystemTime>,
 }
 
-/// An audit event: a change that was made to the users, or an admin operation that was submitted.
+/// An audit event, which records either a change to the cluster's users or the submission of an admin operation.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Act {
@@ -142,8 +142,8 @@ impl Admin {
         Ok(self.change(name, Change::Limits(v1::UserLimits { operations, bytes, connections })).await?.changed)
     }
 
-    /// Issues a new token for a user. The current token remains valid for `overlap`, rounded down to whole seconds.
-    /// Older tokens that are still valid expire no later than that.
+    /// Issues a new access token for a user. The current token remains valid for `overlap`, rounded down to whole
+    /// seconds. Any older tokens that are still valid also expire by the end of `overlap`.
     ///
     /// # Errors
     /// Fails with `Invalid` if the user doesn't exist, if four old tokens are still valid, or if `overlap` is longer
@@ -214,8 +214,8 @@ impl Admin {
         Ok(NewToken { token: Secret(response.token), changed: Changed { unconfirmed, is_enabled: response.enabled } })
     }
 
-    /// Sends a request to each node in turn, until it succeeds, fails with a non-retryable error, or the deadline
-    /// expires. `changes` says whether the request modifies the users.
+    /// Sends a user management request, trying one node after another until the request succeeds, fails with a
+    /// non-retryable error, or reaches its deadline. Set `changes` if the request modifies the users.
     async fn call_with_failover<M: Clone, A, F: Future<Output = std::result::Result<Response<A>, Status>>>(
         &self,
         message: M,
@@ -263,8 +263,8 @@ impl Admin {
     }
 }
 
-/// Converts the gRPC status of a failed call to an error. Use this for calls that only exist in versions with TLS
-/// support.
+/// Converts the gRPC status of a failed call to an error. `Unimplemented` is reported as a server release that predates
+/// TLS and users, so only use this for RPCs that such a release doesn't have.
 pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
     match status.code() {
         Code::Unimplemented => {
@@ -275,8 +275,9 @@ pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
     }
 }
 
-/// Returns the nodes that responded to the status query, with the meta shard's leader first. The order matters because
-/// a node that is partitioned from its peers would hold a request until the deadline.
+/// Returns the nodes to send an admin request to: those that responded to the status query, starting with the leader of
+/// the meta shard (the shard that stores cluster metadata). The order matters because a node that is partitioned from
+/// its peers would leave the request hanging until the deadline.
 pub(super) fn nodes_to_ask(status: &ClusterStatus) -> Vec<NodeId> {
     let leader = status.shards.iter().find(|shard| shard.shard == META_SHARD).and_then(|meta| meta.leader);
     let mut nodes: Vec<_> = status.nodes.iter().filter(|node| node.report.is_ok()).map(|node| node.node).collect();

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use kv_proto::v1;
 
-/// A user's permissions. The default grants nothing, and a user needs at least one permission.
+/// A user's permissions. The default value grants nothing, but every user must be given at least one permission.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use]

@@ -20,8 +20,8 @@ impl Client {
     /// snapshot includes every write that was acknowledged before the call, and includes each transaction either
     /// completely or not at all.
     ///
-    /// Opening a snapshot pauses writes on all shards for about one round trip between the nodes. A range within a
-    /// single hash tag usually needs no pause.
+    /// Opening a snapshot pauses writes on all shards for about one round trip between the nodes. There is usually no
+    /// pause if all keys in the range share a hash tag, such as `{user7}`, which keeps them in one shard.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -35,15 +35,16 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails with `Overloaded` if too many snapshots are open. If the cluster is below level 5, fails with `Invalid`,
-    /// or with `Unsupported` from a node running an older release. Otherwise, same as [`Client::scan`].
+    /// Fails with `Overloaded` if too many snapshots are open. Snapshots require cluster feature level 5. At a lower
+    /// level, the call fails with `Invalid`, or with `Unsupported` if the node runs an older release. Other errors are
+    /// the same as for [`Client::scan`].
     pub fn snapshot(&self, keys: impl Into<Keys>) -> OpenSnapshot {
         OpenSnapshot::new(self.backend.clone(), keys.into())
     }
 
-    /// Counts the keys in a range and their size in bytes, and sums the values of those that are counters. The shards
-    /// read the entries and return only totals. Like a [scan](Client::scan), a count doesn't read from a
-    /// [snapshot](Client::snapshot).
+    /// Counts the keys in a range and their size in bytes, and sums the values of any counters among them. The work is
+    /// done on the shards, which return only totals. Like a [scan](Client::scan), a count is not a consistent
+    /// point-in-time read. For that, use a [snapshot](Client::snapshot).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -122,7 +123,8 @@ impl Client {
     }
 
     /// Deletes all keys that start with `prefix`, and returns how many were deleted. This is not atomic: each key is
-    /// removed by a separate sync delete with the client's deadline. A key that is written concurrently may survive.
+    /// removed by a separate delete, which uses `Durability::Sync` and the client's default deadline. A key that is
+    /// written concurrently may survive.
     ///
     /// # Errors
     /// Fails with `Invalid` if the prefix is empty, unless that is [explicitly allowed](DeletePrefix::allow_all_keys).

@@ -37,10 +37,13 @@ use crate::model::{
 /// On a single-threaded runtime, the client paces its writes into larger batches, which saves the servers 10 to 20 % of
 /// their CPU.
 ///
-/// After a cluster is restored from copies of its data directories, the client accepts the older shard map once most
-/// nodes have reported that map for a second. It then opens new sessions and clears its near-caches. In-flight writes
-/// fail with `SessionExpired` and an unknown outcome. If the restore skipped `kv-server recover`, two holders of a lock
-/// can get the same fencing token. The client distinguishes them by the lock's value, so keep that value unique.
+/// # Cluster restores
+/// A cluster that is restored from copies of its data directories comes back with an older shard map. The client
+/// accepts that map once most nodes have reported it for a second. The client then opens new sessions and clears its
+/// caches. In-flight writes fail with `SessionExpired` and an unknown outcome.
+///
+/// If `kv-server recover` was not run on the copies, two holders of a distributed lock can get the same fencing token.
+/// The client tells the holders apart by the value stored in the lock, so give each holder a unique value.
 ///
 /// # Runtimes
 /// Connections run on the Tokio runtime in which the client connected. If that runtime shuts down or stops running,
@@ -222,7 +225,8 @@ impl Client {
         GetMany::new(self.backend.clone(), keys)
     }
 
-    /// Waits until an async write is either durable or lost, and returns the outcome.
+    /// Waits until a write made with `Durability::Async` is known to be either durable or lost, and returns the
+    /// outcome. `token` comes from the write's receipt.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -263,16 +267,16 @@ impl Client {
     }
 
     /// Sets a new time to live on a key, counted from now. The key's value and revision don't change, so watches are
-    /// not notified. The write is always sync.
+    /// not notified. The write always uses `Durability::Sync`.
     ///
     /// # Errors
-    /// Fails with `Conflict` if the key doesn't exist. Otherwise, same as [`Client::put`].
+    /// Fails with `Conflict` if the key doesn't exist. Other errors are the same as for [`Client::put`].
     pub fn renew(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Renew {
         Renew::new(self.backend.clone(), key.as_ref(), Some(ttl))
     }
 
     /// Removes a key's time to live, so that it never expires. The key's value and revision don't change, so watches
-    /// are not notified. The write is always sync. Requires cluster level 3 or higher.
+    /// are not notified. The write always uses `Durability::Sync`. Requires cluster feature level 3 or higher.
     ///
     /// # Errors
     /// Same as [`Client::renew`].
@@ -281,8 +285,8 @@ impl Client {
     }
 
     /// Adds `by` to the counter stored at a key, and returns the new value. A counter is stored as the shortest decimal
-    /// representation of an `i64`, and a missing key counts as 0. The key keeps its time to live. The write is always
-    /// sync.
+    /// representation of an `i64`, and a missing key counts as 0. The key keeps its time to live. The write always uses
+    /// `Durability::Sync`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -294,14 +298,15 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails with `Invalid`, leaving the key unchanged, if the value is not a number or the sum overflows. Otherwise,
-    /// same as [`Client::put`].
+    /// Fails with `Invalid`, leaving the key unchanged, if the value is not a number or the sum overflows. Other errors
+    /// are the same as for [`Client::put`].
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Increment {
         Increment::new(self.backend.clone(), key.as_ref(), by)
     }
 
-    /// Waits for the background releases started by dropped lock guards and consumers, including those of this client's
-    /// clones. Call this before the program exits, or its next run has to wait for those locks and jobs to time out.
+    /// Waits until dropped lock guards and topic consumers have finished releasing their locks and messages in the
+    /// background. This covers all clones of the client. Call it before the program exits, or the program's next run
+    /// has to wait for those locks and messages to time out.
     ///
     /// Guards and consumers that are still alive keep their locks and messages. The client remains usable, and its
     /// connections are closed when its last clone is dropped.
@@ -345,7 +350,8 @@ impl Client {
         self.backend.found()?.cluster.routing.router().zone_warning()
     }
 
-    /// Returns the cluster's feature level, according to the client's shard map.
+    /// Returns the cluster feature level, as recorded in the client's shard map. The level determines which formats and
+    /// features the cluster may use.
     #[doc(hidden)] // Used by kv-server.
     pub async fn level(&self) -> Result<kv_core::level::Level> {
         self.backend.level().await

@@ -98,8 +98,8 @@ impl Client {
         self.watch(Keys::prefix(prefix))
     }
 
-    /// Runs a transaction in a single request. If all of its requirements are met, its reads and then its writes are
-    /// applied atomically. Otherwise it has no effect. Transactions are always sync.
+    /// Runs a transaction in a single request. If all of its requirements (preconditions) are met, its reads and then
+    /// its writes are executed atomically. Otherwise it has no effect. Transactions always use `Durability::Sync`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -115,24 +115,25 @@ impl Client {
     ///
     /// # Errors
     /// * `Conflict` if a requirement is not met. [`Error::key`] and [`Error::current`] describe one failed requirement.
-    /// * `Timeout` if other transactions keep its keys locked until the deadline.
+    /// * `Timeout` if other transactions keep this transaction's keys locked until the deadline.
     /// * `Invalid` if the transaction violates the rules of [`Transaction`].
     ///
-    /// Otherwise, same as [`Client::put`].
+    /// Other errors are the same as for [`Client::put`].
     pub fn transact(&self, transaction: Transaction) -> Transact {
         Transact::new(self.backend.clone(), transaction)
     }
 
     /// Runs a closure as a transaction and returns its result. The closure reads and writes through the [`Txn`] that it
-    /// receives. Its writes are committed atomically, and only if none of the keys that it read has changed. Otherwise
-    /// the closure is retried after a random backoff, until the deadline. The keys must follow the rules of
+    /// receives. The writes are committed atomically, and only if none of the keys that were read has changed. If one
+    /// has, the closure is retried after a random backoff, until the deadline. The keys must follow the rules of
     /// [`Transaction`].
     ///
     /// The closure may run several times and should have no side effects. An attempt that ends up being retried may
-    /// read an inconsistent state. Write the closure as `async |txn| ..`, without `move`, so that each attempt borrows
-    /// what it needs. For a closure with its own error type, use [`Client::try_transaction`]. To move a value in or
-    /// count the attempts, do so before the `async` block: `|txn| { runs += 1; let name = name.clone(); async move { ..
-    /// } }`.
+    /// read an inconsistent state. For a closure with its own error type, use [`Client::try_transaction`].
+    ///
+    /// Write the closure as `async |txn| ..`, without `move`, so that each attempt borrows what it needs. If you need
+    /// to give each attempt an owned value, or to count the attempts, use a plain closure that does so and then returns
+    /// an `async` block: `|txn| { runs += 1; let name = name.clone(); async move { .. } }`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -163,8 +164,8 @@ impl Client {
     /// as with `?`.
     ///
     /// An error from the closure aborts the transaction without writing anything. However, if the closure read several
-    /// keys and one of them has since changed, the closure is retried, because its error may have been caused by a
-    /// state that never existed.
+    /// keys and one of them has since changed, the closure is retried instead, because inconsistent reads may have
+    /// caused the error.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -196,9 +197,9 @@ impl Client {
     /// its time to live expires. Waiters are not served in any particular order, and the lock is not reentrant: a
     /// holder that locks it again waits for itself.
     ///
-    /// **The lock alone is only advisory.** A holder may be paused until someone else has acquired the lock, and then
-    /// write. Use [`Transaction::fence`](crate::Transaction::fence) to make the store reject such writes. Other systems
-    /// can compare the [fencing token](crate::LockGuard::token).
+    /// **The lock alone is only advisory.** A holder can stall, lose the lock to someone else, and then resume and
+    /// write anyway. Use [`Transaction::fence`](crate::Transaction::fence) to make the store reject such writes.
+    /// External systems can do the same by checking the [fencing token](crate::LockGuard::token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -214,8 +215,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails with `Conflict` if the lock is still held by someone else when the [wait](Lock::wait) expires. Transient
-    /// errors are retried during the wait, and the last one is returned when it expires. After an unknown outcome, the
-    /// lock may stay taken without a holder until its time to live expires. Otherwise, same as [`Client::put`].
+    /// errors are retried during the wait, and the last one is returned when the wait expires. After an error with an
+    /// unknown outcome, the lock may stay taken without a holder until its time to live expires. Other errors are the
+    /// same as for [`Client::put`].
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Lock {
         Lock::new(self.backend.clone(), name.as_ref())
     }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kv_core::types::Time;
 
-/// Maximum amount by which the wall clock can outrun the monotonic clock between two readings without being treated as
-/// a suspend.
+/// Tolerance for detecting that the machine was suspended. If the wall clock advances by more than the monotonic clock
+/// plus this amount between two readings, the difference is treated as a suspend.
 const JITTER: Duration = Duration::from_millis(1);
 
 pub(super) struct Clock {

@@ -49,8 +49,8 @@ use crate::{
     net::{claim::Claim, cluster::Cluster},
 };
 
-/// Minimum staleness bound for a read to use the cache. A polling round on a busy shard waits for the leader's next
-/// tick, so it would finish too late for a tighter bound.
+/// Minimum staleness bound for a read to use the client-side cache. The cache confirms its freshness by polling, and a
+/// poll of a busy shard waits for the leader's next Raft tick, which is too slow for a tighter bound.
 const BOUND_MIN: Duration = Duration::from_millis(100);
 
 /// The configuration of one near-cache: its key prefix and size limit.
@@ -90,8 +90,9 @@ struct Inner {
     clock: Clock,
     /// The polling tasks, at most one per arc of the hash ring.
     tasks: JoinSet<()>,
-    /// The value of the client's [gap counter](crate::net::topology::routing::Routing::gaps) for which `state` is
-    /// valid. That counter increases whenever the cluster may have been restored, and the cache is then cleared.
+    /// The value of the client's [gap counter](crate::net::topology::routing::Routing::gaps) when the cache was last
+    /// validated. That counter increases whenever the cluster may have been restored from older data, so the cache is
+    /// cleared if the two values differ.
     gaps: u64,
 }
 
@@ -113,8 +114,7 @@ impl NearCache {
         self.lock().tasks.abort_all();
     }
 
-    /// Executes a get of a key under the cache's prefix. It is served from the cache if possible, and otherwise sent to
-    /// the cluster.
+    /// Reads a key under the cache's prefix, from the cache if possible and from the cluster on a miss.
     async fn get(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> Result<Answer> {
         let cached = match &operation {
             Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
@@ -158,8 +158,8 @@ impl NearCache {
         state.read(key, bound_micros, now)
     }
 
-    /// Invalidates the cached entry for a key that this client wrote. No guarantee depends on this, but without it a
-    /// client would miss its own writes far more often than when reading from a replica.
+    /// Invalidates the cached entry for a key that this client wrote. Bounded staleness doesn't require this, but
+    /// without it a client would fail to see its own writes far more often than when it reads from a replica.
     fn invalidate_after_write(&self, key: &Key) {
         if self.range.contains(key.as_bytes()) {
             self.lock().state.invalidate(key.as_bytes());
@@ -183,7 +183,8 @@ impl NearCache {
         }
     }
 
-    /// Locks the cache, clearing it first if the cluster may have been restored.
+    /// Locks the cache. If the cluster may have been restored from older data since the last check, clears the cache
+    /// first.
     fn lock_and_validate(&self) -> MutexGuard<'_, Inner> {
         let mut guarded = self.lock();
         let gaps = self.cluster.routing.gaps();
@@ -206,8 +207,8 @@ impl fmt::Debug for NearCache {
     }
 }
 
-/// Polls for changes to the hash ring arc that starts at `first`. Runs until the arc's keys are no longer being read,
-/// or the cache is cleared because the cluster may have been restored.
+/// Keeps the cache fresh by polling for changes to the hash range that starts at `first`. Runs until no keys in that
+/// range are being read any more, or until the cache is cleared because the cluster may have been restored.
 async fn poll_arc(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
         let step = {

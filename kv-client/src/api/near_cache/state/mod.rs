@@ -31,14 +31,15 @@ pub(super) const ENTRY_BYTES: usize = 192;
 /// Maximum staleness of a cache hit in microseconds, regardless of the read's bound. This limits how long a user who
 /// lost read permission can still get cache hits.
 const AGE_MICROS_MAX: u64 = 10_000_000;
-/// Number of polling rounds started per staleness bound. This leaves two thirds of the bound for a round to complete.
+/// Number of times the cache polls a shard within one staleness bound. Polling every third of the bound leaves the
+/// other two thirds for the poll to complete.
 const ROUNDS_PER_BOUND: u64 = 3;
 /// Maximum interval between the starts of two polling rounds, in microseconds.
 const ROUND_INTERVAL_MICROS_MAX: u64 = 1_000_000;
-/// Number of rounds for which an arc of the hash ring is still polled after its last read.
+/// Number of polling intervals for which the cache keeps polling a hash range after the last read of a key in it.
 const LINGER_ROUNDS: u64 = 30;
-/// Polling backoff in microseconds. The first value applies after a failed query, and the second after a permission
-/// denial, which is likely to recur.
+/// Backoff before the cache polls a shard again after an error, in microseconds. The first value applies after an
+/// ordinary failure. The second applies if permission was denied, since that is likely to recur.
 const BACKOFF_MICROS: (u64, u64) = (200_000, 5_000_000);
 /// Maximum number of revisions by which the cache can lag behind a shard. Beyond that, the arc's entries are discarded,
 /// because fetching the changes would take too long.
@@ -61,9 +62,9 @@ pub struct NearCacheStatistics {
     pub evictions: u64,
     /// Number of entries invalidated because their key was written, deleted or expired.
     pub invalidations: u64,
-    /// Number of times the cache discarded entries because it couldn't get a shard's changes, for example after some
-    /// splits or after losing all connections. Discarded entries may still count towards `entries` until they are read
-    /// again or evicted.
+    /// Number of times the cache discarded entries because it couldn't fetch a shard's recent changes. This happens
+    /// after some shard splits, for example, or after the client loses all its connections. Discarded entries may still
+    /// count towards `entries` until they are read again or evicted.
     pub resets: u64,
     /// Number of failed queries to confirm the cache's freshness. The client logs the cause of each failure with
     /// `tracing`.
@@ -89,8 +90,8 @@ impl NearCacheStatistics {
 pub(super) struct State {
     entries: LruCache<Bytes, CachedEntry>,
     bytes_max: usize,
-    /// The polling state of each hash ring arc, keyed by its first position. Together, the arcs cover all cacheable
-    /// keys.
+    /// The polling state of each hash range (arc of the hash ring), keyed by the start of the range. Together, the
+    /// ranges cover all cacheable keys.
     arcs: BTreeMap<Position, ArcState>,
     statistics: NearCacheStatistics,
 }
@@ -101,39 +102,43 @@ struct CachedEntry {
     read_at: Revision,
 }
 
-/// The polling and freshness state of one arc of the hash ring. Each arc has at most one query in flight.
+/// The cache's polling and freshness state for one hash range (arc of the hash ring). Each range has at most one query
+/// in flight.
 #[derive(Clone, Default)]
 struct ArcState {
     last: Position,
-    /// The revision from which changes are tracked. Every change after `start`, up to `synced_revision`, has
-    /// invalidated its key's entry. Entries that were read before `start` are invalid.
+    /// The revision from which the cache tracks changes in this hash range. Every later change, up to
+    /// `synced_revision`, has already invalidated its key's cache entry. Entries that were read at an earlier revision
+    /// than `start` are invalid.
     start: Revision,
     synced_revision: Option<Revision>,
-    /// The revision of the latest change that the cache processed, or `start` if there is none. A read at an earlier
-    /// revision may have missed a change to its key.
+    /// The revision of the latest change that the cache processed in this hash range, or `start` if there is none. A
+    /// read result from an earlier revision may already be out of date.
     last_change: Revision,
-    /// The time as of which the arc's entries are known to be fresh: every change made before it is at or below
-    /// `synced_revision`.
+    /// The time as of which the cached entries in this hash range are known to be fresh. Every change made before this
+    /// time has a revision of at most `synced_revision`.
     fresh_as_of: Option<Time>,
-    /// The polling round in progress, if any: its start time and the revision that `synced_revision` must reach.
+    /// The cache's poll that is in progress, if any: when it started, and the shard revision that `synced_revision`
+    /// must reach for it to complete.
     round: Option<(Time, Revision)>,
     last_round: Option<Time>,
     paused_until: Time,
-    /// The interval between polling rounds that recent reads require, in microseconds. It applies until `wanted_until`.
+    /// How often the cache must poll this hash range to satisfy the staleness bounds of recent reads, in microseconds.
+    /// The interval applies until `wanted_until`.
     round_interval_micros: u64,
     wanted_until: Time,
-    /// Whether a polling task is calling [`State::next`] for this arc.
+    /// Whether a background task is polling this hash range, driven by [`State::next`].
     has_task: bool,
 }
 
 /// The next action for the task that polls an arc of the hash ring.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Send this query, and pass the result to [`State::handle_reply`].
+    /// The polling task should send this query to the shard, and pass the result to [`State::handle_reply`].
     Ask(Query),
     /// Sleep for this many microseconds.
     Wait(u64),
-    /// Exit the polling task. A later read starts a new one.
+    /// The polling task should exit. A later read of the cache starts a new task.
     End,
 }
 
@@ -141,7 +146,8 @@ pub(super) enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Query {
     pub(super) arc: Arc,
-    /// If set, the query fetches the changes after this revision. Otherwise it fetches the leader's current revision.
+    /// If set, the query fetches the shard's changes after this revision. If `None`, it fetches the current revision
+    /// from the shard's leader.
     pub(super) after: Option<Revision>,
     asked_at: Time,
 }
@@ -149,8 +155,8 @@ pub(super) struct Query {
 /// The result of a polling query to a shard.
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// The shard's changes. They cover an initial part of the queried arc, and their revision is at least the query's
-    /// `after`.
+    /// The changes that the shard returned. They cover the start of the queried hash range, but not necessarily all of
+    /// it, and are current as of a revision no lower than the query's `after`.
     Changes(Changes),
     /// The replica no longer has the requested changes.
     HistoryLost,
@@ -171,8 +177,9 @@ impl State {
         NearCacheStatistics { entries: self.entries.len(), ..self.statistics }
     }
 
-    /// Records a read of `key` with the given staleness bound, which keeps the key's arc polled often enough. If the
-    /// caller must start a polling task for the arc, returns the arc's first position.
+    /// Records a read of `key` with the given staleness bound, so that the key's hash range is polled often enough to
+    /// meet the bound. If the range has no polling task yet, returns the start of the range, and the caller must spawn
+    /// a task for it.
     pub(super) fn record_demand(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Position> {
         let (first, arc) = self.arcs.range_mut(..=ring::position(key)).next_back()?;
         let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(ROUND_INTERVAL_MICROS_MAX);
@@ -234,8 +241,8 @@ impl State {
         self.statistics.invalidations += u64::from(self.remove_entry(key));
     }
 
-    /// Clears all entries, revisions and task registrations. The caller must discard the replies to any in-flight
-    /// queries.
+    /// Empties the cache, resets its tracked revisions, and marks every hash range as having no polling task. The
+    /// caller must discard the replies to any in-flight queries.
     pub(super) fn reset(&mut self) {
         self.entries.clear();
         self.statistics.bytes = 0;
@@ -252,7 +259,7 @@ impl State {
         true
     }
 
-    /// Returns the next action for the task that polls the arc starting at `first`.
+    /// Returns the next action for the task that polls the hash range starting at `first`.
     pub(super) fn next(&mut self, first: Position, now: Time) -> Step {
         let Some(followed) = self.arcs.get_mut(&first) else { return Step::End };
         let arc = Arc { first, last: followed.last };
@@ -326,8 +333,8 @@ impl State {
         }
     }
 
-    /// Skips an arc's changes up to the current round's revision. This invalidates all of the arc's entries that were
-    /// read before that revision.
+    /// Gives up on fetching a hash range's outstanding changes, and skips ahead to the revision reported by the current
+    /// poll. This invalidates all cached entries in the range that were read before that revision.
     fn reset_arc(&mut self, arc: &mut ArcState) {
         let Some((_, revision)) = arc.round else { return };
         self.statistics.resets += u64::from(arc.synced_revision.is_some());

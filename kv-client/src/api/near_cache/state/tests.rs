@@ -15,11 +15,12 @@ const SECOND: u64 = 1_000_000;
 struct Shard {
     arc: Arc,
     revision: Revision,
-    /// The shard's change history only contains changes after this revision.
+    /// The revision up to which the simulated shard has discarded its change history. Only later changes can be
+    /// fetched.
     since: Revision,
 }
 
-/// One change to a key in the model's history.
+/// One change to a key, as recorded in the history of the simulated cluster.
 struct Version {
     key: &'static str,
     at: Time,
@@ -27,7 +28,7 @@ struct Version {
     entry: Option<Entry>,
 }
 
-/// A delayed event that the model executes at a random later step.
+/// A polling task, query or response that the simulation has delayed, and will process at a random later time.
 enum Pending {
     Task(Position),
     Query(Query),
@@ -189,8 +190,8 @@ fn no_hit_exceeds_its_staleness_bound_in_any_interleaving() {
     assert!(sums.iter().all(|sum| *sum > 200), "the runs reach every case: {sums:?}");
 }
 
-/// Takes the next query from a cache whose only arc is the whole ring, and immediately handles `reply` as its result.
-/// Returns the query's `after` revision.
+/// Answers the cache's next polling query with `reply`, and returns the query's `after` revision. The cache must track
+/// the whole hash ring as a single range.
 fn answer(cache: &mut State, now: u64, reply: Reply) -> Option<Revision> {
     let Step::Ask(query) = cache.next(Position(0), Time(now)) else { panic!("nothing is asked at {now}") };
     cache.handle_reply(query, reply, Time(now));

@@ -29,7 +29,8 @@ use crate::{
 const PARALLELISM_DEFAULT: usize = 8;
 /// Maximum number of consecutive attempts at a partition without receiving an entry, after which the call fails.
 const ATTEMPTS_MAX: u32 = 3;
-/// Delay before retrying a partition's scan. The failed attempt has already retried until its own deadline.
+/// Delay before restarting the failed scan of a partition. By then, the scan has already retried internally until its
+/// deadline.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A parallel map-reduce over a key range, created by [`Client::map_reduce`](crate::Client::map_reduce).

@@ -75,7 +75,8 @@ pub struct Leaders {
     watching: Watching,
     /// The last item that the stream yielded, used to suppress duplicates.
     last_item: Option<Option<Entry>>,
-    /// Whether an event for the lock's key was received since the watch started or last lost its history.
+    /// Whether the watch has reported the state of the lock's key since the watch started, or since the last
+    /// `HistoryLost` event.
     has_seen_key: bool,
 }
 
@@ -86,8 +87,8 @@ impl fmt::Debug for Leaders {
 }
 
 impl Leaders {
-    /// Waits for the next leader. Yields `Ok(None)` when the election has no leader. This method is cancel safe:
-    /// dropping the future doesn't lose a change.
+    /// Waits for the next change of leader, and returns the new leader's entry, or `Some(Ok(None))` if the election now
+    /// has no leader. This method is cancel safe: dropping the future doesn't lose a change.
     pub async fn next(&mut self) -> Option<Result<Option<Entry>>> {
         StreamExt::next(self).await
     }

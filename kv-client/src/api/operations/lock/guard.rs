@@ -42,8 +42,8 @@ impl fmt::Debug for LockGuard {
 }
 
 impl LockGuard {
-    /// Creates a guard and starts renewing the lock. `sent` is when the write that last set the lock's time to live was
-    /// sent.
+    /// Creates a guard and starts renewing the lock. `sent` is the send time of the most recent write that set the
+    /// lock's time to live.
     pub(super) fn new(backend: &Backend, claim: Arc<Claim>, sent: Moment) -> Self {
         let backend = backend.with_claims(slice::from_ref(&claim));
         let runtime = Handle::current();
@@ -76,10 +76,12 @@ impl LockGuard {
 
     /// Returns a future that completes when the lock is lost or released. The future doesn't borrow the guard.
     ///
-    /// The lock is considered lost once no renewal has succeeded for its time to live, which happens before the store
-    /// expires it. Time that the machine spends suspended counts towards this, and so do forward jumps of its clock.
+    /// The client considers the lock lost once a full time to live passes without a successful renewal. This happens
+    /// before the cluster expires the lock. Time that the machine spends suspended counts as elapsed, and so do forward
+    /// jumps of its clock.
+    ///
     /// The lock is also lost if another client deletes or overwrites its key, or if the cluster is restored from a copy
-    /// that doesn't contain the lock. The next renewal detects this, within a third of the time to live.
+    /// that doesn't contain the lock. The next renewal detects these cases, within a third of the time to live.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

@@ -62,7 +62,7 @@ pub struct Lock {
     backend: Backend,
     name: Bytes,
     value: Bytes,
-    /// Whether `value` is guaranteed to differ from every other contender's value.
+    /// Whether `value` is guaranteed to differ from the value of every other client that competes for the lock.
     is_unique: bool,
     ttl: Duration,
     wait: Duration,
@@ -106,18 +106,22 @@ impl Lock {
         self
     }
 
-    /// Sets the value stored at the lock's key, such as the holder's name. The default is a random string, which lets a
-    /// contender recognize its own put after an unknown outcome. With a custom value, the contender has to wait for
-    /// that put's time to live to expire instead.
+    /// Sets the value stored at the lock's key, such as the holder's name.
+    ///
+    /// The default is a random string. If an attempt to acquire the lock ends with an unknown outcome, that string lets
+    /// the client check whether it holds the lock. With a custom value the client can't check, so if the attempt did
+    /// succeed, the client has to wait for the lock to expire.
     pub fn value(mut self, value: impl IntoValue) -> Self {
         self.value = value.into();
         self.is_unique = false;
         self
     }
 
-    /// Waits for the lock, or returns `None` if `stop` completes first. An in-flight attempt is allowed to finish, and
-    /// if it acquires the lock, the lock is released before this method returns. Dropping the future does the same in
-    /// the background, which [`Client::close`](crate::Client::close) waits for.
+    /// Waits for the lock, or returns `None` if `stop` completes first. In that case, an in-flight attempt is allowed
+    /// to finish, and any lock that it acquires is released before this method returns.
+    ///
+    /// If the future is dropped, the same cleanup runs in the background. [`Client::close`](crate::Client::close) waits
+    /// for that cleanup.
     ///
     /// # Errors
     /// Same as [`Client::lock`](crate::Client::lock) and [`LockGuard::release`].
@@ -142,8 +146,8 @@ impl Lock {
         acquired.map_err(|error| if may_hold { error.with_outcome(Outcome::Unknown) } else { error })
     }
 
-    /// Tries to acquire the lock until the wait expires or `stop` completes. Records in `unknown_at` when an attempt
-    /// last finished with an unknown outcome.
+    /// Tries to acquire the lock until the configured wait expires or `stop` completes. Whenever an attempt ends with
+    /// an unknown outcome, sets `unknown_at` to the current time.
     async fn contend(self, unknown_at: &mut Option<Instant>, stop: impl Future<Output = ()>) -> Result<LockGuard> {
         let began = Instant::now();
         let lock = Arc::new(self);
@@ -182,8 +186,8 @@ impl Lock {
         }
     }
 
-    /// Makes one attempt to acquire the lock. `is_uncertain` indicates that an earlier attempt may already have
-    /// acquired it.
+    /// Makes one attempt to acquire the lock. Set `is_uncertain` if an earlier attempt failed, but may nevertheless
+    /// have acquired the lock.
     async fn attempt(&self, is_uncertain: bool) -> Result<LockGuard> {
         let sent = Moment::now();
         let put = Put::new(self.backend.clone(), &self.name, self.value.clone())
@@ -242,8 +246,8 @@ impl Lock {
         Error::not_applied(ErrorKind::Conflict, message).with_current(conflict.current()).with_key(&self.name)
     }
 
-    /// Waits until it is worth retrying after `failure`: until the lock may be free if it was held, and otherwise for a
-    /// random backoff.
+    /// Waits before the next attempt to acquire the lock. If `failure` says that someone else holds the lock, waits
+    /// until the lock may be free. After any other failure, sleeps for a random backoff.
     async fn wait_before_retry(&self, failure: &Error, watching: &mut Option<Watching>) -> Result<()> {
         let waited = match (failure.current(), watching.as_mut()) {
             (Some(held), Some(watching)) => wait_for_release(watching, held).await,
