@@ -22,12 +22,12 @@ use crate::{
     net::spawned_future::runtime_ended,
 };
 
-/// Maximum age of a failed release that is still reported. With default settings, the lock or job has expired by then
-/// anyway.
+/// How long a failure to release a lock or message in the background is still reported to the application. With default
+/// settings, the lock or the message's lease has expired by then anyway.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// Tracks the background releases of locks and jobs for a client and its clones. Each release is bounded by its own
-/// deadline.
+/// Tracks the background tasks that release dropped locks and claimed messages, for a client and all its clones. Each
+/// task has its own deadline.
 #[derive(Default)]
 pub(crate) struct Releases {
     state: Mutex<State>,
@@ -52,9 +52,9 @@ impl Releases {
         runtime.spawn(release.map(|result| running.end(result)).boxed());
     }
 
-    /// Runs `call`, which acquires a lock or claims jobs, to completion in a separate task, shielding it from
-    /// cancellation. If the caller drops the returned future, the task's result is dropped, which releases whatever it
-    /// acquired.
+    /// Runs `call`, which acquires a lock or claims messages, in a separate task, so that it can't be cancelled
+    /// halfway. If the caller drops the returned future, the task still finishes. Its result is then dropped, which
+    /// releases the lock or messages.
     pub(crate) fn shield<F>(
         self: &Arc<Self>,
         call: F,
@@ -83,7 +83,8 @@ impl Releases {
     }
 }
 
-/// A guard that counts a release as running until the guard is dropped, which also happens when the runtime shuts down.
+/// A guard that counts one background release of a lock or message as in progress. The count drops with the guard, so
+/// it stays correct even if the runtime shuts down.
 struct Running {
     releases: Arc<Releases>,
     failure: Option<Error>,
@@ -114,8 +115,8 @@ impl Drop for Running {
     }
 }
 
-/// A handle to a task that must run to completion. If the caller drops the handle early, the task is tracked as a
-/// background release.
+/// A handle to a task that acquires a lock or claims messages, and must run to completion. If the handle is dropped
+/// early, the task finishes in the background and releases what it acquired, and `Client::close` waits for it.
 struct Shielded<T: Send + 'static> {
     task: Option<JoinHandle<T>>,
     runtime: Handle,

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Upper bound on the base time reserve for a write attempt, which is otherwise a quarter of the call's timeout. Slow
-/// writes can raise the actual reserve above this.
+/// Cap on the time that a call normally reserves for its last write attempt. The reserve is a quarter of the call's
+/// timeout or this value, whichever is less. It only grows beyond that if earlier writes were slow.
 const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
-/// Tracks a call's deadline and its slowest write, to decide whether there is time for another attempt. Write durations
-/// exclude time spent in application code.
+/// Decides whether a call has time for another attempt, based on its deadline and the duration of its slowest write so
+/// far. Time spent in application code doesn't count as write time.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     pub(crate) deadline: Instant,

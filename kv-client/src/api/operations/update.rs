@@ -139,8 +139,8 @@ impl<'a, E: From<Error>> Update<'a, E> {
     }
 }
 
-/// Applies the closure's decision `next`, conditional on the key still being at the revision of `held`. Returns the
-/// key's resulting entry.
+/// Applies `next`, the action returned by an update's closure, provided that the key's revision still matches `held`,
+/// the entry that the closure was given. Returns the key's resulting entry.
 async fn write(
     backend: &Backend,
     key: &[u8],

@@ -133,11 +133,11 @@ pub enum Event {
     /// No watched key changed, but the resume token may have advanced. An idle watch receives this event about every 5
     /// seconds.
     Progress(WatchToken),
-    /// The watch missed changes that no replica retains any more. A listing of all existing keys follows, and then
-    /// [`Event::Synced`].
+    /// The watch missed changes that no replica retains any more. It recovers by listing all existing keys again,
+    /// followed by [`Event::Synced`].
     HistoryLost,
-    /// The listing of existing keys is complete. A key is absent if no event mentioned it since the watch started, or
-    /// since the last [`Event::HistoryLost`].
+    /// The listing of existing keys is complete. Any key that has not appeared in an event since the watch started (or
+    /// since the last [`Event::HistoryLost`]) doesn't exist.
     Synced,
 }
 
@@ -157,18 +157,16 @@ impl From<watch::Event> for Event {
 
 /// A running watch, as a [`Stream`] of events. Dropping it cancels the watch.
 ///
-/// The watch resumes automatically on any node. If it can't resume for about 30 seconds, the stream yields an error.
-/// Polling the stream again continues the retries, and no event is lost. Only `Invalid` and `Denied` errors terminate
-/// the stream.
+/// The watch automatically fails over to another node after an error, or after 15 s without a response. If it can't
+/// resume on any node for about 30 seconds, the stream yields an error. Polling the stream again continues the retries,
+/// and no event is lost. Only `Invalid` and `Denied` errors terminate the stream.
 ///
-/// The watch fails over to another node after an error, or after 15 s without a response. Up to 128 watches share one
-/// connection. A finished watch counts towards the node's limit for another 5 s.
+/// Up to 128 watches share one connection. After a watch ends, it counts towards the node's limit on open watches for
+/// another 5 s.
 ///
 /// A watch that isn't being read doesn't block anything else, and buffers at most one response plus 256 KiB of network
-/// data. If it falls behind the history that the cluster retains, it receives [`Event::HistoryLost`].
-///
-/// Changes to unwatched keys rarely cause history loss. A node that just started only has the changes since its last
-/// checkpoint.
+/// data. If it falls behind the change history that the cluster retains, it receives [`Event::HistoryLost`]. Changes to
+/// unwatched keys rarely cause this. A node that just started only retains the changes since its last checkpoint.
 #[must_use = "the watch ends when it is dropped"]
 pub struct Watching {
     /// Held so that the client's shard map keeps being refreshed while the watch runs.

@@ -92,11 +92,11 @@ impl Put {
 
     /// Sets the key's time to live, from 1 millisecond to 100 years, rounded up to whole milliseconds. The key never
     /// expires early, and is removed within 2 seconds of its expiry time as long as its shard has a leader. A later put
-    /// without a time to live removes the expiry, unless it uses [`keep_ttl`](Self::keep_ttl).
+    /// without a time to live removes the expiry, unless that put uses [`keep_ttl`](Self::keep_ttl).
     ///
-    /// The countdown continues across restarts and elections, as long as one replica that knows the elapsed time is
-    /// reachable. It pauses while all replicas are down. If all replicas crash, the key can expire up to one additional
-    /// minute late.
+    /// The countdown continues across restarts and elections, as long as at least one reachable replica has kept track
+    /// of the elapsed time. The countdown pauses while all replicas are down. If they all crash, expiry can be delayed
+    /// by up to one more minute.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.write = self.write.and_then(|write| {
             let value = write.action.value().cloned().unwrap_or_default();
@@ -105,11 +105,11 @@ impl Put {
         self
     }
 
-    /// Preserves the key's current expiry time. If the key has none, is absent or just expired, the new value never
-    /// expires. Use [`if_revision`](Self::if_revision) to rule out writing an absent or expired key.
+    /// Preserves the key's current expiry time. If the key has no expiry time, doesn't exist or has just expired, the
+    /// new value never expires. To avoid recreating a missing or expired key, add [`if_revision`](Self::if_revision).
     ///
-    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3;
-    /// otherwise the put fails without writing anything.
+    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3. At
+    /// a lower level, the put fails without writing anything.
     pub fn keep_ttl(self) -> Self {
         self.with(|write| write.action = Action::PutKeepingTtl(write.action.value().cloned().unwrap_or_default()))
     }
@@ -137,7 +137,7 @@ impl<What> IntoFuture for Change<What> {
     }
 }
 
-/// A request that waits until an async write is known to be durable or lost, created by
+/// A request that waits until a write made with `Durability::Async` is known to be either durable or lost. Created by
 /// [`Client::wait_durable`](crate::Client::wait_durable).
 #[derive(Debug)]
 #[must_use = "nothing is asked until it is awaited"]

@@ -37,12 +37,12 @@ use super::{
 };
 use crate::model::error::{Outcome, Result};
 
-/// Number of empty claim responses after which a call that is out of time returns an empty batch. A shard can send many
-/// empty responses while it skips over deleted messages.
+/// Number of empty responses that a consumer's `claim` call tolerates before it gives up and returns an empty batch,
+/// once its wait has expired. A shard can send many empty responses while it skips over deleted messages.
 const EMPTY_CLAIMS_MAX: u64 = 256;
 
-/// Number of consecutive empty claim responses after which a consumer backs off before each claim. A corrupt record can
-/// cause empty responses indefinitely.
+/// Number of consecutive empty responses after which a consumer starts to back off before each request for messages.
+/// This prevents a busy loop, since a corrupt topic record can cause empty responses indefinitely.
 const CLAIMS_WITHOUT_BACKOFF_MAX: u64 = 16_384;
 const CLAIM_BACKOFF: Duration = Duration::from_millis(10);
 
@@ -90,10 +90,11 @@ impl Drop for Batch {
     }
 }
 
-/// A handle for claiming messages from all partitions of a topic as one consumer, created by [`Consume::claims`].
+/// A handle for claiming (leasing) messages from all partitions of a topic as one consumer, created by
+/// [`Consume::claims`].
 ///
-/// The handle doesn't buffer messages. Each claim returns all its deliveries to the caller, who must settle or
-/// [keep](Delivery::keep) them.
+/// The handle doesn't buffer messages. Each claim returns all its deliveries to the caller, who must then acknowledge,
+/// fail or release them, or [keep](Delivery::keep) their leases alive.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -109,11 +110,11 @@ impl Drop for Batch {
 pub struct Claims {
     claimer: Arc<Claimer>,
     pub(super) scheduler: PartitionScheduler,
-    /// Number of messages requested by the last claim. The consumer includes this in its long-poll requests, so that a
+    /// Number of messages that the consumer requested most recently. It is included in long-poll requests, so that a
     /// partition's leader only wakes as many consumers as it needs for the available messages.
     count: usize,
-    /// The partition of the in-flight claim. If the caller cancels that claim, this stays set so that the next claim
-    /// can requeue the partition.
+    /// The partition from which messages are currently being claimed. If the caller cancels that request, this stays
+    /// set, so that the next request can put the partition back in the scheduler's queue.
     claiming: Option<usize>,
     /// Number of consecutive claims that returned no messages even though the partition reported having more.
     consecutive_empty_claims: u64,
@@ -185,8 +186,8 @@ impl Claims {
         }
     }
 
-    /// Creates the claim handle and registers the consumer group in all partitions up front, so that a queue retains
-    /// every partition's messages for the group.
+    /// Joins the consumer group, and returns a handle for claiming its messages. The group is registered in all
+    /// partitions up front, so that a queue topic retains every partition's messages for the group.
     pub(super) async fn join(consume: Consume) -> Result<Self> {
         let Consume { group, visibility, batch, bytes_max } = consume;
         check_count(batch)?;
@@ -210,8 +211,8 @@ impl Claims {
         Ok(claims)
     }
 
-    /// Checks which partitions have messages for the group, and resets the scheduler with the partitions in random
-    /// order.
+    /// Checks which partitions have messages for the consumer group, and rebuilds the scheduler that picks the next
+    /// partition to read. The partitions are added in random order.
     async fn poll_partitions(&mut self) -> Result<()> {
         let mut numbers: Vec<_> = (0..self.claimer.layout.partitions.len()).collect();
         fastrand::shuffle(&mut numbers);
@@ -225,7 +226,8 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims up to `count` messages from partition `number`, which must have been taken from [`Self::scheduler`].
+    /// Claims (leases) up to `count` messages from partition `number`. The caller must have obtained that partition
+    /// from [`Self::scheduler`].
     pub(super) async fn claim_in(&mut self, number: usize, count: usize) -> Result<Batch> {
         self.count = count;
         self.claiming = Some(number);
@@ -290,7 +292,8 @@ struct Claimer {
     expected_message_bytes: AtomicUsize,
 }
 
-/// The progress of fetching the messages for a claim's offsets.
+/// Tracks the progress of fetching the messages that a consumer has claimed. The claim itself only returns their
+/// offsets.
 struct ClaimRead {
     batch: Batch,
     bytes: usize,
@@ -329,8 +332,8 @@ impl Claimer {
         Ok(has_returns || (extra.parked.count > 0 && group.next < head.next))
     }
 
-    /// Claims up to `count` messages from partition `number` and fetches them. Returns the deliveries and whether the
-    /// partition has more messages.
+    /// Claims (leases) up to `count` messages from partition `number`, and fetches their contents. Returns the
+    /// deliveries and whether the partition has more messages.
     async fn claim(self: Arc<Self>, number: usize, count: usize) -> Result<(Batch, bool)> {
         let batch = Batch::empty();
         let partition = &self.layout.partitions[number];

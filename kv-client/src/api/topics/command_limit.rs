@@ -10,14 +10,15 @@ use kv_core::topic::Partition;
 use super::{BATCH_MAX, Topic, invalid};
 use crate::model::error::{Outcome, Result};
 
-/// Number of commands that a call sends to a partition before it counts the partition's keys. Twice this number is
-/// always allowed, however few keys exist.
+/// Number of commands that a looping call, such as a purge, sends to a topic partition before it counts the partition's
+/// keys to bound the loop. The bound is never less than twice this number.
 const UNCHECKED_COMMANDS: u64 = 256;
-/// A call may send one additional command for every this many keys in the partition. A command handles a whole batch of
-/// keys, so this leaves a margin for calls that visit a key several times.
+/// Number of keys in a topic partition for which a looping call, such as a purge, is allowed one additional command. A
+/// command handles a much larger batch of keys, which leaves a margin for calls that visit a key several times.
 const KEYS_PER_COMMAND: u64 = BATCH_MAX as u64 / 8;
 
-/// Counts the commands that one call sends to one partition, to stop runaway loops caused by corrupt records.
+/// Limits the number of commands that a looping call, such as a purge, sends to one topic partition. Corrupt partition
+/// metadata could otherwise cause a runaway loop.
 #[derive(Default)]
 pub(super) struct CommandLimiter {
     commands: u64,
@@ -25,7 +26,8 @@ pub(super) struct CommandLimiter {
 }
 
 impl CommandLimiter {
-    /// Records one more command, and fails if the call has sent more commands than the partition's key count justifies.
+    /// Counts one more command sent to the partition. Fails if the total is far more than the partition's keys could
+    /// require, which suggests corrupt metadata.
     pub(super) async fn count(&mut self, topic: &Topic, partition: &Partition) -> Result<()> {
         self.commands += 1;
         if self.commands == UNCHECKED_COMMANDS {

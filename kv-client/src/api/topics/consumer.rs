@@ -36,11 +36,11 @@ pub struct Consume {
 }
 
 impl Topic {
-    /// Joins a consumer group, whose consumers share the topic's messages. A new group starts at the oldest stored
-    /// message.
+    /// Joins a consumer group. The topic's messages are divided among the group's consumers. A new group starts at the
+    /// oldest stored message.
     ///
     /// # Errors
-    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if it already has 32 other groups.
+    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if the topic already has 32 other groups.
     pub fn consume(&self, group: impl AsRef<str>) -> Consume {
         Consume { group: self.group(group), visibility: VISIBILITY_DEFAULT, batch: 1, bytes_max: BYTES_DEFAULT }
     }
@@ -109,24 +109,24 @@ pub struct Consumer {
     batches: BoxStream<'static, Result<Batch>>,
     visibility: Duration,
     unread: Batch,
-    /// The in-flight extension of the unread deliveries' visibility timeout. It owns those deliveries until it
-    /// completes.
+    /// The in-flight request that extends the visibility timeout of the buffered deliveries, which the application
+    /// hasn't read yet. The future owns those deliveries until it completes.
     extension: Option<BoxFuture<'static, ExtensionResult>>,
 }
 
-/// The result of extending a batch's visibility timeout: the batch, and the time at which the extension succeeded or
-/// its error.
+/// The result of extending a batch's visibility timeout. Contains the batch itself, and either the completion time or
+/// an error.
 type ExtensionResult = (Batch, Result<Instant>);
 
 impl Consumer {
-    /// Waits for the next delivery, which has roughly half or more of its visibility timeout left. This is cancel safe:
-    /// no delivery is lost if the future is dropped.
+    /// Waits for the next delivery. A returned delivery has at least about half of its visibility timeout left. This is
+    /// cancel safe: no delivery is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Delivery>> {
         StreamExt::next(self).await
     }
 
-    /// Waits for the next delivery and returns it with all remaining deliveries from the same claim. They belong to one
-    /// partition, so [`Group::settle`] can settle them in one request.
+    /// Waits for the next delivery, and returns it together with the rest of its batch. All deliveries in a batch come
+    /// from one partition, so [`Group::settle`] can acknowledge them in one request.
     pub async fn next_batch(&mut self) -> Option<Result<Vec<Delivery>>> {
         Some(self.next().await?.map(|first| [first].into_iter().chain(self.unread.take_all()).collect()))
     }
@@ -145,8 +145,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Starts extending the visibility timeout of the unread deliveries. Some of them may already have been redelivered
-    /// to other consumers.
+    /// Starts extending the visibility timeout of the buffered deliveries that the application hasn't read yet. Some of
+    /// their messages may already have been redelivered to other consumers.
     fn extend_unread(&mut self) {
         let Some(first) = self.unread.deliveries.front() else { return };
         let releases = first.group.topic.client().backend.releases().clone();

@@ -24,7 +24,8 @@ use super::{
 };
 use crate::model::error::{ErrorKind, Result};
 
-/// Builds the topic action that retries or discards dead messages, given the group's name and their offsets.
+/// A function that builds the action to retry or discard dead-lettered messages, given the consumer group's name and
+/// the messages' offsets.
 type DeadLetterAction = fn(Name, Vec<u64>) -> TopicAction;
 
 impl Group {
@@ -57,8 +58,8 @@ impl Group {
         ))
     }
 
-    /// Requeues the group's dead messages with a fresh set of attempts, and returns how many were requeued. A group can
-    /// have at most 1,024 pending messages per partition, and messages that don't fit remain dead.
+    /// Requeues the group's dead-lettered messages with their attempt counts reset, and returns how many were requeued.
+    /// A group can have at most 1,024 pending messages per partition. Messages beyond that limit remain dead-lettered.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic or the group doesn't exist.
@@ -115,7 +116,8 @@ impl Group {
         Ok(self.topic.run_and_sweep(partition, layout.id, action(name, vec![offset])).await? > 0)
     }
 
-    /// Returns the topic's layout and, for each partition, the offsets of the group's dead messages.
+    /// Returns the topic's layout (its id and partitions) and, for each partition, the offsets of the consumer group's
+    /// dead-lettered messages.
     async fn dead_offsets(&self) -> Result<(Arc<Layout>, Vec<Vec<u64>>)> {
         name_of(self.name())?;
         let layout = self.topic.read_layout(None).await?;
@@ -130,8 +132,8 @@ impl Group {
         Ok((layout, dead.into_iter().map(Option::unwrap_or_default).collect()))
     }
 
-    /// Returns the offsets of the group's dead messages in one partition, or `None` if the group isn't registered
-    /// there.
+    /// Returns the offsets of the consumer group's dead-lettered messages in one partition, or `None` if the group
+    /// isn't registered in that partition.
     async fn dead_in(&self, partition: &Partition, topic_id: u64) -> Result<Option<Vec<u64>>> {
         let name = name_of(self.name())?;
         let head = self.topic.head(partition, topic_id).await?;

@@ -18,9 +18,11 @@ use crate::model::{
     poison::lock,
 };
 
-/// A [`Message`] leased to a consumer for its visibility timeout. The message is redelivered unless it is acknowledged.
+/// A [`Message`] leased to a consumer for the duration of a visibility timeout. The message is redelivered unless it is
+/// acknowledged.
 ///
-/// Calls on a delivery fail with `Conflict` once it is settled or the message is redelivered to another consumer.
+/// A delivery is *settled* once it is acknowledged, failed or released. Its methods fail with `Conflict` after that, or
+/// after the message is redelivered to another consumer.
 #[derive(Clone, Debug)]
 #[must_use = "a message that is not acknowledged is delivered again"]
 pub struct Delivery {
@@ -38,7 +40,8 @@ struct Lease {
     visibility: Duration,
     /// A lower bound on when the visibility timeout started: the time just before the claim or latest renewal was sent.
     since: Mutex<Instant>,
-    /// Whether the application has started to settle the delivery. A worker must not mistake that for losing the lease.
+    /// Whether the application has started to acknowledge, fail or release the delivery. Doing so ends the lease, and
+    /// this flag stops a worker from mistaking that for a lost lease.
     is_settling: AtomicBool,
 }
 
@@ -89,12 +92,14 @@ impl Delivery {
         self.end(Disposition::of(Verdict::Done)?).await
     }
 
-    /// Reports that processing failed, given a reason or a [`Nack`]. The message is redelivered after the topic's
-    /// backoff. If this was its last attempt, the message becomes dead, and [`Group::dead`] reports the reason.
+    /// Reports that processing failed, with either a reason string or a [`Nack`]. The message is redelivered after the
+    /// topic's retry backoff. If this was its last attempt, the message is dead-lettered instead, and [`Group::dead`]
+    /// reports the reason.
     ///
-    /// A group's retries are delivered in the order they became due, alternating with new messages. A message that is
-    /// waiting for a retry remains available to subscribers and other groups, including new ones. If the topic drops
-    /// its oldest messages when full, a pending retry doesn't protect the message from being dropped.
+    /// A consumer group receives retries in the order in which they became due, alternating with new messages. A
+    /// message that is waiting for a retry remains available to subscribers and to other groups, including groups
+    /// created later. If the topic drops its oldest messages when full, a pending retry doesn't protect the message
+    /// from being dropped.
     ///
     /// # Errors
     /// Same as [`Self::ack`].
@@ -131,9 +136,11 @@ impl Delivery {
         self.group.settle_batch(&[self.id], &Disposition::of(Verdict::Extend(time))?).await
     }
 
-    /// Keeps the lease on the message for as long as this future is polled. The visibility timeout is renewed whenever
-    /// a third of it has elapsed, and renewals are retried through outages. The future completes at the first renewal
-    /// after the delivery is settled or the message is redelivered to another consumer.
+    /// Keeps the lease on the message alive for as long as this future is polled. The visibility timeout is renewed
+    /// whenever a third of it has elapsed, and renewals are retried through outages.
+    ///
+    /// The future completes when a renewal finds that the lease has ended, because the message was acknowledged,
+    /// failed, released or redelivered to another consumer.
     ///
     /// # Errors
     /// Only fails with permanent errors, such as `Denied`, or `NotFound` if the topic was deleted.
@@ -173,8 +180,9 @@ impl Delivery {
         lock(&self.lease.since).elapsed()
     }
 
-    /// Returns whether the delivery is unsettled and has used more than three quarters of its visibility timeout, for
-    /// example after an outage.
+    /// Returns whether the lease is about to expire: more than three quarters of the visibility timeout have elapsed,
+    /// for example because of an outage. Returns `false` once the application has started to acknowledge, fail or
+    /// release the delivery.
     pub(super) fn is_expiring(&self) -> bool {
         !self.is_settling() && self.age() > self.lease.visibility / 4 * 3
     }
@@ -206,19 +214,19 @@ pub struct Nack {
 }
 
 impl Nack {
-    /// Creates a negative acknowledgement with the given reason. If the message becomes dead, its group stores the
-    /// first 200 bytes of the reason.
+    /// Creates a negative acknowledgement with the given reason. If the message is dead-lettered, the consumer group
+    /// stores the first 200 bytes of the reason.
     pub fn new(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string(), pause: None, is_final: false }
     }
 
-    /// Sets the delay before the next attempt, overriding the topic's backoff.
+    /// Sets the delay before the message is redelivered, overriding the topic's retry backoff.
     pub fn retry_after(self, pause: Duration) -> Self {
         Self { pause: Some(pause), ..self }
     }
 
-    /// Marks the message as dead immediately, for failures that no retry can fix. A cluster below feature level 4
-    /// rejects this, in which case a worker reports an ordinary failure instead.
+    /// Dead-letters the message immediately, for failures that no retry can fix. This requires cluster feature level 4.
+    /// At a lower level, the cluster rejects it, and a worker falls back to reporting an ordinary failure.
     pub fn dead(self) -> Self {
         Self { is_final: true, ..self }
     }

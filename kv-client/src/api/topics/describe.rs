@@ -48,7 +48,7 @@ pub struct PartitionStatus {
     pub groups: Vec<GroupStatus>,
 }
 
-/// A consumer group's backlog: counts of the stored messages that the group hasn't settled.
+/// A consumer group's backlog: counts of the stored messages that the group hasn't finished with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
@@ -58,7 +58,7 @@ pub struct GroupStatus {
     pub waiting: u64,
     /// Number of messages that are held by a consumer or waiting for a retry.
     pub pending: u64,
-    /// Number of messages that have exhausted their delivery attempts.
+    /// Number of dead-lettered messages, which have exhausted their delivery attempts.
     pub dead: u64,
 }
 
@@ -111,7 +111,8 @@ impl Topic {
         Ok(TopicStatus { name: self.name().to_owned(), options, partitions })
     }
 
-    /// Reads a partition's status, along with the `Limits` and `Extra` records that hold the topic's options.
+    /// Reads a partition's status. Also returns its `Limits` and `Extra` metadata, which together hold the topic's
+    /// options.
     async fn read_partition(&self, partition: &Partition, topic_id: u64) -> Result<(PartitionStatus, Limits, Extra)> {
         let head = self.head(partition, topic_id).await?;
         let extra = self.extra(partition, topic_id).await?;

@@ -36,7 +36,7 @@ pub struct DeliveryId {
     pub(super) token: u64,
 }
 
-/// How a consumer settles or extends a delivery.
+/// What a consumer does with a delivered message: acknowledge it, retry it later, extend its lease or release it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -57,7 +57,8 @@ enum Direction {
     Forward,
 }
 
-/// A consumer's acknowledgement or failure report for a delivery, in the form that is sent to the shard.
+/// A consumer's response to a delivered message, such as an acknowledgement or a failure report, in the form that is
+/// sent to the shard.
 #[derive(Clone, Debug)]
 pub(super) enum Disposition {
     Verdict(topic::Verdict),
@@ -142,13 +143,13 @@ impl Group {
         Ok(is_new)
     }
 
-    /// Rewinds the group to an earlier position, and returns the number of messages that will be redelivered. The
-    /// pending or dead state of messages from that position onwards is cleared. A queue only retains messages that some
-    /// group hasn't settled, so only those can be replayed. A rewind never moves a group forward; use [`Self::skip`]
-    /// for that.
+    /// Rewinds the consumer group to an earlier position, and returns the number of messages that will be redelivered.
+    /// Messages from that position onwards no longer count as pending or dead-lettered. A rewind never moves a group
+    /// forward; use [`Self::skip`] for that.
     ///
-    /// A message that is waiting for a retry may be delivered twice. In an ordered topic, the replay starts once the
-    /// running job finishes.
+    /// A queue deletes a message once all groups have finished with it, and deleted messages can't be replayed. A
+    /// message that is waiting for a retry may be delivered twice. In an ordered topic, the replay starts once the
+    /// message currently being processed is finished.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the cluster is below feature
@@ -157,9 +158,11 @@ impl Group {
         self.move_to(start.into(), Direction::Back).await
     }
 
-    /// Skips the group's messages before position `to` by settling them unprocessed, and returns how many were skipped.
-    /// This includes messages that are waiting for a retry, but not dead messages or messages held by a consumer.
-    /// [`Start::Now`] skips the whole backlog.
+    /// Moves the consumer group forward to position `to`, marking the earlier messages as done without delivering them.
+    /// Returns how many were skipped. [`Start::Now`] skips the whole backlog.
+    ///
+    /// Messages that are waiting for a retry are skipped too. Dead-lettered messages and messages currently leased to a
+    /// consumer are not.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the cluster is below feature
@@ -229,12 +232,13 @@ impl Group {
         rest.await.map_err(|error| partial_failure(error, true))
     }
 
-    /// Removes the consumer group, and returns whether it existed. A queue then deletes all messages that its other
-    /// groups have settled. Stop the group's consumers first, because their next claim would recreate the group.
+    /// Removes the consumer group, and returns whether it existed. If the topic is a queue, it then deletes all
+    /// messages that the remaining groups have finished with. Stop the group's consumers first, because their next
+    /// request for messages would recreate the group.
     ///
-    /// Below feature level 5, if this group has more than 128 waiting retries, a queue also deletes the messages of the
-    /// retries beyond the first 128. The exception is messages that another group had not yet received when they
-    /// failed.
+    /// Below cluster feature level 5, the removal can delete additional messages from a queue. If more than 128 of this
+    /// group's messages are waiting for a retry, those beyond the first 128 are deleted too. Such a message is only
+    /// kept if, at the time it failed, another group had not received it yet.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic doesn't exist.
@@ -244,9 +248,10 @@ impl Group {
         Ok(has_existed)
     }
 
-    /// Converts a `Nack` into the form that is sent to the shard. Below feature level 4, a non-final failure becomes a
-    /// plain delayed retry, because such a cluster doesn't store failure reasons and every topic has the default
-    /// backoff.
+    /// Converts a `Nack` into the form that is sent to the shard.
+    ///
+    /// Below cluster feature level 4, a retryable failure is sent as a plain delayed retry. Such a cluster doesn't
+    /// store failure reasons, and all its topics use the default backoff.
     pub(super) async fn disposition_for(&self, nack: &Nack) -> Result<Disposition> {
         let pause = nack.pause.map(pause_of).transpose()?;
         if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {

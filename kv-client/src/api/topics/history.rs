@@ -62,8 +62,8 @@ impl Topic {
         Ok(messages)
     }
 
-    /// Returns the offset at which a partition's last `count` stored messages start, or the partition's end offset if
-    /// there are none.
+    /// Returns the offset of the oldest of a partition's last `count` stored messages. If there are no such messages,
+    /// returns the partition's end offset.
     pub(super) async fn first_of_last(&self, partition: &Partition, head: &Head, count: u64) -> Result<u64> {
         let gapless = head.next.saturating_sub(count);
         if head.stored.count_from(gapless) == head.next - gapless {
@@ -89,8 +89,8 @@ impl Topic {
     }
 }
 
-/// Implements [`Topic::first_of_last`] for the case where the head record lists all stored messages. Uses binary
-/// search, because a forged head can list arbitrarily many offsets.
+/// Implements [`Topic::first_of_last`] for a partition whose metadata record (`head`) lists the offsets of all its
+/// stored messages. Uses binary search, because a maliciously crafted record can list arbitrarily many offsets.
 fn first_of_last_in_head(head: &Head, count: u64) -> u64 {
     let mut open = 0..head.next;
     while !open.is_empty() {

@@ -39,7 +39,7 @@ use crate::{
     },
 };
 
-/// The role of a key within a topic: the topic's settings, or one of a partition's records.
+/// What one of a topic's keys stores: either the topic's settings, or a record of one partition, such as a message.
 pub(crate) enum TopicKey {
     Settings,
     OfPartition(Partition, KeyKind),
@@ -61,18 +61,20 @@ impl TopicKey {
     }
 }
 
-/// A summary of the keys received so far for one imported topic, used to check that the topic is complete.
+/// A summary of the keys that an import has received so far for one topic, used to check that none are missing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TopicParts {
     settings: Option<Bytes>,
     heads: BTreeMap<Partition, Bytes>,
-    /// The number of messages received and their highest offset, per partition.
+    /// For each partition, the number of messages that the import has received, and the highest offset among them.
     messages: BTreeMap<Partition, (u64, u64)>,
     extras: BTreeMap<Partition, Bytes>,
-    /// Number of timer records received, per partition.
+    /// For each partition, the number of timer keys that the import has received. A timer key holds a delayed message
+    /// or a scheduled retry.
     timers: BTreeMap<Partition, u64>,
     indexes: BTreeMap<Partition, Bytes>,
-    /// Number of offset list pages received, per partition.
+    /// For each partition, the number of offset pages that the import has received. These pages list the message
+    /// offsets that don't fit in the partition's metadata record.
     pages: BTreeMap<Partition, usize>,
     pub(crate) keys: u64,
 }
@@ -104,10 +106,12 @@ impl TopicParts {
         }
     }
 
-    /// Returns a description of the first missing part of the topic, or `None` if the topic is complete.
+    /// Checks that the import received all of the topic's keys. Returns a description of the first missing part, or
+    /// `None` if the topic is complete.
     ///
-    /// Only set `counts_messages` if the source can contain partial partitions, because a head record may also list
-    /// messages whose keys someone deleted.
+    /// If `counts_messages` is set, the received messages are also checked against each partition's metadata. Only set
+    /// it if the import's source can contain incomplete partitions, because the check also fails if someone deleted
+    /// message keys from the original topic.
     pub(crate) fn missing_part(&self, name: &Name, counts_messages: bool) -> Option<String> {
         let Some((id, partitions)) = self.settings.as_ref().and_then(|settings| parse_settings(name, settings)) else {
             return Some("its settings".to_owned());
@@ -151,10 +155,12 @@ fn decode_head(value: &Bytes) -> Option<Head> {
     Head::decode(entry_of(value)?).ok()
 }
 
-/// Returns the cluster feature level required to import an entry, or `None` if basic topic support is enough.
+/// Returns the cluster feature level required to import one of a topic's keys, or `None` if any cluster that supports
+/// topics can import it.
 ///
-/// Below level 4, timers would be lost and an ordered topic would lose its ordering. Below level 5, messages listed in
-/// offset pages would never be delivered to any group.
+/// Below level 4, delayed messages and scheduled retries would be lost, and an ordered topic would lose its ordering.
+/// Below level 5, messages whose offsets overflowed from the partition's metadata record into separate pages would
+/// never be delivered to any consumer group.
 pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     match Partition::of_key(key)?.1 {
         KeyKind::Index | KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
@@ -167,8 +173,8 @@ pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     }
 }
 
-/// Returns whether a head record is the placeholder with which an import claims a partition. The placeholder has topic
-/// id 0, which no real topic uses.
+/// Returns whether a partition's metadata record (`head`) is only a placeholder, which an import writes to reserve the
+/// partition. The placeholder has topic id 0, which no real topic uses.
 fn is_claim(head: &Entry) -> bool {
     Head::decode(head.clone()).is_ok_and(|head| head.topic_id == 0)
 }
@@ -177,10 +183,10 @@ fn is_claim(head: &Entry) -> bool {
 pub(crate) enum TopicImportOutcome {
     /// The topic was created. Contains the number of keys written.
     Written(u64),
-    /// The cluster already has this topic, with identical settings and head records.
+    /// The cluster already has this topic, with identical settings and partition metadata.
     Same,
-    /// The cluster has a different topic with this name or a different state of the same topic, or another import took
-    /// over.
+    /// The topic was not imported because its name is taken: by a different topic, by the same topic in a different
+    /// state, or by a concurrent import.
     Exists,
     /// The source is missing part of the topic. Contains a description of the missing part.
     Incomplete(String),
@@ -193,11 +199,11 @@ pub(crate) struct TopicImport {
     topic: Topic,
     counts_messages: bool,
     is_free: OnceCell<bool>,
-    /// The revision of the placeholder head with which this import claimed each partition, or `None` if a topic or
-    /// another import got there first.
+    /// For each partition, the revision of the placeholder record that this import wrote to reserve it. `None` if an
+    /// existing topic or another import got there first.
     claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
-    /// The feature level that each partition's shard is known to support, cached to avoid repeated checks.
+    /// The cluster feature level that each partition's shard is known to support, cached to avoid repeated checks.
     levels: Mutex<BTreeMap<Partition, Level>>,
     delays: Mutex<BTreeMap<Partition, Vec<Delay>>>,
 }
@@ -217,8 +223,8 @@ impl TopicImport {
         }
     }
 
-    /// Returns whether the cluster has the topic's settings, or a real head record for any partition, in which case the
-    /// topic may be in use.
+    /// Returns whether the topic exists in the cluster, even partially, and so may be in use. That is the case if its
+    /// settings key exists, or if any partition has a metadata record other than an import's placeholder.
     pub(crate) async fn exists(&self) -> Result<bool> {
         if self.stored(self.settings_key().as_bytes()).await?.is_some() {
             return Ok(true);
@@ -231,8 +237,8 @@ impl TopicImport {
         Ok(!try_join_all(heads).await?.iter().flatten().all(is_claim))
     }
 
-    /// Imports one of the topic's keys. The settings and head records are buffered until [`Self::finish`], and other
-    /// keys are written immediately.
+    /// Imports one of the topic's keys. The topic's settings and each partition's main metadata record are buffered
+    /// until [`Self::finish`]. All other keys are written immediately.
     pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, mut ttl: Option<Duration>) -> Result<()> {
         lock(&self.parts).record(&role, &value);
         let (partition, kind) = match role {
@@ -333,8 +339,9 @@ impl TopicImport {
         claim.get_or_try_init(|| self.claim(partition)).await.copied()
     }
 
-    /// Deletes the keys left under this topic name by an interrupted import, which may have had more partitions than
-    /// this one. Returns `false` if the name is taken by an existing topic.
+    /// Deletes any keys that an interrupted earlier import left under this topic's name. All possible partitions are
+    /// checked, because the earlier topic may have had more of them. Returns `false` if the name is taken by an
+    /// existing topic.
     async fn clear_leftover_partitions(&self) -> Result<bool> {
         if self.exists().await? {
             return Ok(false);
@@ -348,8 +355,9 @@ impl TopicImport {
         Ok(true)
     }
 
-    /// Claims a partition for this import, taking it over from any other import, and deletes its other keys. Returns
-    /// the claim's revision, or `None` if the partition belongs to a topic or was claimed concurrently.
+    /// Reserves a partition for this import by writing a placeholder metadata record, which fences off any other
+    /// import. Then deletes the partition's other keys. Returns the placeholder's revision, or `None` if the partition
+    /// belongs to an existing topic or was reserved concurrently.
     async fn claim(&self, partition: &Partition) -> Result<Option<Revision>> {
         let present = self.topic.read(partition.head(), None).await?;
         if !present.iter().all(is_claim) {
@@ -368,8 +376,8 @@ impl TopicImport {
         self.commit(Transaction::new().require(key, claim).delete(key)).await.map(drop)
     }
 
-    /// Deletes all of a partition's keys except its head record. Stops early if this import loses its claim on the
-    /// partition.
+    /// Deletes all of a partition's keys except the placeholder record with which this import reserved it. Stops early
+    /// if that record is no longer at revision `claim`, for example because another import took over.
     async fn clear_partition(&self, partition: &Partition, claim: Revision) -> Result<()> {
         let head = partition.head().as_bytes();
         let mut batches =

@@ -21,15 +21,17 @@ use crate::{
     model::error::{Error, ErrorKind, Outcome, Result},
 };
 
-/// Time in milliseconds that is added to each message's delay until the import finishes.
+/// Extra delay, in milliseconds, that a topic import adds to each delayed message, so that none becomes due before the
+/// import finishes. The real delays are restored afterwards.
 const HOLD_MILLIS: u64 = 3_600_000;
-/// Maximum time that an export is assumed to take between reading two adjacent timers.
+/// Assumed upper bound on the time that a topic export takes between reading one delayed message and the next.
 const READ_GAP_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of attempts to rewrite a batch of timers that are concurrently being purged or expiring, before the
-/// import fails.
+/// Maximum number of attempts to restore the real delays of a batch of imported messages, after which the import fails.
+/// An attempt conflicts if one of the messages becomes due or is purged concurrently.
 const ATTEMPTS_MAX: u32 = 16;
 
-/// A delayed message whose timer was written by an import and must be reset to its real delay.
+/// A delayed message that was imported with a temporarily extended delay. Its real delay must be restored once the
+/// topic is complete.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Delay {
     slot: Slot,
@@ -40,24 +42,27 @@ pub(super) struct Delay {
 }
 
 impl Delay {
-    /// Decodes a timer entry with `left` time remaining. Returns `None` if the entry is not a delayed message.
+    /// Decodes a delayed message from the entry of its timer key, which expires in `left`. Returns `None` if the entry
+    /// holds anything else, such as a scheduled retry.
     pub(super) fn of(slot: Slot, entry: Entry, left: Duration) -> Option<Self> {
         let (_, Timer::Message(message)) = Timer::decode(entry).ok()? else { return None };
         let time_ms = message_from_value(message.as_bytes()).time_ms;
         Some(Self { slot, left, time_ms, bytes: message.as_bytes().len() })
     }
 
-    /// Returns the time to live for the import's first write of the timer: the remaining delay plus an hour.
+    /// Returns the time to live with which the import first writes the delayed message's key: the remaining delay plus
+    /// an hour, so that the message doesn't become due during the import.
     pub(super) fn initial_ttl(&self) -> Duration {
         let millis = u64::try_from(self.left.as_millis()).unwrap_or(u64::MAX);
         Duration::from_millis(Ttl::clamped(millis.saturating_add(HOLD_MILLIS)).millis())
     }
 }
 
-/// Adjusts the remaining delays so that export skew doesn't make a message overtake one with an earlier timestamp.
+/// Adjusts the remaining delays of imported messages, so that no message becomes due before one with an earlier
+/// timestamp merely because it was exported later.
 ///
-/// An export reads timers page by page, so if two timers have the same expiry time, the one read later has less time
-/// left.
+/// An export reads delayed messages page by page. So of two messages that are due at the same time, the one read later
+/// is recorded with less time left.
 pub(super) fn preserve_order(delays: &mut [Delay]) {
     delays.sort_unstable_by_key(|delay| (delay.time_ms, delay.slot));
     let mut last_read = Duration::ZERO;
@@ -73,7 +78,8 @@ pub(super) fn preserve_order(delays: &mut [Delay]) {
 }
 
 impl Topic {
-    /// Rewrites a partition's imported timers with their real delays, shortest first, so that the delays start now.
+    /// Restores the real delays of a partition's imported messages, counting from now. The import first wrote them with
+    /// extended delays. The shortest delays are restored first.
     pub(super) async fn start_delays(&self, partition: &Partition, mut delays: Vec<Delay>) -> Result<()> {
         delays.sort_unstable_by_key(|delay| (delay.left, delay.slot));
 

@@ -46,11 +46,11 @@ impl Default for LayoutCache {
 }
 
 impl LayoutCache {
-    /// Executes a publish using the cached layout of its topic. The cache is bypassed unless `may_read` confirms that
-    /// the caller is allowed to read the topic's settings key.
+    /// Executes a publish, using the cached id and partition count of its topic. The cache is only used if `may_read`
+    /// confirms that the caller is allowed to read the topic's settings key.
     ///
     /// # Errors
-    /// Fails if the publish fails.
+    /// Returns the error of the publish.
     pub async fn publish(&self, publish: Publish, may_read: impl FnOnce(&[u8]) -> bool) -> Result<Published> {
         let topic = publish.topic.clone();
         if !may_read((topic.prefix() + SETTINGS).as_bytes()) {

@@ -33,12 +33,13 @@ use crate::{
 pub(super) const SETTINGS: &str = "settings";
 /// The prefix of a topic's settings value, which includes the format version.
 const FORMAT: &str = "topic/1 id=";
-/// Number of keys fetched per scan when listing topics. Between scans, the listing can seek past the rest of a topic's
-/// keys.
+/// Number of keys fetched per scan when listing topics. After each scan, the listing can skip the remaining keys of the
+/// last topic that it found.
 const LIST_PAGE_KEYS: u64 = 256;
 const CONCURRENT_DELETIONS_MAX: usize = 8;
-/// Maximum number of partitions for a new topic that needs an `Extra` record. The limit exists because one transaction
-/// writes the settings and two keys per partition.
+/// Maximum number of partitions for a new topic whose options need a second metadata record (`Extra`) in each
+/// partition. A topic is created by a single transaction, which must then fit the settings key plus two keys per
+/// partition.
 const PARTITIONS_WITH_EXTRA_MAX: usize = (TRANSACTION_KEYS_MAX - 1) / 2;
 
 /// The immutable properties of a topic: its id and its partitions.
@@ -181,8 +182,10 @@ impl Topic {
     }
 
     /// Replaces all of the topic's options except `partitions`, `groups` and `is_ordered`. To change only some options,
-    /// start from those returned by [`Self::describe`]. Stored messages keep their time to live, and lowering a limit
-    /// doesn't drop messages until the next publish.
+    /// start from those returned by [`Self::describe`].
+    ///
+    /// Messages that are already stored keep their expiry times. Lowering a limit doesn't drop any messages until the
+    /// next publish.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic doesn't exist. After an error with an unknown outcome, some partitions may
@@ -237,8 +240,9 @@ impl Topic {
         Ok(())
     }
 
-    /// Deletes the remaining keys of a closed partition. Each batch requires the partition's head to be absent, so that
-    /// a slow caller can't delete keys of a recreated topic.
+    /// Deletes the keys that remain in a partition after topic deletion has removed its metadata record. Each batch of
+    /// deletes is conditional on that record being absent, so that a slow caller can't delete keys of a recreated
+    /// topic.
     async fn delete_keys(&self, partition: &Partition) -> Result<()> {
         let keys = self.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);
         let delete = |keys: Vec<KeyEntry>| async move {

@@ -11,8 +11,8 @@ use kv_proto::convert::message_from_value;
 
 use crate::model::{error::Result, value::text};
 
-/// The start of the year 10000, in milliseconds since the Unix epoch. Message timestamps from then on are ignored: a
-/// publisher can supply any time, and few programs can format such dates.
+/// The start of the year 10000, in milliseconds since the Unix epoch. Message timestamps at or after this time are
+/// ignored, because publishers can supply arbitrary timestamps and few programs can format such dates.
 const TIME_MILLIS_END: u64 = 253_402_300_800_000;
 
 /// A message read from a topic.

@@ -101,8 +101,8 @@ use crate::model::{
 pub const BATCH_MAX: usize = kv_core::topic::OFFSETS_MAX;
 /// Maximum number of concurrent message reads per consumer or subscriber. Each message can be up to 1 MiB.
 const CONCURRENT_READS_MAX: usize = 32;
-/// Maximum number of partition head records that one call reads concurrently. A forged head can take up to 8 MiB of
-/// memory.
+/// Maximum number of partitions whose metadata records one call reads concurrently. A maliciously crafted record can
+/// take up to 8 MiB of memory.
 const CONCURRENT_HEADS_MAX: usize = 4;
 
 /// A handle to a topic, created by [`Client::topic`]. The handle caches the topic's partition count, so reuse or clone
@@ -178,8 +178,8 @@ impl Topic {
         self.client().transact(transaction).await?.topic.ok_or_else(unexpected_result)
     }
 
-    /// Runs an action on a partition, then sends sweep commands until the queue has deleted all messages that the
-    /// action freed. Returns the total number of changes.
+    /// Runs an action on a partition, and returns the total number of changes. If the action leaves messages that a
+    /// queue no longer needs, also sends cleanup (`Sweep`) commands until they are all deleted.
     async fn run_and_sweep(&self, partition: &Partition, topic_id: u64, mut action: TopicAction) -> Result<u64> {
         let mut changes = 0;
         let mut limiter = command_limit::CommandLimiter::default();

@@ -17,7 +17,7 @@ use crate::model::error::Result;
 pub struct TopicOptions {
     /// Number of partitions, from 1 to 64. It can't be changed after the topic is created.
     pub partitions: u32,
-    /// Whether the topic is a queue, which deletes each message once all consumer groups have settled it.
+    /// Whether the topic is a queue, which deletes each message once all consumer groups have finished with it.
     pub is_queue: bool,
     /// Maximum number of messages per partition.
     pub max_messages: Option<u64>,
@@ -26,13 +26,13 @@ pub struct TopicOptions {
     pub max_bytes: Option<u64>,
     /// How long a message is retained before it is dropped.
     pub max_age: Option<Duration>,
-    /// Maximum number of times a message is delivered to a group before it becomes dead for that group. The default
-    /// is 10.
+    /// Maximum number of times a message is delivered to a consumer group before that group dead-letters it. The
+    /// default is 10.
     pub max_attempts: Option<u32>,
     /// What happens to a publish when the partition is at one of its limits.
     pub when_full: WhenFull,
-    /// Consumer groups to create together with the topic. A group that joins a queue later misses the messages that all
-    /// other groups already settled.
+    /// Consumer groups to create together with the topic. A group that joins a queue later misses any messages that
+    /// were already deleted because all other groups had finished with them.
     pub groups: Vec<String>,
     /// The retry delay after a message's first [failed](super::Delivery::fail) attempt, which doubles with each later
     /// failure. The default is 10 seconds.
@@ -69,8 +69,8 @@ impl Default for TopicOptions {
 }
 
 impl TopicOptions {
-    /// Returns the default options for a queue: a topic that deletes each message once all consumer groups have settled
-    /// it.
+    /// Returns the default options for a queue: a topic that deletes each message once all consumer groups have
+    /// finished with it.
     pub fn queue() -> Self {
         Self { is_queue: true, ..Self::default() }
     }

@@ -90,8 +90,9 @@ impl Topic {
         publishes.iter().map(|publish| Ok(publish.partition(&layout, may_spread, &[])?.name().1)).collect()
     }
 
-    /// Returns whether `Route::Spread` may be honoured, which is the case if the topic is unordered. Checking costs a
-    /// read, so this returns `false` without checking if the result wouldn't affect the routing of `publishes`.
+    /// Returns whether publishes with `Route::Spread` may choose their partition regardless of the message key, which
+    /// is only allowed in an unordered topic. Finding that out costs a read, so this simply returns `false` if the
+    /// answer wouldn't affect any of `publishes`.
     async fn may_spread(&self, layout: &Layout, publishes: &[Publish], deadline: Option<Duration>) -> Result<bool> {
         if layout.partitions.len() == 1 || !publishes.iter().any(|publish| matches!(publish.route, Route::Spread(_))) {
             return Ok(false);
@@ -120,10 +121,10 @@ impl Publish {
     }
 
     /// Sets a deduplication id of 1 to 128 bytes. Within the topic's [deduplication
-    /// window](super::TopicOptions::dedup_window), another publish with the same id and key stores nothing, regardless
-    /// of its messages, and returns the result of the first publish.
+    /// window](super::TopicOptions::dedup_window), a later publish with the same id and message key is treated as a
+    /// duplicate, even if its messages differ.
     ///
-    /// A duplicate returns that result even if the topic has since become full.
+    /// A duplicate stores nothing and returns the result of the first publish, even if the topic has since become full.
     ///
     /// Requires cluster feature level 4.
     pub fn id(self, id: impl AsRef<[u8]>) -> Self {
@@ -136,8 +137,8 @@ impl Publish {
         self
     }
 
-    /// Chooses the partition by `number` (modulo the partition count) instead of by the message key, unless the topic
-    /// is ordered.
+    /// Chooses the partition by `number` (modulo the partition count) instead of by the message key. In an ordered
+    /// topic, `number` is ignored.
     #[doc(hidden)] // Only for use by kv-server.
     pub fn spread(self, number: u32) -> Self {
         Self { route: Route::Spread(number), ..self }
@@ -156,7 +157,7 @@ impl Publish {
         self
     }
 
-    /// Reads the deduplication window of the partition that this publish would be routed to.
+    /// Returns how long deduplication ids are retained by the partition that this publish would be routed to.
     #[doc(hidden)] // Only for use by kv-server.
     pub async fn dedup_window(&self) -> Result<Duration> {
         let layout = self.topic.read_layout(None).await?;
@@ -192,11 +193,12 @@ impl Publish {
         })
     }
 
-    /// Chooses the partition for this publish: by an explicit route, then by message key, then by deduplication id, and
-    /// otherwise round-robin, skipping the partitions in `full`.
+    /// Chooses the partition for this publish. An explicitly requested partition takes precedence, then the hash of the
+    /// message key, and then the hash of the deduplication id. With none of these, partitions are chosen round-robin,
+    /// skipping those in `full`.
     ///
-    /// A deduplication id is only recorded in the partition that stored the publish, so a duplicate must be routed to
-    /// the same partition.
+    /// The deduplication id affects routing because it is only recorded in the partition that stored the publish, so a
+    /// duplicate must reach that same partition.
     fn partition<'a>(&self, layout: &'a Layout, may_spread: bool, full: &[Partition]) -> Result<&'a Partition> {
         let at = |number: u64| &layout.partitions[(number % layout.partitions.len() as u64) as usize];
         match self.route {

@@ -7,11 +7,11 @@ use super::{BATCH_MAX, Topic, command_limit::CommandLimiter, partial_failure, un
 use crate::model::error::Result;
 
 impl Topic {
-    /// Deletes all messages currently in the topic, including delayed, pending and dead ones, and returns how many were
-    /// deleted. Messages that are published or become due during the purge are kept.
+    /// Deletes all messages currently in the topic, and returns how many were deleted. This includes delayed,
+    /// unacknowledged and dead-lettered messages. Messages that are published or become due during the purge are kept.
     ///
-    /// An ordered partition remains blocked until its running job finishes or that job's visibility timeout expires.
-    /// The job counts as pending until the group's next claim.
+    /// In an ordered topic, a message that is being processed keeps blocking its partition until the consumer finishes
+    /// or the visibility timeout expires. That message also counts as pending until the group next requests messages.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if the cluster is below feature level 4. If the
@@ -37,16 +37,19 @@ struct Purge<'a> {
     topic: &'a Topic,
     partition: &'a Partition,
     topic_id: u64,
-    /// The partition's next offset when the purge started. Only messages before this offset are deleted. `timers_end`
-    /// is the equivalent bound for timer numbers.
+    /// The partition's next offset when the purge started. Only messages before this offset are deleted. Delayed
+    /// messages have no offset yet, so `timers_end` bounds them by sequence number instead.
     end: u64,
     timers_end: u64,
     deleted: u64,
 }
 
 impl Purge<'_> {
-    /// Purges the partition, repeating until a pass deletes nothing. One pass isn't enough, because while consumers are
-    /// running, a retry cycles from its group's record to a timer, to a return queue and back to the group.
+    /// Purges the partition, repeating until a pass deletes nothing.
+    ///
+    /// A single pass can miss a message that running consumers are retrying, because such a message moves between keys:
+    /// from the consumer group's record to a timer key, then to the group's queue of due retries, and back to the
+    /// group's record.
     async fn run(&mut self) -> Result<()> {
         self.delete_stored().await?;
         loop {
@@ -70,9 +73,9 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// Returns the timer or return queue slot that `key` refers to, if the purge should cancel it. Delayed messages
-    /// published after the purge started are recognized by their timer numbers and skipped. The shard itself skips the
-    /// retries of newer messages.
+    /// Identifies the delayed message or scheduled retry stored at `key`, if the purge should cancel it. Returns `None`
+    /// for unrelated keys, and for delayed messages that were published after the purge started. Retries of newer
+    /// messages are not filtered out here, because the shard ignores requests to cancel them.
     fn slot_to_cancel(&self, key: &[u8]) -> Option<Slot> {
         match Partition::of_key(key)?.1 {
             KeyKind::Slot(Slot::Timer { number, bytes: 1.. }) if number >= self.timers_end => None,
@@ -89,8 +92,8 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// Sends one purge or cancel command and counts the deleted messages. Returns whether repeating the command might
-    /// delete more.
+    /// Sends one of the purge's delete commands to the partition, and adds the deleted messages to the total. Returns
+    /// whether repeating the command might delete more.
     async fn send(&mut self, action: TopicAction) -> Result<bool> {
         let result = self.topic.run(self.partition, self.topic_id, action).await?;
         let TopicResult::Done { count, needs_sweep } = result else { return Err(unexpected_result()) };

@@ -20,8 +20,8 @@ use crate::model::{
 };
 
 impl Topic {
-    /// Cancels the retries of consumer groups that were removed. Otherwise, those retries would keep their messages in
-    /// a queue after all other groups have settled them.
+    /// Cancels the scheduled retries of consumer groups that were removed. If left in place, these retries would stop a
+    /// queue from deleting their messages, even after all other groups have finished with them.
     pub(super) async fn cancel_retries_of_removed_groups(&self) -> Result<()> {
         let layout = self.layout(None).await?;
         for partition in &layout.partitions {
@@ -41,9 +41,10 @@ impl Topic {
         Ok(())
     }
 
-    /// Cancels the retries in a partition that match `is_chosen`, and returns how many were cancelled. Only call this
-    /// if the shard [lists](Self::lists_retries) messages that are waiting for a retry. Otherwise it would delete
-    /// messages that other groups still need.
+    /// Cancels the scheduled retries in a partition that match `is_chosen`, and returns how many were cancelled.
+    ///
+    /// Only call this if [`Self::lists_retries`] returns `true`. At a lower cluster feature level, cancelling a retry
+    /// can delete a message that other consumer groups still need.
     pub(super) async fn cancel_retries(
         &self,
         partition: &Partition,
@@ -67,8 +68,9 @@ impl Topic {
         Ok(cancelled)
     }
 
-    /// Returns whether the partition's shard is known to be at feature level 5 or above, where messages that are
-    /// waiting for a retry stay in the partition's offset list.
+    /// Returns whether the partition's shard is known to be at cluster feature level 5 or above. From that level, a
+    /// message that is waiting for a retry remains in the partition's list of stored offsets, so its retry can safely
+    /// be cancelled.
     pub(super) async fn lists_retries(&self, partition: &Partition) -> Result<bool> {
         // Check the cluster's level first. During an upgrade, the probe would block until its deadline, waiting for the
         // level to rise.
@@ -78,8 +80,10 @@ impl Topic {
         Ok(ignore_error(ErrorKind::Invalid, self.check_level(partition, Level::LISTED_RETRIES).await)?.is_some())
     }
 
-    /// Checks that the partition's shard supports feature `level`, which must be 4 or 5, and fails with `Invalid` if it
-    /// doesn't. The check sends a command of that level with a random topic id, so it has no effect.
+    /// Checks that the partition's shard supports the cluster feature level `level`, which must be 4 or 5. Fails with
+    /// `Invalid` if it doesn't.
+    ///
+    /// The check sends a command that requires this level. The command has a random topic id, so it changes nothing.
     pub(super) async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
         let action =
             if level < Level::LISTED_RETRIES { TopicAction::Purge(0) } else { TopicAction::Skip(name_of("probe")?, 0) };
@@ -87,8 +91,9 @@ impl Topic {
     }
 }
 
-/// Decodes a scanned entry as a timer and its slot. Returns `None` unless the entry is a timer of topic `topic_id`,
-/// because shards ignore all other timers.
+/// Decodes a scanned entry as a timer (a delayed message or a scheduled retry), and returns it with the `Slot` that
+/// identifies its key. Returns `None` if the entry is not a timer, or if its topic id isn't `topic_id`, since shards
+/// ignore such timers too.
 pub(super) fn timer_of(entry: &KeyEntry, topic_id: u64) -> Option<(Slot, Timer)> {
     let (_, KeyKind::Slot(slot)) = Partition::of_key(&entry.key)? else { return None };
     let value = Value::new(entry.value.clone()).ok()?;

@@ -38,8 +38,8 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// Target size of a subscriber's batch in bytes. The message count is estimated from the partition's average message
-/// size, and the batch is cut off at twice the target.
+/// Target size of a subscriber's batch in bytes. The number of messages to fetch is estimated from the partition's
+/// average message size, and fetching stops early if the batch reaches twice the target.
 const BATCH_BYTES: u64 = 1024 * 1024;
 
 /// A builder for a subscriber, created by [`Topic::subscribe`].
@@ -55,8 +55,8 @@ pub struct Subscribe {
 pub enum Received {
     /// The next message from one of the topic's partitions.
     Message(Message),
-    /// Messages were skipped because they no longer exist. They expired, were dropped by a limit, or were deleted from
-    /// a queue after all groups settled them.
+    /// The subscriber skipped messages that no longer exist. They expired, were dropped because the topic reached a
+    /// limit, or were deleted from a queue after all consumer groups had finished with them.
     Dropped {
         /// The partition that the missing messages belonged to.
         partition: u32,
@@ -137,11 +137,12 @@ struct PartitionReader {
 /// The offsets of the next stored messages in a partition.
 struct StoredOffsets {
     offsets: Vec<u64>,
-    /// Number of stored messages that the partition's head record doesn't list, or 0 if that count wasn't fetched.
+    /// Number of stored messages whose offsets are not listed in the partition's main metadata record (its head). This
+    /// is 0 if the count wasn't fetched.
     outside_head: u64,
 }
 
-/// A subscriber's item, paired with the partition cursor just after it.
+/// An item for a subscriber to yield, paired with the read position in the partition just after that item.
 type Item = (Received, Cursor);
 
 impl BatchReader for PartitionReader {
@@ -167,8 +168,8 @@ impl BatchReader for PartitionReader {
 }
 
 impl PartitionReader {
-    /// Resolves `start` to a cursor in partition `number`. Also returns the range of offsets listed in the partition's
-    /// head record.
+    /// Resolves `start` to a read position in partition `number`. Also returns the partition's range of stored offsets,
+    /// according to its metadata.
     async fn start_in(&self, number: usize, start: &Start) -> Result<(Cursor, Range<u64>)> {
         let head = self.checked_head(number).await?;
         let stored = head.stored.first().unwrap_or(head.next).min(head.next)..head.next;
@@ -218,8 +219,8 @@ impl PartitionReader {
     }
 
     /// Binary searches for the first stored message with a timestamp at or after `time`, and returns its offset.
-    /// Assumes that the head record lists all messages and that their timestamps ascend. A message that was deleted or
-    /// has no timestamp counts as older.
+    /// Assumes that the partition's metadata (`head`) lists all stored messages, and that their timestamps ascend. A
+    /// message that was deleted or has no timestamp is treated as older than `time`.
     async fn bisect(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {
         let mut open = 0..head.next;
         while !open.is_empty() {
@@ -313,8 +314,8 @@ impl PartitionReader {
         (items.collect(), end)
     }
 
-    /// Reads the head record of partition `number`, and checks that the subscriber's cursor still matches the
-    /// partition's history. Fails with `HistoryLost` if it doesn't.
+    /// Reads the metadata of partition `number`, and checks that the subscriber's read position is still valid there.
+    /// Fails with `HistoryLost` if it isn't, for example because a restore replaced the partition's messages.
     async fn checked_head(&self, number: usize) -> Result<Head> {
         let partition = &self.layout.partitions[number];
         let cursor = self.cursors[number];

@@ -64,11 +64,12 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     }
 
     /// Sets the deadline for all of the transaction's reads and commits, including retries. The deadline does not
-    /// interrupt other work in the closure.
+    /// interrupt the closure's own code.
     ///
-    /// A commit close to the deadline could end with an unknown outcome, so none is started in the last half second (or
-    /// the last eighth of a short deadline). This margin grows if earlier commits were slow. Within the margin, the
-    /// transaction fails with `Timeout` and nothing is written.
+    /// A commit that starts close to the deadline could end with an unknown outcome. So the client doesn't start a
+    /// commit in the last half second before the deadline, or in the last eighth of the allowed time if that is
+    /// shorter. This margin grows if earlier commits were slow. A transaction that is not ready to commit before the
+    /// margin fails with `Timeout`, and nothing is written.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -165,7 +166,8 @@ impl fmt::Debug for Txn {
 struct TxnState {
     /// The read set: every key that this attempt fetched from the store, with its entry or `None` if it was absent.
     reads: BTreeMap<Key, Option<Entry>>,
-    /// The commit request being built, with the lock fences and the latest buffered write for each key.
+    /// The commit request being built. It contains the latest buffered write for each key, and the checks that
+    /// distributed locks are still held.
     commit: Transaction,
 }
 

@@ -36,19 +36,25 @@ use crate::{
 /// A transaction is limited to 128 keys and to 2 MiB of keys and values, including the values that it reads. It can
 /// write each key at most once.
 ///
-/// The keys can be in any shards. If they share a hash tag, as `{user7}.name` and `{user7}.mail` do, the transaction
-/// needs one fsync, like a put. Otherwise it locks the keys outside its *primary shard*, even those that it only reads,
-/// and needs two sequential fsyncs. The primary shard is the shard of the topic partition that the transaction uses, if
-/// any. Failing that, it is the shard of the first increment, write, requirement or read, in that order of preference.
+/// The keys can be in any shards. If they share a hash tag, as `{user7}.name` and `{user7}.mail` do, they are in one
+/// shard, and the transaction needs one fsync, like a put. A transaction across shards needs two sequential fsyncs, and
+/// locks all keys outside its *primary shard*, even those that it only reads.
 ///
-/// While a write is waiting for a lock, later transactions with other primary shards yield to that write. A read-only
-/// transaction is delayed for a second if it blocked a key's writers twice, 50 to 500 ms apart. Releasing an abandoned
-/// lock takes two fsyncs.
+/// The primary shard is the one that decides whether the transaction commits. If the transaction uses a topic
+/// partition, that partition's shard is the primary. Otherwise it is the shard of the first increment, write,
+/// requirement or read, in that order of preference.
+///
+/// When transactions contend for a key:
+///
+/// * A write that is waiting for the key's lock has priority over later transactions with a different primary shard.
+/// * A read-only transaction is delayed for a second if it blocked the key's writers twice, 50 to 500 ms apart.
+/// * Releasing the lock of an abandoned transaction takes two fsyncs.
 #[derive(Clone, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
     steps: command::Transaction,
-    /// Indexes into `steps.requirements` of the requirements that are lock fences.
+    /// Indexes into `steps.requirements` of the preconditions added by `fence`, which check that a distributed lock is
+    /// still held.
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
     topic: Option<Arc<dyn TopicStep>>,
@@ -78,10 +84,11 @@ impl Transaction {
         self.require(key, Revision(0))
     }
 
-    /// Requires `guard` to still hold its lock. The check is made by the store, so a former lock holder can't write.
+    /// Makes the transaction conditional on `guard` still holding its lock. The cluster performs the check, so a client
+    /// that has lost the lock can't write.
     ///
-    /// The lock's key counts as one of the transaction's keys. Fencing is cheapest if the lock's name has the same hash
-    /// tag as the data, for example `{jobs}.lock` for `{jobs}/17`.
+    /// The lock's key counts as one of the transaction's keys. Fencing is cheapest if the lock is in the same shard as
+    /// the data, so give both the same hash tag, for example `{jobs}.lock` and `{jobs}/17`.
     pub fn fence(mut self, guard: &LockGuard) -> Self {
         self.fences.push(self.steps.requirements.len());
         self.claims.push(guard.claim());
@@ -117,8 +124,8 @@ impl Transaction {
     /// number or the sum overflows, the whole transaction fails with `Invalid`. To obtain the previous value, also
     /// [`get`](Self::get) the key.
     ///
-    /// The transaction's first counter is not locked unless the transaction uses a topic, so any number of transactions
-    /// can increment it concurrently.
+    /// A transaction doesn't lock the first counter that it increments, so any number of transactions can increment
+    /// that counter concurrently. This doesn't apply to transactions that also use a topic.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
         self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
     }
@@ -252,8 +259,8 @@ const ABORT_BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// Returns the backoff before retrying an aborted transaction. The delay is random, because transactions that aborted
 /// each other would otherwise collide again.
 ///
-/// An aborted attempt takes two fsyncs, so half of `try_took` estimates one fsync. The delay's upper bound starts at
-/// one fsync and doubles with each abort, up to sixteen fsyncs.
+/// The delay's upper bound starts at the duration of one fsync, and doubles with each abort, up to sixteen times that
+/// duration. An fsync is estimated at half of `try_took`, because an aborted attempt takes two fsyncs.
 fn abort_backoff(try_took: Duration, aborts: u32) -> Duration {
     (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_BACKOFF_MAX).mul_f64(fastrand::f64())
 }
@@ -271,9 +278,10 @@ pub struct Committed {
     /// The revision of each put and delete in the order they were added, followed by the revisions of the increments.
     /// Deleting an absent key yields revision 0.
     pub revisions: Vec<Revision>,
-    /// The result of each get, in the order they were added. This is `None` if a transaction with writes had to be
-    /// resent and its read results exceed the 4 KiB that the shard retains for retries. The transaction still committed
-    /// in that case.
+    /// The result of each get, in the order in which the gets were added.
+    ///
+    /// This is `None` if a transaction with writes had to be resent and its read results exceed 4 KiB, because the
+    /// shard retains no more than that for retried requests. The transaction still committed in that case.
     pub reads: Option<Vec<Option<Entry>>>,
     /// The partition and offset of the first message that the transaction published, if any.
     pub published: Option<Published>,

@@ -16,10 +16,11 @@ use tokio::time::Instant;
 
 use crate::model::error::{Error, ErrorKind, Result};
 
-/// The part of a transaction that operates on a topic. Its command is rebuilt for each attempt, because a retried
-/// publish may go to a different partition.
+/// The part of a transaction that operates on a topic, such as a publish or an acknowledgement. The command sent to the
+/// shard is rebuilt for each attempt, because a retried publish may go to a different partition.
 pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
-    /// Merges this step with `earlier`, the transaction's existing topic step, into a single step.
+    /// Merges this topic operation with `earlier`, the one that the transaction already contains, because a transaction
+    /// can only have one.
     fn combine_after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
     where
         Self: Sized;
@@ -37,7 +38,7 @@ pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<()>>;
 
-    /// Returns whether `error` was caused by the rejection of this step's command.
+    /// Returns whether a transaction failed with `error` because the shard rejected this topic operation.
     fn has_caused(&self, error: &Error) -> bool;
 }
 
@@ -67,8 +68,8 @@ pub(super) fn published(command: &TopicCommand, result: &TopicResult) -> Option<
 }
 
 impl Error {
-    /// Converts a shard's rejection of a transaction into an error. `topic` names the topic that the transaction
-    /// operated on, if any.
+    /// Converts a shard's rejection of a transaction into an error. If the transaction used a topic, pass the topic's
+    /// name in `topic` for the error message.
     pub(crate) fn of_refusal(refusal: Refusal, topic: &str) -> Self {
         let (kind, message) = match refusal {
             Refusal::NoNumber => return CoreError::from(IncrementError::NoNumber).into(),
