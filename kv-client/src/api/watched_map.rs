@@ -170,7 +170,8 @@ impl Contents {
 
 struct Copier {
     published: Sender<State>,
-    /// The entries collected so far while a full listing of the keys is in progress.
+    /// The new copy of the map that is being built while the watch lists all existing keys. `None` if no listing is in
+    /// progress.
     listing: Option<Contents>,
     bytes_max: usize,
 }

@@ -23,14 +23,16 @@ use super::{
     round::{CopyTime, Round, Rounds, STRAGGLER_WAIT},
 };
 
-/// Maximum number of failed cut attempts that reset the retry timeout because they got as far as pausing writes (the
-/// hold step). The limit keeps a failing backup from pausing writes over and over.
+/// Maximum number of failed attempts to checkpoint the cluster for a backup that may each restart the retry timeout. An
+/// attempt restarts the timeout if it got as far as pausing writes. The limit keeps a failing backup from pausing
+/// writes over and over.
 const HELD_ATTEMPTS_MAX: usize = 8;
 
 /// A completed backup cut: a consistent checkpoint of every shard. The nodes retain its files for one minute.
 pub(super) struct CompletedCut {
     pub(super) id: CutId,
-    /// The time range within which all shards' checkpoint marks were created.
+    /// The time range that contains the backup's point in time. Every shard's checkpoint position was fixed within this
+    /// range.
     pub(super) span: Range<SystemTime>,
     pub(super) parts: BTreeMap<ShardId, ShardCut>,
 }
@@ -38,16 +40,17 @@ pub(super) struct CompletedCut {
 /// Creates and releases the cuts (consistent checkpoints of all shards) for one backup.
 #[derive(Default)]
 pub(super) struct CutDriver {
-    /// The id of the latest cut, and the calls that release it on the nodes.
+    /// The id of the latest backup cut (a consistent checkpoint of all shards), and the requests that make the nodes
+    /// release it.
     releases: Mutex<Option<(CutId, Vec<Call>)>>,
-    /// Nodes that hadn't responded by the end of one of the latest cut's rounds.
+    /// Nodes that failed to respond in time to a round of requests during the latest attempt to checkpoint the cluster.
     stragglers: Mutex<BTreeSet<NodeId>>,
     longest_hold: Mutex<Duration>,
 }
 
 impl CutDriver {
-    /// Creates a backup cut, retrying until an attempt completes or the attempts have been failing for the client's
-    /// retry timeout.
+    /// Creates a backup cut: a consistent checkpoint of all shards. Failed attempts are retried until the client's
+    /// retry timeout expires.
     pub(super) async fn make(&self, nodes: &Nodes, copy_time: CopyTime<'_>) -> Result<CompletedCut> {
         let timeout_micros = nodes.patience.as_micros() as u64;
         let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), timeout_micros)))?;
@@ -106,7 +109,8 @@ impl CutDriver {
         }
     }
 
-    /// Releases everything that the nodes retain for the latest cut.
+    /// Asks the nodes to release everything that they retain for the latest backup cut (a consistent checkpoint of all
+    /// shards).
     pub(super) async fn release(&self, nodes: &Nodes) {
         let Some((id, calls)) = lock(&self.releases).take() else { return };
         let stragglers = std::mem::take(&mut *lock(&self.stragglers));
@@ -114,7 +118,7 @@ impl CutDriver {
         join(nodes.run(id, straggler_calls, STRAGGLER_WAIT), nodes.run(id, others, CLEAN_UP_WAIT)).await;
     }
 
-    /// Returns the longest time for which any of this backup's cuts paused writes.
+    /// Returns the longest time for which this backup paused writes, across all its attempts to checkpoint the cluster.
     pub(super) fn longest_hold(&self) -> Duration {
         *lock(&self.longest_hold)
     }

@@ -22,8 +22,8 @@ use super::{
     verify::{Verified, corruption_error},
 };
 
-/// Size in bytes at which a batch of entries is flushed. It is small enough that the batch still fits in a transaction
-/// after one more entry.
+/// Size in bytes at which a batch of backup entries is flushed. The last entry can take a batch past this size, so the
+/// value is small enough that the batch still fits in a transaction.
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// A predicate that selects backup entries by key and value.
@@ -41,8 +41,8 @@ impl Verified {
     /// Returns the backup's entry for `key`, reading only that key's shard.
     ///
     /// # Errors
-    /// Fails if the store fails. Fails with `Damaged` if a required shard was left out as corrupt: either the key's own
-    /// shard, or the primary shard of a transaction that was writing the key.
+    /// Fails if the backup store can't be read. Fails with `Damaged` if the result depends on a corrupt shard. That can
+    /// be the key's own shard, or the shard that recorded the outcome of a transaction that was writing the key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyEntry>> {
         let at = self.shard_of(key)?;
         let decides = |primary: &usize| {
@@ -105,7 +105,8 @@ impl Verified {
     }
 }
 
-/// Groups entries into batches on the blocking reader thread, and sends the batches to a channel.
+/// Groups the entries read from a backup into batches, and sends the batches to a channel. It runs on the blocking
+/// thread that reads the backup.
 struct Batcher {
     batch: Vec<KeyEntry>,
     bytes: usize,

@@ -16,7 +16,8 @@ pub enum Error {
     /// One of the backup's files is missing or corrupt. Use a different backup.
     #[error("{0}")]
     Damaged(String),
-    /// The URL, the key, the selected backup or the target cluster is wrong and must be corrected.
+    /// The backup store's URL, the encryption key, the selected backup or the target cluster is wrong and must be
+    /// corrected.
     #[error("{0}")]
     Invalid(String),
     /// The operation was cancelled by [`Tracker::interrupt`](super::Tracker::interrupt).

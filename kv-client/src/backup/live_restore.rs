@@ -25,7 +25,8 @@ use super::{
     verify::Verified,
 };
 
-/// Maximum number of in-flight write batches for each backup shard being read. A batch has up to 128 puts.
+/// Maximum number of in-flight write batches for each shard that a restore is reading from the backup. A batch has up
+/// to 128 puts.
 const CONCURRENT_BATCHES_MAX: usize = 2;
 /// Maximum number of concurrent gets per shard. Each response can be up to 1 MiB.
 const CONCURRENT_GETS_MAX: usize = 32;
@@ -38,9 +39,9 @@ const TICKETS_SKIPPED_MESSAGE: &str = "the tickets of WebSockets are left out, s
 
 /// Selects the keys to restore into a live cluster.
 ///
-/// A topic is only restored if all its keys are selected and it doesn't exist in the cluster. Selecting a blob's key,
-/// `blobs/BUCKET/o/NAME`, also selects its pieces. WebSocket tickets are only selected by a prefix or key that starts
-/// with `tickets/`.
+/// * A topic is only restored if all its keys are selected, and the cluster has no topic with that name.
+/// * Selecting a blob's key, `blobs/BUCKET/o/NAME`, also selects the keys that hold the blob's data.
+/// * WebSocket access tickets are only restored if the selected prefix or key starts with `tickets/`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Selection {
@@ -82,7 +83,7 @@ impl Selection {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Preview {
-    /// Number of selected keys in the backup, excluding those that are left out.
+    /// Number of selected keys in the backup, excluding those that the restore would skip (see `left_out`).
     pub keys: u64,
     /// Number of selected keys that don't exist in the cluster.
     pub missing: u64,
@@ -90,11 +91,12 @@ pub struct Preview {
     pub overwritten: u64,
     /// Up to ten of the keys that would be overwritten.
     pub examples: Vec<Bytes>,
-    /// Number of selected keys that have the same value in the cluster and the backup, but a time to live in either.
-    /// These keys get the backup's time to live.
+    /// Number of selected keys for which the restore may only change the time to live. Each has the same value in the
+    /// cluster and the backup, and a time to live in at least one of the two. The backup's time to live replaces the
+    /// cluster's.
     pub other_ttls: u64,
-    /// One explanatory message for each selected topic or blob that can't be restored in full, and one if WebSocket
-    /// tickets are skipped.
+    /// Messages that explain what the restore would skip: one for each selected topic or blob that can't be restored in
+    /// full, and one for any WebSocket access tickets.
     pub left_out: Vec<String>,
 }
 
@@ -193,8 +195,9 @@ impl Verified {
         Ok(Plan { verified: self.clone(), selection, chosen: Arc::new(chosen), preview })
     }
 
-    /// Reads `shards` to find the topics and blobs within `keys` that are complete. If `yields_others` is set, all other
-    /// entries within `keys` are passed to `work`.
+    /// Scans `shards` of the backup to find the topics and blobs within `keys` that can be restored in full. If
+    /// `gives_others` is set, the ordinary entries within `keys`, which belong to no topic or blob, are passed to
+    /// `work` in batches.
     pub(super) async fn catalog<F: Future<Output = Result<()>>>(
         &self,
         shards: Range<usize>,
@@ -268,11 +271,12 @@ impl Plan {
     /// alone. Clients see ordinary keys appear one at a time, while each topic and blob appears atomically.
     ///
     /// The client's user needs write permission for the keys. If the backup is from a different cluster, the user must
-    /// also be an administrator, because revisions are first bumped above that cluster's.
+    /// also be an administrator, because the restore first raises this cluster's revisions above those of the other
+    /// cluster.
     ///
     /// # Errors
-    /// Fails if the cluster or the store fails. Some keys may have been written by then, and the same plan can be run
-    /// again.
+    /// Fails if a request to the cluster or the backup store fails. Some keys may have been written by then, and the
+    /// same plan can be run again.
     pub async fn restore(&self, client: &Client) -> Result<Restored> {
         self.verified.store.tracker.run(Box::pin(self.write(client))).await
     }

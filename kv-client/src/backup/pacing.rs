@@ -34,8 +34,8 @@ impl Pacing {
     /// they succeed.
     ///
     /// # Errors
-    /// Returns any error from `send`, except that `Overloaded` is retried until the shard has completed no batch for
-    /// `timeout`.
+    /// Returns any error from `send`, except that `Overloaded` is retried. These retries stop once `timeout` passes
+    /// without the shard completing any batch.
     pub(super) async fn write<P: Clone, A, F: Future<Output = Result<A, Error>>>(
         &self,
         shard: ShardId,
@@ -69,11 +69,12 @@ impl Pacing {
     }
 }
 
-/// Admits one shard's batches in FIFO order, subject to the shard's congestion window.
+/// Limits the write batches that a restore has in flight to one shard, according to the shard's congestion window.
+/// Waiting batches are admitted in FIFO order.
 #[derive(Default)]
 struct Gate {
-    /// Queues the waiting batches. The batch at the front holds this mutex, and is the only one that waits on the
-    /// `permit_released` notification.
+    /// Keeps the write batches that are waiting to be sent in FIFO order. The first batch in line holds this mutex, so
+    /// only that batch waits on `left`, which is notified whenever an in-flight batch finishes.
     queue: tokio::sync::Mutex<()>,
     permit_released: Notify,
     state: Mutex<State>,
@@ -86,7 +87,7 @@ struct State {
     completed_at: Option<Instant>,
     /// Maximum number of in-flight batches, or `None` (unlimited) until the shard first rejects a batch.
     window: Option<f64>,
-    /// The delay before each probe. It is only set while the shard is rejecting writes.
+    /// The delay before probing an overloaded shard with a single put. `None` unless the shard is rejecting writes.
     probe_after: Option<Duration>,
 }
 
@@ -112,7 +113,8 @@ impl Gate {
     }
 }
 
-/// A permit to send one batch or probe to a shard.
+/// A permit to send one write request to a shard: either a full batch, or a single put that probes whether the shard is
+/// still overloaded.
 struct Permit<'a> {
     gate: &'a Gate,
     probe_after: Option<Duration>,

@@ -43,8 +43,8 @@ use super::{
     verify::Verified,
 };
 
-/// Maximum number of concurrent requests that record restore progress on shards. Also the maximum number of in-flight
-/// write batches for each backup shard being read.
+/// Concurrency limit for a full restore. It applies separately to the requests that record the restore's progress on
+/// the cluster's shards, and to the in-flight write batches for each shard read from the backup.
 const CONCURRENCY_MAX: usize = 16;
 
 /// Checks that the cluster would currently accept a full restore of `backup`, without modifying anything. This is
@@ -118,7 +118,8 @@ impl Verified {
         end(&nodes, restore).await.map(|()| written)
     }
 
-    /// Records in the meta shard that the backup's first `count` shards have been written.
+    /// Records in the cluster's metadata that the backup's first `count` shards have been restored, so that an
+    /// interrupted restore can resume from there.
     async fn record_written(&self, nodes: &Nodes, restore: Restore, count: usize) -> Result<()> {
         // Don't record progress for a salvaged backup. Someone may repair the files and resume with the full backup,
         // and that run must not skip any shard.
@@ -128,11 +129,12 @@ impl Verified {
         advance(nodes, Restore { progress: Restore::WRITING + count as u64, ..restore }).await
     }
 
-    /// Finds the topics and blobs that lost parts to a corrupt shard, which [`Self::restore`] would skip, and adds them
-    /// to [`Self::left_out`]. If any shard is corrupt, this reads the whole backup again.
+    /// Finds the topics and blobs that are incomplete because some of their keys were in a corrupt shard, and lists
+    /// them in [`Self::left_out`]. [`Self::restore`] skips such topics and blobs. If any shard is corrupt, this reads
+    /// the whole backup again.
     ///
     /// # Errors
-    /// Fails if the store fails.
+    /// Fails if the backup store can't be read.
     pub async fn leave_out_torn_parts(&mut self) -> Result<()> {
         if self.corrupt_shards.is_empty() || self.complete_parts.is_some() {
             return Ok(());
@@ -163,8 +165,9 @@ impl Verified {
         writes.try_fold(0, |all, keys| ready(Ok(all + keys))).await
     }
 
-    /// Performs the first steps of [`Self::restore`]: closes the cluster to writes and verifies that it is empty. Call
-    /// this before [`Self::restore_users`], so that users aren't restored into a cluster that would reject the keys.
+    /// Prepares the cluster for [`Self::restore`], by blocking client writes and verifying that the cluster is empty.
+    /// Call this before [`Self::restore_users`], so that users aren't added to a cluster whose restore would then be
+    /// rejected.
     ///
     /// # Errors
     /// Same as [`Self::restore`].
@@ -181,8 +184,9 @@ impl Verified {
         Ok(restore)
     }
 
-    /// Bumps a live cluster's revisions, so that its revisions and write tokens can't collide with those of the
-    /// backup's cluster. This is done by recording an already finished restore on every shard.
+    /// Raises a live cluster's revisions, so that its revisions and async write tokens can't collide with those of the
+    /// cluster that was backed up. Shards raise their revisions when they record a restore, so this records a dummy
+    /// restore, already marked as finished, on every shard.
     pub(super) async fn bump_revisions(&self, nodes: &Nodes) -> Result<()> {
         let mut restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         restores.push(last_restore(nodes).await?);
@@ -198,7 +202,8 @@ impl Verified {
         }
     }
 
-    /// Returns a revision higher than any that the backup's cluster could have issued, even after the backup was taken.
+    /// Returns a revision higher than any that the backed-up cluster could have issued, even if that cluster kept
+    /// running after the backup.
     fn revision_floor(&self) -> u64 {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -234,8 +239,8 @@ async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result
     Ok(all_keys)
 }
 
-/// Returns the in-progress restore of `backup` if there is one, or otherwise a new restore. Fails if the cluster isn't
-/// empty or a conflicting restore is in progress.
+/// Returns the state of the restore to run: the unfinished restore of `backup` if there is one, or else a new restore.
+/// Fails if the cluster isn't empty or a conflicting restore is in progress.
 async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<Restore> {
     let id = u64::from_str_radix(&backup.id, 16).unwrap_or_default();
     let mut highest = 0;
@@ -256,8 +261,8 @@ async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result
     }
 }
 
-/// Closes all shards to writes and checks that the cluster is empty. If a client wrote a key before that, reopens the
-/// shards and fails.
+/// Blocks client writes on all shards, and then checks that the cluster is empty. If it isn't, cancels the restore,
+/// which unblocks the shards, and fails.
 async fn close_if_empty(client: &Client, nodes: &Nodes, restore: Restore, backup: &Backup) -> Result<()> {
     advance(nodes, restore).await?;
     record_on_all_shards(nodes, restore, 0).await?;
@@ -318,8 +323,9 @@ async fn end(nodes: &Nodes, restore: Restore) -> Result<()> {
     record_on_shard(nodes, META_SHARD, ended, 0).await.map(drop)
 }
 
-/// Records `restore` on every data shard, and returns each shard's resulting restore state. Retries until the shards'
-/// arcs cover the hash ring, which proves that no child of a split was missed.
+/// Records the state of `restore` on every data shard, and returns each shard's resulting restore state. Retries until
+/// the hash ranges of the responding shards cover the whole hash ring, so that a shard created by a concurrent split
+/// isn't missed.
 async fn record_on_all_shards(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
     let mut retries = nodes.retries();
     loop {
@@ -334,7 +340,7 @@ async fn record_on_all_shards(nodes: &Nodes, restore: Restore, floor: u64) -> Re
     }
 }
 
-/// Records `restore` on one shard, and returns the shard's arc of the hash ring and its resulting restore state.
+/// Records the state of `restore` on one shard. Returns the shard's hash range and its resulting restore state.
 async fn record_on_shard(
     nodes: &Nodes,
     shard: ShardId,
@@ -359,8 +365,8 @@ async fn record_on_shard(
     }
 }
 
-/// Fails if `batch` contains topic records that the cluster's feature level doesn't support, such as timers that it
-/// would silently let expire.
+/// Fails if `batch` contains topic records that need a higher cluster feature level than the cluster has. For example,
+/// an older cluster would silently drop delayed messages when they become due.
 fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
     let needs = batch.iter().filter_map(|entry| Some((needed_level(&entry.key, &entry.value)?, &entry.key)));
     let Some((needed, key)) = needs.max() else { return Ok(()) };
@@ -422,7 +428,8 @@ mod tests {
 
     use super::*;
 
-    /// Time in seconds that writing each shard takes. Shard 0 was already written before an interruption.
+    /// Simulated time to restore each shard, in seconds. Shard 0 is skipped, as if an interrupted earlier run had
+    /// already restored it.
     const SECONDS: [u64; 5] = [0, 9, 1, 5, 2];
 
     /// Runs `write_shards` with three concurrent jobs, optionally failing one shard. Returns the number of keys written

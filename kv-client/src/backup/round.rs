@@ -19,27 +19,30 @@ use kv_core::{
 };
 use tokio::time::{Instant, timeout};
 
-/// Minimum time to wait for a straggler, a node that hasn't responded by the time every shard has a response. The
-/// straggler may be a distant leader whose deposed predecessor responded first.
+/// Minimum time for which a backup keeps waiting for the remaining nodes once every shard has responded through some
+/// replica. The first response may have come from a deposed leader, while the current leader is simply further away.
 pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 
-/// A function that estimates how long it would take to copy the files in a replica's offer that aren't in the store
-/// yet.
+/// A function that estimates how long a backup would take to copy a shard from a given replica, counting only the
+/// replica's files that aren't in the backup store yet.
 pub(super) type CopyTime<'a> = &'a (dyn Fn(ShardId, NodeId, &OfferedFiles) -> Duration + Sync);
 
-/// Sends the request rounds for one attempt at a backup cut, and tracks which shards have responded.
+/// Sends the rounds of requests for one attempt to checkpoint all shards for a backup, and tracks which shards have
+/// responded.
 pub(super) struct Rounds<'a> {
     nodes: &'a Nodes,
     cut: CutId,
     copy_time: CopyTime<'a>,
     prepared: BTreeSet<ShardId>,
-    /// For each shard with at least one offer of files, the estimated time to copy its best offer.
+    /// For each shard, the lowest estimated time to copy its checkpoint files, among the replicas that have listed
+    /// their files so far.
     offered: BTreeMap<ShardId, Duration>,
 }
 
 /// The results of one completed round of backup requests.
 pub(super) struct Round {
-    /// The result of each call, except for calls to nodes that hadn't responded when the round ended.
+    /// The result of each request in the round. Requests to nodes that hadn't responded by the end of the round are
+    /// omitted.
     pub(super) results: Vec<(Call, Result<BackupAnswer, Error>)>,
     pub(super) stragglers: BTreeSet<NodeId>,
 }
@@ -93,7 +96,7 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Returns whether the cut can proceed without any more responses to `calls`.
+    /// Returns whether enough of `calls` have been answered for the backup to proceed without waiting for the rest.
     fn has_enough(&self, calls: &[Call]) -> bool {
         // A round with only renewals measures the latency to the leaders, so it needs every response.
         let is_measuring = calls.iter().all(|call| call.step == BackupStep::Renew);
@@ -105,8 +108,8 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// Returns how long it is worth waiting for `stragglers`: a minimum wait, plus the copy time that their offers
-    /// could save.
+    /// Returns how long it is worth waiting for the nodes that haven't responded yet. This is a fixed minimum, plus the
+    /// copy time that would be saved if the backup store already had all of those nodes' files.
     fn straggler_timeout(&self, stragglers: &BTreeSet<NodeId>, calls: &[Call]) -> Duration {
         let open = calls.iter().filter(|call| stragglers.contains(&call.node) && call.step != BackupStep::Renew);
         let shards: BTreeSet<_> = open.map(|call| call.shard).collect();

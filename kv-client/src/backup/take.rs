@@ -53,16 +53,17 @@ use super::{
 pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;
 /// Maximum number of shards copied concurrently. Each uses at most 25 MiB of memory.
 const CONCURRENT_SHARDS_MAX: usize = 4;
-/// Number of unproductive cuts after which a backup fails. A cut is unproductive if it fails without completely copying
-/// any shard that wasn't copied before.
+/// Number of attempts without progress after which a backup fails. Each attempt starts from a new checkpoint of the
+/// cluster, and makes progress if it finishes copying a shard that no earlier attempt finished.
 const CUTS_WITHOUT_PROGRESS_MAX: usize = 8;
-/// Number of attempts to read from a node before the backup starts a new cut and prefers other replicas.
+/// Number of attempts to read a file from a node. If they all fail, the backup starts over from a new checkpoint of the
+/// cluster, and prefers other replicas.
 const READ_ATTEMPTS: usize = 3;
 /// Maximum number of attempts to upload a file, if the upload times out or its connection fails.
 const UPLOAD_ATTEMPTS: usize = 3;
 const RENEW_INTERVAL: Duration = Duration::from_micros(KEEP_MICROS / 6);
-/// Timeout for a round of renewals of the cut. An unresponsive node delays the next renewal on all other nodes by this
-/// long.
+/// Timeout for the periodic requests that keep the nodes from discarding the checkpoints being backed up. One
+/// unresponsive node delays the next renewal on all other nodes by this long.
 const RENEW_TIMEOUT: Duration = Duration::from_micros(KEEP_MICROS / 3);
 
 /// Options for taking a backup.
@@ -82,8 +83,9 @@ pub struct BackupOptions {
     pub stays_encrypted: bool,
     /// Whether to upload all files again, so that the backup shares no files with earlier backups.
     pub is_full: bool,
-    /// Whether to [protect](Store::protect) the new backup from pruning. If only this step fails, the backup still
-    /// succeeds, but [`Backup::is_protected`] is `false` and [`Taken::removed`] holds the error.
+    /// Whether to [protect](Store::protect) the new backup from pruning. If the backup completes but can't be
+    /// protected, the call still succeeds. [`Backup::is_protected`] is then `false`, and [`Taken::removed`] holds the
+    /// error.
     pub is_protected: bool,
     /// Maximum total rate of reads from all nodes, in bytes per second. 0 means unlimited.
     pub bytes_per_second: u64,
@@ -115,7 +117,8 @@ pub struct Taken {
     pub pause: Duration,
     /// Number of older backups that were pruned, or the error that prevented pruning.
     pub removed: Result<usize>,
-    /// Whether the cluster recorded the time of this backup, which requires feature level 3.
+    /// Whether the cluster recorded the time of this backup, for display in `kv status`. This requires cluster feature
+    /// level 3.
     pub is_noted: bool,
 }
 
@@ -132,9 +135,9 @@ struct BackupRun<'a> {
 
 #[derive(Default)]
 struct State {
-    /// Replicas whose files couldn't be copied. Later cuts only use them as a last resort.
+    /// Replicas whose files couldn't be copied. Later attempts of this backup only use them as a last resort.
     failed: BTreeSet<(ShardId, NodeId)>,
-    /// Shards that were completely copied during any of this backup's cuts.
+    /// Shards that were completely copied in any attempt of this backup.
     copied: BTreeSet<ShardId>,
     /// The earliest time at which the rate limit allows the next read.
     next_read: Option<Instant>,
@@ -143,7 +146,8 @@ struct State {
     manifest_format: Option<u32>,
 }
 
-/// The replica that a shard is copied from, with its state and the files that it offered.
+/// The replica from which a backup copies a shard, with the shard's applied state and the replica's list of checkpoint
+/// files.
 struct Source {
     cut: CutId,
     shard: ShardId,
@@ -159,18 +163,19 @@ impl Store {
     /// The backup continues as long as it makes progress. It fails if the nodes make no progress for a minute, or for
     /// the client's deadline if that is longer.
     ///
-    /// Writes are paused briefly. At feature level 5, the nodes resume writes automatically, and the backup reflects a
-    /// single point in time. Below that level, the calling process resumes them. If the caller dies during the pause,
-    /// the nodes resume writes after eight round trips, clamped to between 0.5 and 10 s. If an attempt exceeds this
-    /// time limit, the next attempt requests a longer one.
+    /// Writes are paused briefly while the shards are checkpointed. At cluster feature level 5, the nodes resume writes
+    /// automatically, and the backup reflects a single point in time. At lower levels, the calling process resumes
+    /// writes. In case that process dies, the pause has a time limit of eight round trips, clamped to between 0.5 and
+    /// 10 s. If an attempt needs a longer pause, the next attempt requests a higher limit.
     ///
     /// Files are copied as the nodes store them, so compressed files stay compressed. Up to eight 8 MiB parts are
-    /// uploaded concurrently, with the checksums that Object Lock requires. Without delete permission on the store, the
-    /// backup succeeds with a warning.
+    /// uploaded concurrently, with the checksums that S3 Object Lock requires. Without delete permission on the store,
+    /// the backup succeeds with a warning.
     ///
     /// # Errors
-    /// An error means that no backup was created, except that the backup may exist if the store failed on the very last
-    /// write. Fails with `Invalid` if the previous backup shows that the cluster was recovered without these nodes.
+    /// An error means that no backup was created, unless the store failed on the very last write, in which case the
+    /// backup may exist. Fails with `Invalid` if the previous backup shows that the client is connected to nodes that
+    /// were left out when the cluster was recovered.
     pub async fn back_up(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
         self.take(client, options, Search::WholeStore).await
     }
@@ -185,9 +190,11 @@ impl Store {
         self.take(client, options, Search::Predecessor).await
     }
 
-    /// Waits until the cluster can be backed up, without locking the store. Call this before retrying a backup that
-    /// failed because of the cluster, since a backup holds the store lock while it waits for a quorum. This forces a
-    /// checkpoint on every shard.
+    /// Waits until the cluster can be backed up, without locking the backup store. As a side effect, every shard writes
+    /// a checkpoint.
+    ///
+    /// Call this before retrying a backup that failed because of the cluster. An immediate retry would hold the store's
+    /// lock for as long as it waits for a quorum.
     ///
     /// # Errors
     /// Fails if the nodes reject the request, or make no progress for as long as [`Self::back_up`] would wait.
@@ -278,8 +285,8 @@ impl BackupRun<'_> {
         Ok(())
     }
 
-    /// Creates a cut, copies all its files to the store and writes the manifest. Retries with a new cut if a node fails
-    /// or files disappear from the store.
+    /// Creates a consistent checkpoint of all shards, copies its files to the backup store and writes the manifest.
+    /// Starts over with a new checkpoint if a node fails or files disappear from the store.
     async fn write_backup(&self, predecessor: &Predecessor, store_lock: &StoreLock<'_>) -> Result<Backup> {
         let mut unproductive_cuts = 0;
         loop {
@@ -320,8 +327,8 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Chooses the replica to copy each shard from, preferring the one with the fewest bytes missing from the store,
-    /// and releases the cut on the other replicas.
+    /// Chooses the replica to copy each shard from, preferring the one that needs the fewest bytes uploaded. The other
+    /// replicas are told that they can release their checkpoints.
     async fn choose(&self, cut: CutId, parts: BTreeMap<ShardId, ShardCut>) -> Vec<Source> {
         let mut sources = Vec::new();
         let mut releases = Vec::new();
@@ -395,10 +402,11 @@ impl BackupRun<'_> {
         Ok(())
     }
 
-    /// Copies one file from a node to the store, restarting the upload if it is lost in transit.
+    /// Copies one file from a node to the backup store, restarting the upload after a timeout or a broken connection.
     ///
-    /// A lost upload is indistinguishable from a slow one and uses up the store's timeout, so each attempt gets a fresh
-    /// timeout. If the whole store is unresponsive, the lock renewal fails the backup before then.
+    /// A lost upload looks just like a slow one until the store's timeout expires, so each attempt gets a fresh
+    /// timeout. If the whole store is unresponsive, the backup doesn't wait for all attempts, because renewing the
+    /// store's lock fails first.
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
         for _ in 1..UPLOAD_ATTEMPTS {
             match self.upload(source, number, file).await? {
@@ -450,8 +458,8 @@ impl BackupRun<'_> {
         state.manifest_format = state.manifest_format.max(needed);
     }
 
-    /// Reads pieces of a file from a node, retrying after failures. One lost response shouldn't cause a new cut, which
-    /// would pause writes again and restart this file.
+    /// Reads chunks of a checkpoint file from a node, retrying after failures. Without retries, one lost response would
+    /// make the backup checkpoint the cluster again, which pauses writes and restarts this file's upload.
     async fn read(&self, cut: CutId, calls: Vec<Call>) -> std::result::Result<Vec<Bytes>, CoreError> {
         let mut retries = self.nodes.retries();
         let mut attempts = 0;

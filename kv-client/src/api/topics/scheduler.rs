@@ -38,8 +38,8 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct PartitionScheduler {
     ready: VecDeque<usize>,
-    /// Long polls to start on the next call to `next`. They are started lazily, because an unneeded poll would take the
-    /// place of another consumer's.
+    /// Long polls to start on the next call to `next`. They are started lazily, because the leader only wakes some of
+    /// the waiting consumers, and an unneeded poll could be woken instead of another consumer's.
     planned: Vec<(usize, Backend, Wait)>,
     waits: JoinSet<(usize, Result<Option<Vec<Entry>>>)>,
     /// Messages that arrived in long poll responses and haven't been read yet, by partition number.
@@ -47,11 +47,11 @@ pub(super) struct PartitionScheduler {
 }
 
 impl PartitionScheduler {
-    /// Waits for a partition that may have messages, and returns its number. The caller must hand it back with
-    /// `requeue` or `wait`.
+    /// Waits for a partition that may have messages, and returns its number. After reading, the caller must return the
+    /// partition to the scheduler with `requeue` or `wait`.
     ///
-    /// Fails with `Overloaded` if a long poll was rejected. That partition is then marked ready, so its messages still
-    /// arrive, but late.
+    /// Fails with `Overloaded` if a node rejected a partition's long poll. That partition is then marked as ready to
+    /// read, so its messages are only delayed.
     pub(super) async fn next(&mut self) -> Result<usize> {
         for (number, backend, wait) in self.planned.drain(..) {
             self.waits.spawn(await_messages(backend, wait).map(move |waited| (number, waited)));
@@ -96,8 +96,8 @@ impl PartitionScheduler {
         self.ready.push_back(number);
     }
 
-    /// Schedules a long poll for a partition that currently has no messages. If `last_hash` is given, the response may
-    /// include the new messages.
+    /// Schedules a long poll for a partition that currently has no messages. If `last_hash`, the hash of the last
+    /// message that was read, is given, the response may include the new messages.
     pub(super) fn wait(
         &mut self,
         topic: &Topic,
@@ -121,10 +121,11 @@ impl PartitionScheduler {
     }
 }
 
-/// Long-polls a partition until it has messages, and returns them if the response includes them.
+/// Long-polls a partition until it has messages. Returns the messages if they were included in the response, or `None`
+/// if the caller must read them.
 ///
-/// Most failures return `Ok(None)`, because the next read will report the cause. `Overloaded` is returned as an error,
-/// since long polls have their own limits, which a read wouldn't hit.
+/// Most failures also return `Ok(None)`, because the caller's next read will report the same error. `Overloaded` is the
+/// exception: long polls have separate limits, so a read would not report it.
 async fn await_messages(backend: Backend, wait: Wait) -> Result<Option<Vec<Entry>>> {
     loop {
         match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * LONG_POLL_TIMEOUT)).await {

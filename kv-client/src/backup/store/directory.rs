@@ -92,8 +92,9 @@ impl Directory {
         self.metadata.mode() & OTHERS_EXECUTE != 0
     }
 
-    /// Chowns a path that root created in another user's directory to that user, whose own backups would otherwise
-    /// fail. Returns `false` if root isn't permitted to, for example in a container without that capability.
+    /// If root created `inner` in a backup directory that belongs to another user, transfers its ownership to that
+    /// user. The user's own backups would fail without this. Returns `false` if root isn't permitted to chown, for
+    /// example in a container without that capability.
     pub(super) fn chown_to_owner(&self, inner: &str) -> io::Result<bool> {
         if self.metadata.uid() == 0 || !rustix::process::geteuid().is_root() {
             return Ok(true);
@@ -126,11 +127,11 @@ impl Directory {
         File::open(staged).map_or(Ok(()), |file| file.sync_data())
     }
 
-    /// Removes partially written objects left by a backup that failed or was killed. The caller must hold the store
-    /// lock.
+    /// Removes partially written objects left by a backup that failed or was killed. The caller must hold the backup
+    /// store's lock.
     ///
-    /// `object_store` writes every object, even an empty one, as `NAME#N` and then renames it. These staging files
-    /// don't appear in its listings.
+    /// The `object_store` crate writes every object, even an empty one, to a staging file `NAME#N` and then renames
+    /// that file. Staging files don't appear in the crate's listings.
     pub(super) fn remove_partial_files(&self) -> io::Result<()> {
         let has_id = |name: &str| name.split(['-', '.']).any(|id| is_hex(id, 16));
         self.remove_partial_files_in(BACKUP_DIRECTORY, |name, _| is_file_name(name))?;

@@ -21,8 +21,8 @@ use tokio::runtime::Handle;
 use super::{Store, failure::Cause, files::File, manifest::Shard, path};
 use crate::backup::error::{Error, Result};
 
-/// Memory budget in bytes for the buffered ranges of one shard's files. It is divided in proportion to file size, and
-/// each file's share is clamped between `RANGE_BYTES_MIN` and `RANGE_BYTES_MAX`.
+/// Memory budget in bytes for the read buffers of one shard's backup files. The budget is divided in proportion to file
+/// size, and each file's share is clamped between `RANGE_BYTES_MIN` and `RANGE_BYTES_MAX`.
 const RANGES_BYTES: u64 = 32 * 1024 * 1024;
 const RANGE_BYTES_MIN: u64 = 256 * 1024;
 const RANGE_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -33,7 +33,8 @@ pub(crate) struct Download<'a> {
     objects: Vec<Object<'a>>,
     /// Returns whether the caller is still waiting for the result. If not, the download is aborted.
     is_wanted: &'a dyn Fn() -> bool,
-    /// The store error that made a read fail. It is kept here because the core's reader would report it as corruption.
+    /// The backup store error that made a read fail. It is saved here because the backup reader in `kv-core` would
+    /// misreport the failed read as corruption.
     failure: RefCell<Option<Error>>,
     /// A description of the problem with each unusable file, by file name.
     corrupt_files: RefCell<BTreeMap<&'a str, String>>,
@@ -46,7 +47,7 @@ struct Object<'a> {
     hashed: RefCell<(u64, Context)>,
 }
 
-/// A seekable reader for a stored object, which buffers the range containing its current position.
+/// A seekable reader for an object in the backup store. It buffers the byte range that contains the current position.
 struct Cursor<'d, 'a> {
     download: &'d Download<'a>,
     object: &'d Object<'a>,

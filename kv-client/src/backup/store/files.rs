@@ -13,8 +13,8 @@ use crate::backup::error::Result;
 
 pub(super) const HASHES: &str = "hashes";
 pub(super) const DAMAGED: &str = "damaged";
-/// Number of hex digits at the start of a stored file's name that hold its *source*, a hash that identifies the
-/// original checkpoint file.
+/// Length, in hex digits, of the hash at the start of a backup file's name. This hash identifies the checkpoint file
+/// that was copied from the node.
 pub(super) const SOURCE_DIGITS: usize = 32;
 const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
@@ -38,7 +38,8 @@ pub(crate) struct File {
     pub(crate) sha256: String,
 }
 
-/// A listing of the store's `files/`, `hashes/` and `damaged/` folders, each keyed by object name.
+/// A listing of the backup store's data files (`files/`), and of the marker objects that record a file as complete
+/// (`hashes/`) or corrupt (`damaged/`). Each is keyed by object name.
 pub(super) struct Files {
     pub(super) files: BTreeMap<String, ObjectMeta>,
     pub(super) hashes: BTreeMap<String, ObjectMeta>,
@@ -91,8 +92,8 @@ impl Files {
         has_expected_size && !self.damaged.contains_key(&file.name)
     }
 
-    /// Returns whether a new backup can reference `file`. The file must seem intact and still have its hash marker,
-    /// which a prune deletes before the file itself.
+    /// Returns whether a new backup can reuse `file`. The file must pass `seems_intact`, and must still have its
+    /// completion marker in `hashes/`. A missing marker can mean that a prune is about to delete the file.
     pub(super) fn may_use(&self, file: &File) -> bool {
         self.seems_intact(file) && self.hashes.contains_key(&hash_name(file))
     }
@@ -108,13 +109,13 @@ pub(super) fn is_file_name(name: &str) -> bool {
     name.split_once('-').is_some_and(|(source, random)| is_hex(source, SOURCE_DIGITS) && is_hex(random, 16))
 }
 
-/// Returns the name of a file's marker object in `hashes/`.
+/// Returns the name of the marker object in `hashes/` that records `file` as completely uploaded.
 pub(super) fn hash_name(file: &File) -> String {
     format!("{}-{}-{}", file.name, file.stored_bytes, file.sha256)
 }
 
-/// Parses the name of a marker in `hashes/` into the file that it describes. The `bytes` field is 0, because the name
-/// doesn't include the size on the node.
+/// Parses the name of a completion marker in `hashes/` into the backup file that it describes. The result's `bytes`
+/// field is 0, because the name doesn't include the file's original size on the node.
 pub(super) fn file_of_hash(name: &str) -> Option<File> {
     let (rest, sha256) = name.rsplit_once('-').filter(|(_, sha256)| is_hex(sha256, 64))?;
     let (name, stored_bytes) = rest.rsplit_once('-').filter(|(name, _)| is_file_name(name))?;

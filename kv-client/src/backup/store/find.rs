@@ -66,9 +66,10 @@ impl Store {
         self.tracker.run(self.read_manifest(listed)).await?
     }
 
-    /// Selects the backup to restore into `cluster`. This is like [`Self::find`], with two extra safeguards. If several
-    /// clusters share the store, a different cluster's backup can only be selected by id. And if the newest of several
-    /// backups is dated in the future, it isn't selected as the newest.
+    /// Selects the backup to restore into `cluster`. This is like [`Self::find`], with two extra safeguards:
+    ///
+    /// * If several clusters share the store, a backup of a different cluster can only be selected by id.
+    /// * If there are several backups and the newest is dated in the future, selecting `At::Newest` fails.
     ///
     /// # Errors
     /// Fails with `Invalid` if there is no matching backup or the selection is ambiguous.

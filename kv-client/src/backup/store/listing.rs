@@ -30,13 +30,13 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum At {
-    /// The most recently taken backup, even if a wrong clock gave it an earlier date.
+    /// The most recently taken backup, even if clock skew gave it an earlier timestamp than another backup.
     ///
-    /// If the backup is dated in the future, a warning is emitted, and `kv restore` requires `--at`.
+    /// If its timestamp is in the future, a warning is emitted, and `kv restore` requires an explicit `--at`.
     #[default]
     Newest,
-    /// The latest backup dated in or before this second. If a wrong clock makes that ambiguous, the backup must be
-    /// selected by id instead.
+    /// The latest backup whose timestamp is at or before this time, compared to the second. If clock skew between
+    /// backups makes the choice ambiguous, the backup must be selected by id instead.
     Time(SystemTime),
     /// The backup whose id starts with these hex digits.
     Id(String),
@@ -130,8 +130,9 @@ impl Store {
         Ok(all)
     }
 
-    /// Ensures that a new backup sorts last, by writing a rank just above `highest`, the highest existing rank. Does
-    /// nothing if the backup's date is already later.
+    /// Ensures that a new backup sorts last in the store's listing, even under clock skew. If the backup's `time` is
+    /// not later than `highest`, the latest sort time of any existing backup, this records a sort time just after
+    /// `highest` for it.
     pub(super) async fn rank_above(&self, highest: Option<SystemTime>, id: &str, time: SystemTime) -> Result<()> {
         let Some(highest) = highest.filter(|highest| *highest >= time) else { return Ok(()) };
         let millis = highest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() + 1;
@@ -140,7 +141,8 @@ impl Store {
     }
 }
 
-/// Parses the name of an object in `order/` into a backup id and that backup's rank (sort time).
+/// Parses the name of an object in `order/` into a backup id and the time that overrides that backup's timestamp for
+/// sorting.
 pub(super) fn rank_of(name: &str) -> Option<(&str, SystemTime)> {
     let (id, millis) = name.split_once('-').filter(|(id, _)| is_hex(id, ID_DIGITS))?;
     Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?))?))
@@ -150,7 +152,8 @@ pub(super) fn is_in_future(time: SystemTime) -> bool {
     time > SystemTime::now() + CLOCK_SKEW_MAX
 }
 
-/// Returns whether `date` is earlier than the end of the second that starts at `time`.
+/// Returns whether `date` is less than one second after `time`, or earlier. This treats `time` as covering a whole
+/// second.
 pub(super) fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
     date.duration_since(time).unwrap_or_default().as_secs() == 0
 }

@@ -26,13 +26,14 @@ use crate::backup::error::{Error, Result};
 pub(super) const RUNNING: &str = "running";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(60);
-/// How long a lock term remains valid after its last successful renewal started. This is well short of the age at which
-/// other processes consider the marker stale.
+/// How long the holder relies on the backup store's lock after the start of its last successful renewal. This is well
+/// short of the time after which other processes consider the lock stale.
 const VALID_FOR: Duration = Duration::from_secs(45);
 /// Number of attempts to acquire the lock, with random backoff in between, because two backups that start together may
 /// each find the other's marker.
 const ATTEMPTS: usize = 3;
-/// The contents of a lock marker that was released by a holder without delete permission. All other markers are empty.
+/// The contents written to a lock's marker object to release the lock, if the holder has no permission to delete the
+/// object. All other lock markers are empty.
 const RELEASED: &str = "released";
 
 /// Identifies a period during which the store lock was held without interruption.
@@ -44,8 +45,8 @@ pub(crate) struct StoreLock<'a> {
     store: &'a Store,
     name: String,
     path: Path,
-    /// Whether the lock can be held without a marker if the store is too full to write one. No other backup can start
-    /// in that case either.
+    /// Whether the lock may be held without writing its marker object if the backup store is full. No other backup can
+    /// start while the store is too full for a marker.
     frees_space: bool,
     /// Serializes renewals of the lock.
     renewing: tokio::sync::Mutex<()>,
@@ -59,7 +60,7 @@ struct State {
     renewed: Option<DualClockTimestamp>,
     /// Whether this lock's marker may exist in the store, and so must be deleted on release.
     is_written: bool,
-    /// Whether the current term has no marker, because the store was too full to write one.
+    /// Whether the lock is currently held without a marker object, because the backup store was too full to write one.
     is_unmarked: bool,
 }
 
@@ -85,7 +86,7 @@ impl<'a> StoreLock<'a> {
         Self { store, name, path, frees_space: false, renewing: Default::default(), state: Mutex::default() }
     }
 
-    /// Creates a lock for work that only deletes objects, which can be acquired even if the store is full.
+    /// Creates a lock that can be acquired even if the backup store is full. Use it for work that only deletes objects.
     pub(super) fn to_free_space(store: &'a Store) -> Self {
         Self { frees_space: true, ..Self::new(store) }
     }
@@ -127,12 +128,13 @@ impl<'a> StoreLock<'a> {
         self.acquire().await
     }
 
-    /// Returns the lock's most recent term, which may have expired.
+    /// Returns the id of the most recent period (term) during which this lock was held without interruption. The lock
+    /// may have lapsed since.
     pub(super) fn term(&self) -> Term {
         lock(&self.state).term
     }
 
-    /// Returns whether the lock has been held continuously in `term` and is still valid.
+    /// Returns whether the lock is still held, and has not lapsed or been reacquired since `term` was obtained.
     pub(super) fn is_in(&self, term: Term) -> bool {
         let state = lock(&self.state);
         state.term == term && state.renewed.is_some_and(DualClockTimestamp::is_recent)
@@ -165,8 +167,8 @@ impl<'a> StoreLock<'a> {
         Err(Error::Store(refusal))
     }
 
-    /// Writes the lock's marker object. Returns `false` if the store is full and this lock can proceed without a
-    /// marker.
+    /// Writes the marker object that represents this lock in the backup store. Returns `false` if the store is full and
+    /// this lock is allowed to proceed without a marker.
     async fn write_marker(&self) -> Result<bool> {
         let was_written = std::mem::replace(&mut lock(&self.state).is_written, true);
         let Err(failure) = self.store.put(RUNNING, &self.name, "").await else { return Ok(true) };
@@ -256,8 +258,8 @@ mod tests {
         }
     }
 
-    /// Holds the lock while each store write takes `seconds`, for the first 20 s if `heals` is set and otherwise
-    /// permanently. Returns whether the original lock term survived.
+    /// Holds the lock while each write to the store is slowed down to take `seconds`. If `heals` is set, the slowdown
+    /// ends after 20 s. Returns whether the lock was held without interruption.
     async fn work_with_writes_of(seconds: u64, heals: bool) -> Result<bool> {
         let objects = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
         let store = store_of(objects.clone());

@@ -49,7 +49,7 @@ const READ_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(crate) struct Manifest {
     pub(crate) format: u32,
     pub(crate) cluster: Hex,
-    /// A time just before the backup's cut (its point in time), in milliseconds since the Unix epoch.
+    /// A lower bound on the point in time that the backup captures, in milliseconds since the Unix epoch.
     pub(crate) millis: u64,
     /// The maximum number of milliseconds by which the backup's point in time can be later than `millis`. Releases up
     /// to 0.1.5 don't write this field.
@@ -82,8 +82,8 @@ pub(crate) struct Hex(pub(crate) u128);
 pub struct Backup {
     /// The backup's id, as 16 hexadecimal digits.
     pub id: String,
-    /// The backup contains everything that was written before this time, according to the clock of the machine that
-    /// took it.
+    /// The backup's timestamp, from the clock of the machine that took the backup. The backup contains everything that
+    /// was written before this time.
     pub time: SystemTime,
     /// The id of the cluster that was backed up.
     pub cluster: ClusterId,
@@ -100,7 +100,7 @@ pub struct Backup {
     object: Path,
 }
 
-/// Returns the lowest manifest format that can reference a checkpoint file starting with `first_bytes`.
+/// Returns the lowest manifest format version that supports a checkpoint file, given the first bytes of that file.
 pub(crate) fn format_for(first_bytes: &[u8]) -> u32 {
     if first_bytes.starts_with(FIRST_FORMAT_FILE_HEADER) { FORMAT_FIRST } else { FORMAT_NEWEST }
 }
@@ -139,8 +139,8 @@ impl Store {
         }
     }
 
-    /// Commits a backup by writing its manifest. Returns `None` if some of the backup's files are missing from the
-    /// store or marked as corrupt.
+    /// Commits a backup by writing its manifest. Returns `None` if the backup is incomplete, because some of its files
+    /// are missing from the store or marked as corrupt.
     pub(crate) async fn write_manifest(
         &self,
         manifest: Manifest,
@@ -261,7 +261,8 @@ impl Manifest {
         self.shards.iter().flat_map(|shard| &shard.files)
     }
 
-    /// Returns the highest revision of any data shard in the backup. A cluster recovery makes this value jump.
+    /// Returns the highest revision of any data shard in the backup. Recovering a cluster with `kv-server recover`
+    /// makes its revisions jump ahead, so this value helps to detect a recovery.
     pub(crate) fn revision_max(&self) -> u64 {
         self.shards.iter().filter(|shard| shard.arc.is_some()).map(|shard| shard.revision).max().unwrap_or(0)
     }
@@ -276,7 +277,7 @@ impl Shard {
         self.files.iter().map(|file| file.stored_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Converts the manifest's shard entry into the form that the core's backup reader takes.
+    /// Converts this shard's manifest entry into the description that the backup reader in `kv-core` expects.
     pub(crate) fn to_backup_shard(&self) -> BackupShard {
         BackupShard {
             arc: self.arc.map(|[first, last]| shard_map::Arc { first: Position(first), last: Position(last) }),

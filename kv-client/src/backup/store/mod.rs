@@ -79,7 +79,7 @@ pub struct StoreOptions {
     pub timeout: Duration,
     /// The contents of an `age` identity file, used to decrypt encrypted backups.
     pub identities: String,
-    /// Number of shards to verify or restore concurrently. Each uses one thread and about 50 MiB of memory.
+    /// Number of shards to verify or restore concurrently. Each shard uses one thread and about 50 MiB of memory.
     pub jobs: NonZeroUsize,
     /// Reports the progress of operations on the store, and can interrupt them.
     pub tracker: Tracker,
@@ -112,8 +112,8 @@ struct StoreBackend {
     objects: Arc<dyn ObjectStore>,
     directory: Option<Arc<Directory>>,
     cloud: Option<Cloud>,
-    /// A client for the same bucket that sends checksums with uploads. It is set once the bucket turns out to require
-    /// them.
+    /// A second client for the same bucket, which sends checksums with its uploads. It is created once the bucket turns
+    /// out to require checksums.
     with_checksums: OnceLock<Arc<dyn ObjectStore>>,
     /// Whether a request failed because the store was full.
     was_full: AtomicBool,
@@ -186,7 +186,7 @@ impl Store {
     }
 }
 
-/// Only prints the URL. Like the `Debug` output of `StoreOptions`, this omits all secrets.
+/// Prints only the store's URL, so that no secrets are revealed. The `Debug` output of `StoreOptions` omits them too.
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Store").field(&self.url).finish()

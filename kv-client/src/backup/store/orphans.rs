@@ -26,10 +26,10 @@ use super::{
 use crate::backup::error::{Error, Result};
 
 pub(super) const ORPHANS: &str = "orphans";
-/// The name of the marker object which indicates that the store's first backup hasn't completed yet.
+/// Name of the marker object that exists until the first backup to a store completes.
 pub(super) const FIRST_BACKUP_MARKER: &str = "none";
-/// Number of days for which a list of orphaned files protects them from pruning. Without a limit, deliberately deleted
-/// manifests would leak their files' space permanently.
+/// Number of days for which orphaned files (backup files whose manifests went missing) are protected from pruning.
+/// Without a limit, deliberately deleting manifests would leak the space of their files permanently.
 pub(super) const ORPHAN_DAYS: u64 = 30;
 const LIST_NAME_DIGITS: usize = 16;
 
@@ -38,13 +38,15 @@ const LIST_NAME_DIGITS: usize = 16;
 pub(super) struct Orphans {
     /// The names of the orphaned files that a prune must keep.
     pub(super) files: BTreeSet<String>,
-    /// The paths of the orphan lists that have expired and can be deleted.
+    /// The paths of the expired lists of orphaned files. These lists no longer protect their files from pruning, and
+    /// can be deleted.
     pub(super) expired_lists: Vec<Path>,
 }
 
 impl Store {
-    /// Prepares a store that has no manifests for a backup, by recording its existing files as orphans. If there are no
-    /// files, writes the first-backup marker instead.
+    /// Prepares for a backup to a store that has no manifests. Any existing backup files are recorded as orphans, which
+    /// protects them from pruning. If there are no files, writes a marker to show that the store's first backup is in
+    /// progress.
     pub(crate) async fn record_orphans(&self) -> Result<()> {
         if !self.manifests().await?.is_empty() || self.awaits_first_backup().await? {
             return Ok(());
@@ -59,7 +61,8 @@ impl Store {
         Ok(self.put(ORPHANS, &sha256(list.as_bytes())[..LIST_NAME_DIGITS], list).await?)
     }
 
-    /// Clears the first-backup marker. This must happen before a manifest is written, so that a crash can't leave both.
+    /// Clears the marker which shows that the store's first backup is in progress. Call this before writing a manifest,
+    /// so that a crash can't leave the store with both the marker and a manifest.
     pub(super) async fn clear_first_backup_marker(&self) -> Result<()> {
         if !self.awaits_first_backup().await? {
             return Ok(());
@@ -71,8 +74,8 @@ impl Store {
         }
     }
 
-    /// Checks that it is safe to prune a store that has no manifests. Fails if the store has backup files, unless they
-    /// are from an unfinished first backup.
+    /// Checks that it is safe to prune a store that has no manifests. Fails if the store contains backup files, because
+    /// their manifests may have gone missing. Files left by an unfinished first backup are allowed.
     pub(super) async fn check_no_orphans(&self, files: &Files) -> Result<()> {
         if !files.files.keys().any(|name| is_file_name(name)) || self.awaits_first_backup().await? {
             return Ok(());
@@ -80,8 +83,8 @@ impl Store {
         Err(Error::Store(format!("nothing was removed: {}", self.missing_manifests_message())))
     }
 
-    /// Reads the lists of orphaned files. `now` is the time on the store's clock. If `expires_all` is set, all lists are
-    /// treated as expired.
+    /// Reads the store's lists of orphaned files (backup files whose manifests went missing). `now` is the time on the
+    /// store's clock, and determines which lists have expired. If `ends_all` is set, all lists are treated as expired.
     pub(super) async fn orphans(&self, now: SystemTime, expires_all: bool) -> Result<Orphans> {
         let mut orphans = Orphans::default();
         for (name, list) in self.objects_in(ORPHANS).await? {

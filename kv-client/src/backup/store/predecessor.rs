@@ -16,19 +16,22 @@ use super::{
 };
 use crate::backup::error::{Error, Result};
 
-/// The latest state of a store's list of backups, which a new backup is appended to.
+/// What a new backup needs to know about the store's existing backups: the previous backup, and where the new one must
+/// sort.
 pub(crate) struct Predecessor {
     /// The latest backup of the same cluster or, if there is none, the latest backup of any cluster.
     pub(crate) backup: Option<Backup>,
-    /// The highest rank (sort time) of any manifest in the store.
+    /// The latest sort time of any backup in the store. A backup's sort time is its timestamp, unless that was
+    /// overridden because of clock skew.
     pub(super) rank: Option<SystemTime>,
-    /// The lock term in which `backup` and `rank` were read. They are only valid while this term lasts.
+    /// Identifies the uninterrupted period of holding the store's lock during which `backup` and `rank` were read. If
+    /// the lock has lapsed since, both may be out of date.
     pub(super) term: Term,
 }
 
 impl Store {
-    /// Finds the predecessor for the next backup of `cluster`. Emits a warning if this is the first backup in a
-    /// directory, or if a backup is dated in the future.
+    /// Finds the previous backup, which the next backup of `cluster` will follow. Emits a warning if the store is a
+    /// directory without any backups, or if a backup is dated in the future.
     pub(crate) async fn predecessor(&self, cluster: ClusterId, lock: &StoreLock<'_>) -> Result<Predecessor> {
         let term = lock.term();
         let all = self.manifests().await?;
@@ -53,8 +56,10 @@ impl Store {
 }
 
 impl Predecessor {
-    /// Checks that a new backup of `cluster` whose highest revision is `revision_max` can follow this predecessor.
-    /// Fails if the revision is so far behind that the cluster must have been recovered without these nodes.
+    /// Checks that a new backup of `cluster`, whose highest revision is `revision_max`, can follow the previous backup.
+    ///
+    /// Fails if `revision_max` is far below the previous backup's revision. Recovering a cluster makes its revisions
+    /// jump ahead, so this means that the nodes being backed up were left out of a recovery.
     pub(crate) fn check_successor(&self, cluster: ClusterId, revision_max: u64) -> Result<()> {
         let Some(last) = self.backup.as_ref().filter(|last| last.cluster == cluster) else { return Ok(()) };
         let reached = last.manifest.revision_max();

@@ -36,12 +36,12 @@ use crate::backup::{
 };
 
 const PIN: &str = "pin-";
-/// How long a restore's pin protects a backup, measured by the store's clock. A pin outlives its process, because an
-/// interrupted restore can be resumed later.
+/// How long a restore protects (pins) its backup from pruning, measured by the store's clock. The protection outlasts
+/// the restoring process, because an interrupted restore can be resumed later.
 const PIN_TIME: Duration = Duration::from_secs(48 * 3_600);
 const CONCURRENT_DELETES_MAX: usize = 16;
-/// Maximum number of attempts at a prune. The prune restarts whenever its lock term ends, and fails after this many
-/// terms.
+/// Maximum number of attempts to prune a backup store. A prune starts over whenever the store's lock lapses and has to
+/// be reacquired.
 const PRUNE_ATTEMPTS_MAX: usize = 4;
 
 /// The result of pruning a backup store.
@@ -60,10 +60,10 @@ pub struct Pruned {
 #[derive(Default)]
 pub(crate) struct PruneOptions {
     pub(crate) retention: Retention,
-    /// If set, only this cluster's backups are removed. This stops the backups of an empty replacement cluster from
-    /// displacing those of a lost cluster.
+    /// If set, only this cluster's backups are removed. That way, backing up an empty replacement cluster can't cause
+    /// the backups of the lost cluster to be pruned.
     pub(crate) cluster: Option<ClusterId>,
-    /// Names of files to keep even though no manifest references them.
+    /// Names of backup files that the prune must keep even though no manifest references them.
     pub(crate) spared: BTreeSet<String>,
     /// Whether to prune even if the store has no manifests, because the caller knows why they are missing.
     pub(crate) allows_no_manifest: bool,
@@ -76,7 +76,7 @@ pub(crate) struct PruneOptions {
 struct PrunePlan {
     old: Vec<ListedManifest>,
     kept: BTreeSet<String>,
-    /// Names of the files to keep: those referenced by kept backups, plus the explicitly spared files.
+    /// Names of the files to keep: those referenced by a retained backup, plus those listed in `PruneOptions::spared`.
     needed: BTreeSet<String>,
     expired_orphan_lists: Vec<Path>,
     ended_protections: Vec<Path>,
@@ -129,22 +129,22 @@ impl Store {
     }
 
     /// Applies the retention rules to each cluster's backups, and deletes all files that no remaining backup needs.
-    /// This works even if the store is full. For each cluster, the newest backup that contains keys and has no known
-    /// corruption is always kept.
+    /// This works even if the store is full. Each cluster's newest usable backup, meaning one that contains keys and
+    /// has no known corruption, is always kept.
     ///
     /// # Errors
-    /// Fails if the store fails, a backup is writing to it, a manifest can't be read, or the store has files but no
-    /// manifests. The remaining backups are intact after a failure.
+    /// Fails if a request to the store fails, a backup is being written, a manifest can't be read, or the store has
+    /// files but no manifests. The remaining backups are intact after a failure.
     pub async fn prune(&self, retention: &Retention) -> Result<Pruned> {
         self.lock_and_prune(&PruneOptions { retention: *retention, ..PruneOptions::default() }).await
     }
 
-    /// Prunes like [`Self::prune`], but also deletes orphaned files: files that are kept because all manifests are
-    /// missing, or were missing within the last 30 days. Protected backups whose manifests are missing are discarded
-    /// too.
+    /// Prunes like [`Self::prune`], but also deletes orphaned files. These are the files found in a store whose
+    /// manifests had all gone missing, and an ordinary prune keeps them for 30 days. Protected backups whose manifests
+    /// are missing are discarded too.
     ///
     /// # Errors
-    /// Fails if the store fails, a backup is writing to it, or a manifest can't be read.
+    /// Fails if a request to the store fails, a backup is being written, or a manifest can't be read.
     pub async fn prune_with_orphans(&self, retention: &Retention) -> Result<Pruned> {
         let pruning = PruneOptions {
             retention: *retention,
@@ -240,8 +240,8 @@ impl Store {
         Err(Error::Store(format!("{} has failed too often to keep the lock; run the command again", self.url)))
     }
 
-    /// Makes one attempt at a prune. Returns `false` if it must be restarted, because the lock term ended or a new
-    /// backup appeared.
+    /// Makes one attempt to prune the backup store. Returns `false` if the prune must start over, because the store's
+    /// lock lapsed or a new backup appeared.
     async fn prune_in_one_term(
         &self,
         pruning: &PruneOptions,
@@ -393,8 +393,8 @@ impl Store {
         Ok(kept)
     }
 
-    /// Durably deletes `objects` from one folder. Returns `false` if the lock term ended, in which case another backup
-    /// may need the remaining objects.
+    /// Durably deletes `objects` from one folder of the backup store. Stops and returns `false` if the store's lock has
+    /// lapsed since `term` was obtained, because another backup may then need the remaining objects.
     async fn delete_all(
         &self,
         folder: &'static str,
@@ -429,7 +429,8 @@ impl Store {
 struct Pin {
     backup: String,
     object: Path,
-    /// Whether the pin still protects its backup, meaning that it hasn't expired.
+    /// Whether the pin, which a restore wrote to protect its backup from pruning, is still in effect. Pins expire after
+    /// two days.
     is_active: bool,
 }
 

@@ -29,11 +29,12 @@ use super::{
     path,
 };
 
-/// Extra time allowed for the last retry within the store's timeout, so that its response is reported instead of a
-/// generic timeout.
+/// Extra time allowed beyond the backup store's timeout for a request's last retry to finish. This lets the user see
+/// the store's actual error instead of a generic timeout.
 const LAST_ATTEMPT_GRACE: Duration = Duration::from_secs(1);
 
-/// Maximum number of times that a request without a response is sent (hedged) within the store's timeout.
+/// Maximum number of times that a request is sent within the backup store's timeout. While there is no response,
+/// duplicates are sent as hedged requests.
 const SENDS_MAX: u32 = 4;
 /// Maximum size in bytes of a write that is hedged. A larger write may just be slow rather than lost, so no duplicate
 /// is sent while it is in flight.

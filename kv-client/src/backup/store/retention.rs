@@ -10,12 +10,13 @@ const HOUR_SECONDS: u64 = 3_600;
 /// Rules for which of a cluster's backups to keep. A backup is kept if any rule keeps it. If no rule is set, all
 /// backups are kept.
 ///
-/// A periodic rule keeps the last backup in each of the given number of most recent hours, days, weeks or months, in
-/// UTC. Only periods that have a backup count, so no backups are lost if the backup schedule stops for a while. The
-/// oldest backup is also kept until every periodic rule has reached its count.
+/// The hourly, daily, weekly and monthly rules each keep one backup per period, in UTC. For example, `daily: 7` keeps
+/// the last backup from each of the seven most recent days that have one. Periods without a backup are not counted, so
+/// no backups are lost if the backup schedule stops for a while. The oldest backup is also kept, until there are enough
+/// periods to satisfy each of these rules.
 ///
-/// A backup with known corruption never displaces an intact backup. Nor does a backup whose date is inconsistent with
-/// the others.
+/// An intact backup is never removed in favour of one with known corruption, or one whose timestamp is inconsistent
+/// with the other backups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retention {
@@ -92,8 +93,8 @@ fn apply(retention: &Retention, backups: &[Dated]) -> BTreeSet<usize> {
 }
 
 /// Returns the longest subsequence of `backups` with non-decreasing dates, preferring earlier backups if there is a
-/// tie. The remaining backups were probably taken with a wrong clock. The local clock can't be used to identify them,
-/// because it may be the wrong one.
+/// tie. The backups that are left out were probably taken on a machine with a wrong clock. Comparing dates with the
+/// local clock wouldn't identify them reliably, because that clock may itself be wrong.
 fn with_rising_dates(backups: &[Dated]) -> Vec<Dated> {
     // `latest_starts[n]` is the latest date that is followed by a non-decreasing sequence of `n` dates.
     let mut latest_starts = Vec::new();

@@ -48,9 +48,11 @@ pub(crate) struct Uploads<'a> {
     store: &'a Store,
     cluster: ClusterId,
     recipients: Recipients,
-    /// Files from earlier backups that this backup can reuse if they are readable, keyed by source hash.
+    /// Files from earlier backups that this backup can reuse if they are readable. They are keyed by a hash that
+    /// identifies the original checkpoint file.
     earlier: Mutex<BTreeMap<String, File>>,
-    /// Files that this backup has uploaded or confirmed to be readable, keyed by source hash.
+    /// Files that this backup has uploaded, or has reused and confirmed to be readable. They are keyed by a hash that
+    /// identifies the original checkpoint file.
     ready: Mutex<BTreeMap<String, File>>,
     /// Multipart uploads that were dropped before completing. The store retains their parts until they are aborted.
     unfinished: Mutex<Vec<BufWriter>>,
@@ -135,8 +137,8 @@ impl<'a> Uploads<'a> {
         [&self.ready, &self.earlier].iter().any(|known| lock(known).contains_key(&source))
     }
 
-    /// Reuses an earlier copy of a node's checkpoint file for this backup, if there is one and its first byte is
-    /// readable. The read is needed because listings also include archived objects.
+    /// Reuses an earlier backup's copy of a node's checkpoint file, if there is one. The copy's first byte is read as a
+    /// check, because the store's listings also include objects in archival storage, which can't be read.
     pub(crate) async fn reuse(&self, shard: ShardId, file: &FileDescription) -> Result<()> {
         let source = self.source(shard, file);
         let Some(copy) = lock(&self.earlier).get(&source).cloned() else { return Ok(()) };
@@ -224,7 +226,8 @@ impl Upload<'_> {
         self.uploads.store.wait_for("write to", 2, writer.put(bytes)).await
     }
 
-    /// Completes the upload so that the file is durable, and then writes the hash marker that records it as complete.
+    /// Completes the upload so that the file is durable. Then writes a marker object in `hashes/`, which records the
+    /// file as complete so that later backups can reuse it.
     pub(crate) async fn finish(mut self) -> RequestResult<()> {
         if let Some(encryption) = self.encryption.take() {
             self.send(encryption.finish().expect(IN_MEMORY).take()).await?;
@@ -245,9 +248,9 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Returns whether the upload succeeded despite an error, because only the response was lost. Some stores reject a
-    /// retried request to complete an upload. The object's name is unique, so finding it proves that this upload
-    /// succeeded.
+    /// Checks whether an upload that reported an error actually succeeded. That can happen if the response to the
+    /// completion request is lost and the store then rejects the retry. The object's name is unique, so finding the
+    /// object proves that this upload succeeded.
     ///
     /// This takes `&mut self` because the writer isn't `Sync`, so a shared borrow would prevent running a backup in a
     /// spawned task.

@@ -24,13 +24,14 @@ const SECOND: Duration = Duration::from_secs(1);
 const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
 const CHOOSE_BY_ID: &str = "give --from and --to the ids of two backups of `kv backup list`";
 
-/// Selects the backup at one end of a [`Window`].
+/// Selects either the earlier or the later of the two backups that form a [`Window`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WindowEnd {
-    /// Use this specific backup.
+    /// Use this specific backup as one end of the window.
     Backup(At),
-    /// Use the nearest backup that keeps this whole time range inside the window.
+    /// Use the nearest backup outside this time range: the last one before it for the start of the window, or the first
+    /// one after it for the end.
     Time(RangeInclusive<SystemTime>),
 }
 
@@ -45,12 +46,12 @@ pub struct Window {
 }
 
 impl Store {
-    /// Returns the window between the last backup that definitely precedes `from` and the first backup that follows
-    /// `to`.
+    /// Selects two backups that bracket a period. Where `from` is a time, this picks the last backup that definitely
+    /// precedes it. Where `to` is a time, this picks the first backup after it.
     ///
     /// # Errors
-    /// Fails with `Invalid` if either backup doesn't exist or belongs to a different cluster, or if a recovery or a
-    /// restore happened between them.
+    /// Fails with `Invalid` if either backup doesn't exist or belongs to a different cluster, or if the cluster was
+    /// recovered or restored between the two backups.
     pub async fn window(&self, from: &WindowEnd, to: &WindowEnd, cluster: ClusterId) -> Result<Window> {
         let all = self.tracker.run(self.manifests()).await?;
         let earlier = match from {
@@ -124,8 +125,8 @@ fn of_cluster(found: Result<Backup>, cluster: ClusterId, option: &str) -> Result
     }
 }
 
-/// Returns the number of backups dated before `time`. Fails unless they were all taken before the remaining backups,
-/// since a clock must have been wrong otherwise.
+/// Returns the number of backups dated before `time`. `all` is in the order in which the backups were taken, so those
+/// backups should come first. Fails if they don't, since a clock must have been wrong.
 fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     if !all.is_sorted_by_key(|listed| listed.time >= time) {
         return Err(Error::Invalid(format!("a clock was wrong for a backup around that time; {CHOOSE_BY_ID}")));
@@ -133,8 +134,8 @@ fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     Ok(all.partition_point(|listed| listed.time < time))
 }
 
-/// Returns a time by which the manifest was in the store. For backups from release 0.1.5 or earlier, this is the only
-/// upper bound on the backup's point in time.
+/// Returns an upper bound on when the manifest was written to the store. For backups from release 0.1.5 or earlier,
+/// this is the only upper bound on the point in time that the backup captures.
 fn stored_by(listed: &ListedManifest) -> SystemTime {
     let modified = listed.object.last_modified;
     // Some stores round modification times down to whole seconds.
@@ -166,11 +167,13 @@ impl Window {
     }
 }
 
-/// Returns whether the growth of a shard's revision between two backups can be explained by ordinary writes, as opposed
-/// to the revision bump of a recovery or restore.
+/// Returns whether the growth of a shard's revision between two backups can be explained by ordinary writes. The
+/// alternative is a cluster recovery or restore, which makes revisions jump ahead, usually to a value derived from the
+/// clock in microseconds.
 ///
-/// The size of the increase isn't enough to decide, because a busy shard uses [`LEAP_MIN`] revisions in an hour. But no
-/// shard uses one revision per microsecond, so only a bump can catch up with the clock-based revision floor.
+/// The size of the increase isn't enough to decide, because a busy shard can grow by the smallest jump, [`LEAP_MIN`],
+/// in an hour. But no shard sustains one write per microsecond, so a revision can only catch up with the clock-derived
+/// value through a jump.
 fn is_one_history(began: SystemTime, first: u64, ended: SystemTime, last: u64) -> bool {
     let micros = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     let smallest_bump = Leap::new(micros(began), 0);

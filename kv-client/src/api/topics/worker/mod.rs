@@ -79,7 +79,8 @@ pub enum Trouble<'a> {
     Outage(&'a Error),
     /// The handler failed to process this delivery, for the given reason.
     Failed(&'a Delivery, &'a str),
-    /// The delivery's visibility timeout expired and the group reclaimed the message, so it may be processed again.
+    /// The delivery's visibility timeout expired and the worker lost its lease on the message, so the message may be
+    /// processed again.
     Lost(&'a Delivery),
     /// The worker gave up before the cluster accepted the job's result, so the message may be redelivered.
     Unsettled(&'a Delivery),
@@ -95,7 +96,7 @@ pub struct Worked {
     pub failed: u64,
     /// Number of deliveries that were released because the worker was stopping.
     pub released: u64,
-    /// Number of deliveries that the group reclaimed, or whose result may not have reached the cluster.
+    /// Number of deliveries for which the worker lost its lease, or whose result may not have reached the cluster.
     pub lost: u64,
 }
 
@@ -103,8 +104,8 @@ impl Consume {
     /// Creates a worker that runs `handler` for each message. If the handler succeeds, the message is acknowledged. An
     /// error or a panic [fails](Delivery::fail) the attempt.
     ///
-    /// The worker extends the visibility timeout while the handler runs, and keeps running through outages. If the
-    /// group nevertheless reclaims a message, the worker cancels its handler.
+    /// The worker extends the message's visibility timeout while the handler runs, and keeps running through outages.
+    /// If the lease on a message is lost anyway, the worker cancels the handler for that message.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -185,8 +186,8 @@ impl Work {
         Self { limit, ..self }
     }
 
-    /// Makes the worker finish once it has been idle for this long. With this option, the worker also fails with the
-    /// error from an outage instead of retrying.
+    /// Makes the worker finish once it has been idle for this long. Setting this option also makes the worker fail
+    /// during a cluster outage, instead of retrying until the outage ends.
     pub fn until_idle(self, idle: Duration) -> Self {
         Self { idle: Some(idle), ..self }
     }
