@@ -34,7 +34,8 @@ pub struct Verified {
     pub(super) reader: Arc<BackupReader>,
     /// Manifest indexes of the shards that are skipped because they are corrupt.
     pub(super) corrupt_shards: BTreeSet<usize>,
-    /// The topics and blobs that are still complete without the corrupt shards. `None` until they have been determined.
+    /// The topics and blobs that can still be restored in full when the backup's corrupt shards are skipped. `None`
+    /// until this has been computed.
     pub(super) complete_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
 }
@@ -97,8 +98,8 @@ impl Store {
         Ok((all, corrupt))
     }
 
-    /// Runs the check `prove` on all shards of a backup, several at a time. Passes the result for each intact shard to
-    /// `take`, and returns the corrupt shards.
+    /// Verifies every shard of a backup with the function `prove`, several shards at a time. Passes the result for each
+    /// intact shard to `take`, and returns the corrupt shards.
     async fn run_verification<T: Send + 'static>(
         &self,
         backup: &Backup,
@@ -188,8 +189,8 @@ impl Verified {
         }
     }
 
-    /// Returns the number of keys in the backup, not counting keys that in-flight transactions were creating or
-    /// deleting.
+    /// Returns the number of keys in the backup. Keys that a transaction was creating or deleting at the time of the
+    /// backup are not counted.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.reader.keys
@@ -208,8 +209,9 @@ impl Verified {
         self.reader.users.iter().map(|user| (user.name.clone(), user.rights.to_string())).collect()
     }
 
-    /// Adds the backup's users that are missing from the cluster, and returns their names. The users get the tokens
-    /// they had at backup time, even if those were revoked since. Does not enable authentication.
+    /// Adds the backup's users that are missing from the cluster, and returns their names. Each user gets back the
+    /// access tokens from the time of the backup, even tokens that were revoked later. This does not enable
+    /// authentication.
     ///
     /// # Errors
     /// Fails if the cluster does not require TLS, or if the client's user is not an administrator.
@@ -226,8 +228,8 @@ impl Verified {
     }
 }
 
-/// Describes what is lost with a corrupt shard: its keys, and the outcome of the transactions for which it was the
-/// primary shard.
+/// Returns messages that describe what is lost by skipping a corrupt shard of a backup: its own keys, and the writes of
+/// any in-flight transactions whose commit decision it stored.
 fn describe_losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
     let causes = lines.replace('\n', "; ");
     let Some([first, last]) = shard.arc else { return vec![format!("the users are left out: {causes}")] };

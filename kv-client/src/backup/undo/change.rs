@@ -27,12 +27,13 @@ pub enum Verdict {
     AlreadyUndone,
     /// The key is skipped because it was modified again after the later backup.
     Changed,
-    /// The key is skipped because it had a time to live in the earlier backup, or was created with one. Reverting such
-    /// keys would bring back locks that were released.
+    /// The key is skipped because it had a time to live in the earlier backup, or was created with one between the
+    /// backups. Such keys include distributed locks, and reverting them would bring back locks that were released.
     Expiring,
-    /// The key is skipped because it belongs to a topic or a blob, whose keys must all change together.
+    /// The key is skipped because it is part of a topic or a blob. These consist of many keys, which can't be reverted
+    /// individually.
     Part,
-    /// The key is skipped because it stores an access ticket, which may have been revoked.
+    /// The key is skipped because it stores a WebSocket access ticket. Reverting it could bring back a revoked ticket.
     Ticket,
 }
 

@@ -14,8 +14,8 @@ use crate::backup::{
     store::{Store, download::Download, manifest::Shard, window::Window},
 };
 
-/// Maximum number of changes queued between a shard's reader thread and its consumer. The reader blocks when the queue
-/// is full. Each change can be up to 1 MiB.
+/// Maximum number of changed keys queued between the thread that compares a shard in two backups and the task that
+/// processes the results. The thread blocks when the queue is full. Each item can be up to 1 MiB.
 const QUEUED_MAX: usize = 4;
 
 /// Two shards to compare, as indexes into the earlier and the later backup's manifest. The later shard's hash range
@@ -39,8 +39,9 @@ impl Comparison {
         self.shards(pair).into_iter().map(Shard::stored_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Verifies and compares a pair of shards on a blocking thread, and streams the changes to `work`, which must
-    /// consume them all. Returns the transaction locks found in the shards, along with the result of `work`.
+    /// Verifies one shard from each of the two backups and compares them, on a blocking thread. The changed keys are
+    /// streamed to `work`, which must consume the whole stream. Returns the locks of in-flight transactions that were
+    /// found in the shards, along with the result of `work`.
     pub(super) async fn read<T, F: Future<Output = Result<T>>>(
         &self,
         pair: Pair,
@@ -84,8 +85,9 @@ impl Comparison {
         compared.expect("a download that succeeds has given its files").map_err(Error::Damaged)
     }
 
-    /// If `result` failed on corrupt or unreadable data, verifies both backups to get an error that says which one is
-    /// corrupt, was pruned in the meantime, or needs a different decryption key. Otherwise returns `result` unchanged.
+    /// Turns a generic corruption or decryption error in `result` into a specific one, by verifying both backups. The
+    /// new error says which backup is corrupt, was pruned in the meantime, or needs a different decryption key. Any
+    /// other result is returned unchanged.
     pub(super) async fn diagnose_failure<T>(&self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Damaged(_) | Error::Invalid(_))) {
             self.store.verify(&self.window.earlier).await?;

@@ -44,12 +44,14 @@ const EXAMPLES_MAX: usize = 10;
 /// The changes between two verified backups, ready to be previewed or reverted. Created by [`Store::compare`].
 pub struct Undo {
     comparison: Comparison,
-    /// The shard pairs to process, each with its changes, or with `None` if the changes did not fit in memory.
+    /// The shards to process, each as a pair from the earlier and the later backup, together with the keys that
+    /// changed. The changes are `None` if they did not fit in memory, and must then be read again.
     pairs: Vec<(Pair, Option<Vec<Change>>)>,
 }
 
-/// Key counts from an undo or its preview, by [`Verdict`] and by [`ChangeKind`]. The counts by kind cover only the
-/// verdicts `Undo`, `AlreadyUndone` and `Changed`.
+/// Key counts from an undo or its preview. Keys are counted by what the undo does with them ([`Verdict`]), and by how
+/// they changed between the two backups ([`ChangeKind`]). The counts by `ChangeKind` only include keys whose verdict is
+/// `Undo`, `AlreadyUndone` or `Changed`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct UndoReport {
@@ -71,7 +73,7 @@ pub struct UndoReport {
     pub expiring: u64,
     /// Number of keys skipped because they belong to topics or blobs.
     pub parts: u64,
-    /// Number of keys skipped because they store access tickets.
+    /// Number of keys skipped because they store WebSocket access tickets.
     pub tickets: u64,
 }
 
@@ -108,8 +110,9 @@ impl Store {
     }
 }
 
-/// Compares several shard pairs concurrently, and keeps each pair's changes if they fit in the memory budget. The
-/// transaction locks found in each pair are passed to `take_locks`.
+/// Finds the keys that changed between two backups, comparing several pairs of shards concurrently. Each pair's changes
+/// are returned if they fit in the memory budget. The locks of in-flight transactions that were found in each pair are
+/// passed to `take_locks`.
 async fn find_changes(
     comparison: &Comparison,
     pairs: Vec<Pair>,

@@ -15,8 +15,9 @@ use clap::{Arg, ArgAction, Command};
 
 use crate::options::typed;
 
-/// Preprocesses the command-line arguments for clap. For commands on keys, reorders them so that values can start with
-/// a dash. For `kv node` and `kv shard`, joins ids such as `node 2` into a single argument.
+/// Preprocesses the command-line arguments for clap. For commands such as `kv put`, reorders the arguments so that
+/// values can start with a dash. For `kv node` and `kv shard`, joins a two-word id such as `node 2` into a single
+/// argument.
 pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut kv = kv.clone();
     // Building the command propagates the global options to the subcommands.
@@ -75,8 +76,8 @@ fn subcommand(kv: &Command, arguments: &[OsString]) -> Option<usize> {
     }
 }
 
-/// Checks whether `word` is an option of `command`. Returns `None` if it is not, and otherwise whether the next
-/// argument is the option's value.
+/// Checks whether `word` is an option of `command`. Returns `Some(true)` for an option that takes the next argument as
+/// its value, `Some(false)` for any other option, and `None` if `word` is not an option.
 fn option(command: &Command, word: &OsStr) -> Option<bool> {
     let word = word.to_str()?;
     let mut options = command.get_arguments().filter(|option| !matches!(option.get_action(), ArgAction::Help));

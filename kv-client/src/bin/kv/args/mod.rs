@@ -92,8 +92,9 @@ pub(crate) enum Command {
     Incr(options::Incr),
     /// Check, read and write several keys in one transaction
     ///
-    /// Quotes are special only at the start of a word, so a word like `it's` needs no quoting. A line such as
-    /// `put title Issue #12` is rejected as ambiguous. In JSON input, values must be strings.
+    /// In a statement, a quote is special only at the start of a word, so a word like `it's` needs no quoting. A line
+    /// such as `put title Issue #12` is rejected, because the # could be part of the value or start a comment. In JSON
+    /// input, values must be strings.
     #[command(after_help = txn::STATEMENTS)]
     #[command(examples = &["kv txn transfer.txn"])]
     Txn {
@@ -122,9 +123,9 @@ pub(crate) enum Command {
     Topic(TopicCommand),
     /// Publish a message, or one for each line of standard input
     ///
-    /// An empty line publishes an empty message. The input is treated as binary starting at the first line that
-    /// contains a control character other than tab, form feed or escape, or that ends with LF and is not valid UTF-8.
-    /// From a binary line, only the trailing LF or CR LF is stripped.
+    /// An empty line publishes an empty message. A line counts as binary if it contains a control character other than
+    /// tab, form feed or escape, or if it ends with LF and is not valid UTF-8. From the first such line on, all input
+    /// is treated as binary, and only the trailing LF or CR LF is stripped from each line.
     #[command(examples = &["kv publish mails 'welcome ada' --delay 15m", "kv publish news < lines.txt"])]
     Publish(Publish),
     /// Print a topic's messages as they arrive
@@ -132,17 +133,18 @@ pub(crate) enum Command {
     Subscribe(Subscribe),
     /// Consume messages in a group, and run a command for each
     ///
-    /// The command's standard input is an anonymous temporary file in TMPDIR. KV_MESSAGE_KEY is empty if the key is
-    /// larger than 4 KiB or contains a NUL byte. kv exits with status 3 if the topic is deleted, and with 1 if standard
-    /// output is closed.
+    /// The command reads the message from standard input, which is an anonymous temporary file in TMPDIR. The
+    /// environment variable KV_MESSAGE_KEY holds the message's key, but is empty if the key is larger than 4 KiB or
+    /// contains a NUL byte. kv exits with status 3 if the topic is deleted, and with 1 if standard output is closed.
     ///
-    /// Without a command, on Linux, kv acknowledges a message once it has been read from the output pipe. Note that
-    /// with --batch, a reader such as `head` reads more messages than it prints.
+    /// Without a command, kv prints the messages. If the output is a pipe, on Linux, kv acknowledges each message once
+    /// it has been read from the pipe. Note that with --batch, a program such as `head` reads more messages than it
+    /// prints.
     #[command(examples = &["kv consume mails --group senders --jobs 8 -- ./send-mail"])]
     Consume(Consume),
     /// Write keys to standard output as JSON lines
     ///
-    /// If a read fails with --snapshot, the export ends with a line that has only the field `incomplete`. `kv import`
+    /// If an export with --snapshot fails partway, it ends with a line whose only field is `incomplete`. `kv import`
     /// rejects that line.
     #[command(examples = &["kv export user/ --snapshot > users.jsonl"])]
     Export(Export),
@@ -157,8 +159,8 @@ pub(crate) enum Command {
     Blob(BlobCommand),
     /// Take, list, verify, read and prune backups
     ///
-    /// Only taking a backup needs a running cluster. The name of a new backup directory must not look like a
-    /// subcommand: write ./status, not status.
+    /// Only taking a backup needs a running cluster. If the name of a new backup directory looks like a subcommand,
+    /// write it as a path: ./status instead of status.
     #[command(option_groups = help::BACKUP)]
     #[command(examples = &["kv backup /var/backups/kv --keep-daily 7", "kv backup list /var/backups/kv"])]
     Backup(BackupCommand),
@@ -178,7 +180,8 @@ pub(crate) enum Command {
     Undo(UndoCommand),
     /// Show nodes, shards, leaders, terms and lag
     ///
-    /// --wait ignores a drained, dead or leaving node as long as that node's shards can tolerate one more failure.
+    /// With --wait, kv doesn't wait for a node that is drained, dead or being removed, as long as that node's shards
+    /// can tolerate one more failure without it.
     #[command(examples = &["kv status", "kv status --wait 5m --settled"])]
     Status(Status),
     /// Diagnose current and upcoming problems, and suggest fixes

@@ -21,8 +21,8 @@ use crate::{
 struct Source {
     /// The directory or object store URL of the backups
     url: String,
-    /// The backup to read: an id, or the last backup up to a time (UTC, or with an offset) or age; defaults to the
-    /// newest
+    /// The backup to read, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
+    /// backup up to then. Defaults to the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]
@@ -73,8 +73,8 @@ pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Resul
     write_entry(&entry.key, &entry.value, entry.revision, None, output)
 }
 
-/// Finds the requested backup and verifies all of its shards, skipping corrupt ones. Every shard must be read, because
-/// another shard may record whether a transaction's write was committed.
+/// Finds the requested backup and verifies all of its shards, skipping corrupt ones. Even a single key needs all
+/// shards, because the commit decision of a transaction that was writing the key may be stored in another shard.
 async fn open(session: &Session, source: &Source) -> Result<Verified, Exit> {
     let store = session.open(&source.url).await?;
     let backup = session

@@ -91,8 +91,8 @@ async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit>
     report_errors(listed.into_iter().filter_map(Result::err).collect(), "")
 }
 
-/// Prints all errors except the last to standard error, and returns the last as the exit reason, followed by `advice`.
-/// Returns `Ok` if there are no errors.
+/// Prints all errors except the last to standard error. Returns the last error as an `Exit`, with `advice` appended to
+/// its message, or `Ok` if there are no errors.
 fn report_errors(mut errors: Vec<Error>, advice: &str) -> Result<(), Exit> {
     let last = errors.pop();
     errors.iter().for_each(|error| eprintln!("kv: {error}"));

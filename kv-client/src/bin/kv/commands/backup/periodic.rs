@@ -38,7 +38,7 @@ pub(super) struct PeriodicBackup<'a> {
     pub(super) options: &'a BackupOptions,
 }
 
-/// When a periodic backup last pruned the store, and how many backups it has taken since.
+/// Tracks when `kv backup --every` last pruned the backup store, and how many backups it has taken since.
 #[derive(Clone, Copy)]
 struct LastPrune {
     began: Instant,
@@ -131,21 +131,21 @@ fn delay(interval: Duration, run_time: Duration, has_failed: bool) -> Duration {
     if has_failed { interval.min(RETRY_AFTER) } else { interval.saturating_sub(run_time) }
 }
 
-/// Returns whether the error means that the cluster was recovered without the nodes we connected to. That is permanent,
-/// so a retry can't help.
+/// Returns whether the error means that we are connected to old nodes that were left out when the cluster was
+/// recovered. That condition is permanent, so a retry can't help.
 fn is_abandoned(error: &Error) -> bool {
     matches!(error, Error::Invalid(what) if what.contains("recovered without them"))
 }
 
 impl LastPrune {
-    /// Returns the updated prune state after a successful backup that started at `began`. The backup pruned the store
-    /// only if `recent` is `None`.
+    /// Returns the updated record of the last prune, after a successful backup that started at `began`. `recent` is the
+    /// previous record if this backup skipped pruning, or `None` if this backup pruned the store.
     fn after_run(recent: Option<Self>, began: Instant) -> Self {
         recent.map_or(Self { began, runs_since: 0 }, |last| Self { runs_since: last.runs_since + 1, ..last })
     }
 
-    /// Returns whether the last prune is recent enough for the next backup to skip pruning. Ensures that the store
-    /// never holds more than twice the number of backups set by `--keep`.
+    /// Returns whether the last prune is recent enough for the next backup to skip pruning. `keep` is the value of
+    /// `--keep`, and prunes are frequent enough that the store never holds more than twice that many backups.
     fn is_recent(self, keep: usize) -> bool {
         self.began.elapsed() < PRUNE_INTERVAL && (keep == 0 || self.runs_since + 1 < keep)
     }

@@ -60,7 +60,8 @@ pub(super) struct Prune {
     /// Show what would be removed, without removing anything
     #[arg(long)]
     dry_run: bool,
-    /// Also remove orphaned files, which are otherwise kept when their manifests are missing from backups/
+    /// Also remove orphaned files: backup data that is normally kept because the store's manifests went missing from
+    /// backups/
     #[arg(long, conflicts_with = "dry_run")]
     orphans: bool,
 }
@@ -81,7 +82,7 @@ pub(super) struct Remove {
 pub(super) struct Protect {
     /// The directory or object store URL of the backups
     url: String,
-    /// The backup to protect: an id, the last backup up to a time, or `newest`
+    /// The backup to protect: an id, `newest`, or a time, which selects the last backup up to then
     #[arg(value_name = "TIME|ID")]
     at: At,
 }

@@ -28,14 +28,14 @@ pub(crate) struct Restore {
     /// The directory or object store URL of the backups
     #[arg(required_unless_present = "cancel")]
     url: Option<String>,
-    /// The backup to restore: an id, or the last backup up to a time (UTC, or with an offset) or age; defaults to the
-    /// newest
+    /// The backup to restore, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
+    /// backup up to then. Defaults to the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     /// Restore the keys with this prefix into a live cluster; '' for all keys
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Restore this key into a live cluster; for a blob's key, its data is restored too
+    /// Restore this key into a live cluster; if the key names a blob, the blob's data is restored too
     #[arg(long, conflicts_with = "prefix")]
     key: Option<OsString>,
     /// Restore only the keys that are missing from a live cluster
@@ -175,7 +175,8 @@ impl PreparedRestore {
     }
 
     /// Fails if there are no keys to restore, so that restoring an empty backup is not mistaken for a successful
-    /// recovery. Makes an exception for `--with-users`, where the users may be all that is wanted.
+    /// recovery. An exception is made for `--with-users`, because the operator may only want to restore the user
+    /// accounts.
     fn check_has_keys(&self, args: &Restore) -> Result<(), Error> {
         let keys = self.preview().map_or(self.verified.keys(), |preview| preview.keys);
         let is_for_users = args.with_users && (self.verified.keys() > 0 || matches!(args.at, Some(At::Id(_))));
@@ -256,8 +257,8 @@ fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. 
     }
 }
 
-/// Prints a warning if the restore would not change any value. That happens if the backup was taken after the mistake
-/// that the user wants to fix.
+/// Prints a warning if the restore would not change any value. That happens if the chosen backup is too recent, and
+/// already contains the bad writes that the user wants to revert.
 fn warn_if_no_effect(preview: &Preview) {
     if preview.keys > 0 && preview.missing + preview.overwritten == 0 {
         eprintln!("no value would change; if this backup was taken after the mistake, choose an earlier one with --at");

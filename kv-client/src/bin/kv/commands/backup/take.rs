@@ -107,8 +107,8 @@ pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(),
         .map_err(|error| Exit::Status(EXIT_NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
 
-/// Returns whether `word` looks like a guessed or mistyped subcommand. Any other word is treated as a directory, and
-/// all keys are backed up into it.
+/// Returns whether `word`, an argument of `kv backup`, looks like a mistyped or nonexistent subcommand rather than a
+/// directory name. Without this check, a typo would back up the whole cluster into a new directory.
 fn is_meant_as_subcommand(word: &str) -> bool {
     let word = word.to_ascii_lowercase();
     let is_typo_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;

@@ -22,10 +22,11 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// Exit code for a failed condition. An undo uses it when keys were modified again after the later backup.
+/// Exit code for a failed precondition. `kv undo` uses it if keys to revert were modified again after the later of the
+/// two backups.
 const CONFLICT: u8 = 4;
-/// Minimum gap, in seconds, between a requested time and the backup chosen for it that triggers a warning in the undo
-/// preview. With frequent backups the gap stays below this.
+/// Threshold, in seconds, at which `kv undo` warns that a chosen backup is far from the requested time. With frequent
+/// backups, the gap stays below this value.
 const EXCESS_SECS_MIN: u64 = 15;
 
 /// Arguments of `kv undo`.
@@ -37,11 +38,12 @@ pub(crate) struct UndoCommand {
     /// Undo changes to the keys with this prefix; '' for all keys
     #[arg(long)]
     prefix: OsString,
-    /// The earlier backup: an id, or the last backup before a time (UTC, or with an offset) or an age such as 5m
+    /// The earlier backup, by id, time (UTC, or with an offset) or age such as 5m; a time or age selects the last
+    /// backup before then
     #[arg(long, value_name = "TIME|ID")]
     from: WindowEnd,
-    /// The later backup: an id, or the first backup after a time or age; `newest` also reverts valid writes made since
-    /// the mistake
+    /// The later backup, by id, time or age; a time or age selects the first backup after then. With `newest`, valid
+    /// writes made after the bad ones are reverted too
     #[arg(long, value_name = "TIME|ID", default_value = "newest")]
     to: WindowEnd,
     /// Skip keys that were modified again after the later backup, and undo the rest
@@ -137,7 +139,8 @@ fn exit_unchanged(error: Error) -> Exit {
     exit_with_state(if matches!(error, Error::Damaged(_)) { corruption_advice } else { "Nothing was written." })(error)
 }
 
-/// Previews the undo, printing one line per changed key. Shows no progress bar, which would garble the lines.
+/// Previews the undo, printing one line per changed key. The progress bar is not shown, because it would garble these
+/// lines.
 async fn list_keys(session: &Session, undo: &Undo, client: &Client, output: &Output) -> Result<UndoReport, Exit> {
     let failure = OnceCell::new();
     let list = |key: &[u8], kind, verdict| {
@@ -215,8 +218,8 @@ fn shell_word(word: &str) -> String {
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
-/// If the backups don't differ under the prefix, prints the likely reason. An empty result could otherwise be mistaken
-/// for a successful repair.
+/// Prints the likely reason if no keys under `--prefix` differ between the two backups. Without this hint, the user
+/// could mistake an undo that did nothing for a successful repair.
 fn explain_no_changes(undo: &Undo, preview: &UndoReport, args: &UndoCommand) {
     let UndoReport { deleted, overwritten, created, expiring, parts, tickets, .. } = *preview;
     if deleted + overwritten + created + expiring + parts + tickets > 0 {
@@ -230,8 +233,8 @@ fn explain_no_changes(undo: &Undo, preview: &UndoReport, args: &UndoCommand) {
     }
 }
 
-/// If `--to` is the newest backup, warns that this backup may not mark the end of the mistake: it may include later
-/// valid writes, or miss bad ones.
+/// Prints a warning if `--to` selects the newest backup. That backup may not coincide with the end of the bad writes,
+/// so the undo could revert later valid writes, or miss bad ones.
 fn warn_if_open_ended(window: &Window, args: &UndoCommand) {
     if args.to != WindowEnd::Backup(At::Newest) {
         return;

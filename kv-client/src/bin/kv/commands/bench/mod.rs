@@ -36,10 +36,11 @@ struct Measurement {
     usage: Usage,
 }
 
-/// The side effects of a benchmark load, which must be cleaned up or reported even if the measurement fails.
+/// What a benchmark run leaves behind: the keys that it wrote and the operations that failed. The keys must be cleaned
+/// up and the failures reported even if the measurement fails.
 #[derive(Debug, Default)]
 struct Effects {
-    /// The number of keys that may have been written.
+    /// Number of keys that the benchmark may have written, and that `--remove` must delete.
     keys_used: u64,
     failures: Failures,
 }
@@ -69,8 +70,8 @@ pub(crate) async fn run(common: &Common, options: Options, output: &Output) -> R
     if tolerates_failures { Ok(()) } else { effects.failures.check() }
 }
 
-/// Runs the benchmark load, and returns the measurements and the final usage sample. Records the keys used and the
-/// failures in `effects`.
+/// Runs the benchmark, and returns its measurements and the final sample of resource usage. Records the number of keys
+/// used and any failed operations in `effects`.
 async fn measure(
     options: &Options,
     targets: &[Kv],
@@ -160,7 +161,8 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
     Ok((measured, before))
 }
 
-/// Measures the load for `length`. Returns the results, and `false` if Ctrl-C cut the measurement short.
+/// Measures the running benchmark for `length`. Returns the results, and whether the measurement ran to completion
+/// without being interrupted by Ctrl-C.
 async fn measure_window(load: &Load, length: Duration, progress: &Progress) -> (Window, bool) {
     let began = load.begin();
     let until = began + length;

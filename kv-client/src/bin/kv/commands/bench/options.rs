@@ -71,7 +71,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Builds the load plan from these options.
+    /// Builds the description of the benchmark's workload from these options.
     pub(super) fn plan(&self) -> Plan {
         Plan {
             put_percent: self.mix.put_percent,

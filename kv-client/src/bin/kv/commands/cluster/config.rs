@@ -31,7 +31,7 @@ Settings:
   leaders                spread: all nodes lead equally
                          gathered: one node leads, which costs less CPU";
 
-/// The subcommands of `config`.
+/// The subcommands of `kv config`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Show each setting, and where its value comes from

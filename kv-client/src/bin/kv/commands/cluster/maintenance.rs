@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Keep new features and formats disabled, so that upgraded nodes can be rolled back
+    /// Keep the new release's features and data formats disabled during an upgrade, so that upgraded nodes can be
+    /// rolled back
     Hold,
     /// Finalize the upgrade; older versions can then no longer open the data, so rollback is impossible
     Finish,
@@ -49,8 +50,9 @@ impl NodeSelector {
         }
     }
 
-    /// Resolves the selector to a node id. A replacement node briefly shares its address with the node it replaces, so
-    /// if several nodes match, only those that satisfy `counts` are considered.
+    /// Resolves the selector to a node id. A peer address can match several nodes, because a replacement node briefly
+    /// shares the address of the node it replaces. In that case, the predicate `counts` decides which of them to
+    /// consider.
     pub(super) fn find(&self, layout: &Layout, counts: impl Fn(&Node) -> bool) -> Result<NodeId, Exit> {
         let address = match self {
             Self::Id(node) => return Ok(*node),

@@ -35,28 +35,29 @@ pub(crate) enum NodeCommand {
         /// Show the automatic changes that the cluster plans: node replacements and shard splits
         #[arg(long)]
         plan: bool,
-        /// Approve the planned automatic changes; required once for a cluster that was upgraded from 0.1.0
+        /// Approve the planned node replacements and shard splits; required once for a cluster that was upgraded from
+        /// 0.1.0
         #[arg(long, requires = "plan")]
         accept: bool,
-        /// Show one row per member node, instead of one combined row per host
+        /// Show one row per node, instead of one combined row for all nodes of a server process
         #[arg(long, conflicts_with = "plan")]
         members: bool,
     },
-    /// Allow new nodes on a host to join a TLS cluster during the next hour
+    /// Allow new nodes from the given host to join the cluster during the next hour (for clusters that use TLS)
     Invite {
         /// The host name or IP address in the new node's --peer option
         #[arg(required_unless_present = "standing")]
         host: Option<String>,
-        /// Keep the invitation open until it is cancelled; HOST may contain one *, as in '*.kv.example'. Without HOST,
-        /// list the standing invitations
+        /// Create a standing invitation, which lasts until it is cancelled. HOST may contain one wildcard, as in
+        /// '*.kv.example'. Without HOST, list the standing invitations
         #[arg(long)]
         standing: bool,
         /// Cancel a standing invitation
         #[arg(long, requires_all = ["standing", "host"])]
         cancel: bool,
     },
-    /// Check if a node can stop safely: exit with 0 if every shard keeps an up-to-date quorum without it, and with 1
-    /// otherwise
+    /// Check whether a node can be stopped safely. Exits with 0 if every shard keeps an up-to-date quorum without the
+    /// node, and with 1 if not
     CanStop {
         /// The node's id, such as 2, or its peer address
         #[arg(env = "KV_PEER", value_parser = NodeSelector::parse)]

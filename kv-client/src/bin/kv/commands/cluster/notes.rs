@@ -14,7 +14,8 @@ pub(crate) const META: ShardId = ShardId(0);
 /// Number of characters of a Git commit hash to display. Enough to identify the commit in a repository.
 const COMMIT_SHOWN: usize = 10;
 
-/// Returns operator notes about the cluster's state, most severe first. A healthy, stable cluster has none.
+/// Returns the warnings and advice about the cluster's state that are shown below the status tables, most severe first.
+/// A healthy, stable cluster has none.
 pub(crate) fn notes(layout: &Layout) -> Vec<String> {
     let links = layout
         .broken_links
@@ -58,8 +59,8 @@ pub(crate) fn nodes_with_verb(nodes: impl Iterator<Item = NodeId>, one: &str, se
     })
 }
 
-/// Formats the start of a sentence about the shards that match `predicate`, for example "shard 7 has" or "12 shards and
-/// the meta shard have". Returns `None` if no shard matches.
+/// Formats the subject and verb of a sentence about the shards that match the predicate `is_such`, for example "shard 7
+/// has" or "12 shards and the meta shard have". Returns `None` if no shard matches.
 pub(crate) fn shards_have(layout: &Layout, predicate: impl Fn(&Shard) -> bool) -> Option<String> {
     let matching: Vec<_> = layout.shards.iter().filter(|shard| predicate(shard)).map(|shard| shard.shard).collect();
     Some(match matching.as_slice() {
@@ -152,8 +153,9 @@ fn add_host_advice(layout: &Layout) -> String {
     if layout.hosts().len() < 3 { format!("; {} adds a node", layout.command_to_add_node()) } else { String::new() }
 }
 
-/// Returns whether a node must be reported separately from its host's summary row. That is the case if the node is
-/// unresponsive or accepts no replicas, and the host's first node is in a different state.
+/// Returns whether a node needs its own status line, instead of being covered by the summary for its host (server
+/// process). That is the case if the node is unresponsive or accepts no replicas, while the host's first node is in a
+/// different state.
 pub(crate) fn differs_from_host(layout: &Layout, node: &Node) -> bool {
     layout.node(node.host).is_some_and(|first| {
         (node.report.is_err() && first.report.is_ok())
@@ -209,8 +211,8 @@ fn node_note(layout: &Layout, node: &Node) -> Option<String> {
     })
 }
 
-/// Formats the replica changes in progress and the operator notes as two paragraphs. Returns an empty string if there
-/// are neither.
+/// Formats the text below the status tables: one paragraph on the replica changes in progress, and one with warnings
+/// and advice for the operator. Returns an empty string if both are empty.
 pub(crate) fn in_progress_text(layout: &Layout) -> String {
     paragraph(&layout.sentences()) + &paragraph(&notes(layout))
 }

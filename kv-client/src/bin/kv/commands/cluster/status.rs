@@ -98,7 +98,7 @@ async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>)
     }
 }
 
-/// Describes the conditions that `--wait` is still waiting for, or returns `None` if all are met.
+/// Describes the conditions that `kv status --wait` is still waiting for, or returns `None` if all are met.
 fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let layout = &detail.layout;
     if let Some(closed) = restore_notice(layout) {
@@ -128,9 +128,11 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
 }
 
-/// Describes the hosts that run nodes which have yet to join the cluster, or returns `None` if there are none. Also
-/// returns `None` while no such node can join, because a node on an older version or an upgrade hold keeps the
-/// cluster's feature level too low.
+/// Describes the hosts (server processes) that run nodes which have not joined the cluster yet, or returns `None` if
+/// there are none.
+///
+/// Also returns `None` if those nodes can't join for now, because the cluster feature level is too low and can't rise.
+/// The level is held back by `kv upgrade hold`, or by any node that runs an older release.
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
     let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
@@ -142,7 +144,8 @@ fn unjoined(detail: &ClusterDetail) -> Option<String> {
         .map(|hosts| format!("{hosts} members that have not joined yet"))
 }
 
-/// Describes the cluster changes that `--settled` is still waiting for, or returns `None` if there are none.
+/// Describes the cluster changes that `kv status --wait --settled` is still waiting for, or returns `None` if there are
+/// none.
 fn unsettled(layout: &Layout) -> Option<String> {
     // In a single-host cluster, nodes stay in the filling state until other hosts join. Such a cluster counts as
     // settled once its shards are split and spread about evenly across the host's nodes.
@@ -184,8 +187,8 @@ fn unsettled(layout: &Layout) -> Option<String> {
     shards_have(layout, awaits_leader).map(|shards| format!("{shards} another leader, not the preferred one"))
 }
 
-/// Estimates the remaining work for the progress bar: pending elections, plus replicas that still have to be loaded or
-/// moved.
+/// Estimates the remaining work for the progress bar of `kv status --wait`. Counts the shards without a leader, and the
+/// replicas that still have to be loaded or moved.
 fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
     let shards = &detail.status.shards;
     let nodes = &detail.layout.nodes;
@@ -234,7 +237,7 @@ fn backups(layout: &Layout) -> String {
     last.into_iter().chain(restore_notice(layout).map(|closed| format!("\n{closed}"))).collect()
 }
 
-/// Returns a notice for the operator if a restore in progress is blocking client requests.
+/// Returns a message for the operator if the cluster is rejecting client requests because a backup is being restored.
 fn restore_notice(layout: &Layout) -> Option<String> {
     let id = layout.restoring.as_ref()?;
     Some(format!(

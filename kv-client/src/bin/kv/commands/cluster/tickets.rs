@@ -42,7 +42,8 @@ pub(crate) enum TicketCommand {
 pub(crate) struct Issue {
     /// The ticket holder's name in your application; it does not have to be a cluster user
     user: String,
-    /// Grant all of the WebSocket server's permissions; meant for backends, and rejected if sent from a browser
+    /// Grant every permission that the WebSocket server has; such a ticket is meant for backend services, and is
+    /// rejected if a browser sends it
     #[arg(long, conflicts_with_all = ["subscribe", "publish", "read", "write", "read_keys", "write_keys"])]
     all: bool,
     /// Allow subscribing to this topic and reading its history; a trailing * matches any suffix

@@ -19,7 +19,8 @@ use tempfile::NamedTempFile;
 
 use crate::output::exit::Exit;
 
-/// Maximum size of the contexts file in bytes, enough for thousands of contexts. A larger file is rejected.
+/// Maximum size in bytes of the file that stores the saved cluster connections (contexts). This is enough for thousands
+/// of contexts, and a larger file is rejected.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The contents of the contexts file: all saved cluster connections, and which one is current.
@@ -34,8 +35,8 @@ pub(super) struct Contexts {
     pub(super) clusters: BTreeMap<String, KnownCluster>,
 }
 
-/// The id of the cluster that was found at a context's endpoints. It applies only while the context still has these
-/// endpoints.
+/// The cluster id remembered for a saved connection (context), with the endpoints at which that cluster was found. The
+/// id is ignored if the context's endpoints have changed since.
 #[derive(Deserialize, Serialize)]
 pub(super) struct KnownCluster {
     pub(super) endpoints: String,

@@ -46,7 +46,7 @@ pub(crate) enum ContextCommand {
     },
     /// Show all contexts, without their tokens
     List,
-    /// Switch the current context
+    /// Make a saved context (cluster connection) the current one
     Use {
         /// The name of the context to switch to
         name: String,
@@ -200,7 +200,8 @@ fn has_token(address: &str) -> bool {
     without_token(address) != address
 }
 
-/// Returns the usage error for a token that was passed as a command-line argument.
+/// Returns the usage error that rejects an access token on the command line, where other users of the machine could see
+/// it.
 pub(crate) fn token_as_argument() -> Exit {
     let message = "other users of this machine can see arguments, so kv does not accept a token there; put it into \
                    KV_TOKEN, or pipe it to `kv context add NAME ADDRESS --token-stdin`";

@@ -2,7 +2,8 @@
 
 use fastrand::Rng;
 
-/// Byte sequences that are significant to a parser or decoder, separated by `|`. They are spliced into test inputs.
+/// Byte sequences that have a special meaning to a parser or decoder, such as quotes and invalid UTF-8, separated by
+/// `|`. Tests splice them into valid input to corrupt it.
 const PIECES: &[u8] =
     b"\"|'|\\|\\u|\\ud800|\\x|{|}|[|]|,|:|#| |\t|\0|\x1b|-|.|=|null|1e999|99999999999999999999|--ttl|\
     \xff|\xc3|\xc3\xbc|\xef\xbb\xbf|\xc2\xa0|\xe2\x80\xa8|\xf0\x9f\x8f\x94|\r|\n";

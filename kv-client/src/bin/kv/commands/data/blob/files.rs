@@ -46,8 +46,8 @@ impl Source {
         open().map_err(|error: io::Error| Exit::Usage(format!("{} can't be read: {error}", shown_path(path))))
     }
 
-    /// Streams the input in chunks of exactly one blob piece (except the last), so that the client doesn't have to copy
-    /// them.
+    /// Streams the input in chunks of the size in which blobs are stored, so that the client can write each chunk
+    /// without copying it. The last chunk may be smaller.
     pub(super) fn chunks(self) -> impl Stream<Item = io::Result<Vec<u8>>> {
         stream::try_unfold(Some(self.file), |file| async {
             let Some(file) = file else { return Ok(None) };

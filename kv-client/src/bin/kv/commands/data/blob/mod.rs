@@ -33,8 +33,9 @@ const LINES_PER_WRITE_MAX: usize = 1_000;
 pub(crate) enum BlobCommand {
     /// Upload a file; readers see the old blob until the upload is complete
     ///
-    /// A pipe has no file name to append, so the blob's name keeps any trailing slash, and kv prints a warning. With -o
-    /// json, the output includes the SHA-256, as it does for `ls`.
+    /// If the blob's name ends with a slash, the file's name is appended. When uploading from a pipe there is no file
+    /// name, so the trailing slash is kept and kv prints a warning. With -o json, the output includes the blob's
+    /// SHA-256, as it does for `ls`.
     Put {
         /// The blob to write; if it ends with a slash, the file name is appended
         #[arg(value_name = "BUCKET/NAME", value_parser = target)]
@@ -52,9 +53,10 @@ pub(crate) enum BlobCommand {
     },
     /// Download a blob
     ///
-    /// The data is written to a hidden file .kv-blob-* next to the target until the download is complete. Only SIGKILL
-    /// or a crash leaves that file behind. The target keeps its access control list. If the target belongs to another
-    /// user and you can't write to it, it is replaced, with a warning. On a terminal, control characters are escaped.
+    /// Until the download is complete, the data is written to a hidden file .kv-blob-* next to the output file. Only
+    /// SIGKILL or a crash leaves the hidden file behind. An existing output file keeps its access control list. If that
+    /// file belongs to another user and you can't write to it, kv replaces it anyway and prints a warning. When writing
+    /// to a terminal, control characters are escaped.
     Get {
         /// The blob to download
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
@@ -73,7 +75,7 @@ pub(crate) enum BlobCommand {
         #[arg(value_name = "BUCKET[/PREFIX]")]
         prefix: String,
     },
-    /// Delete a blob; if a disk is full, add --grace 0
+    /// Delete a blob; to free its space immediately, as on a full disk, add --grace 0
     Rm {
         /// The blob to delete
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
@@ -84,11 +86,12 @@ pub(crate) enum BlobCommand {
         #[command(flatten)]
         grace: Grace,
     },
-    /// Delete the pieces of replaced, deleted and abandoned blobs whose grace period has expired
+    /// Free the space of replaced or deleted blobs and abandoned uploads, once their grace period has expired
     Gc {
         /// The bucket to garbage-collect
         bucket: String,
-        /// Also look for orphaned pieces, which `kv restore --prefix` can leave; on a full disk add --grace 0
+        /// Also look for data that belongs to no blob, which `kv restore --prefix` can leave behind; if a disk is full,
+        /// add --grace 0
         #[arg(long)]
         deep: bool,
         #[command(flatten)]
@@ -98,7 +101,7 @@ pub(crate) enum BlobCommand {
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Grace {
-    /// How long to keep obsolete pieces, so that readers can finish; 15m by default
+    /// How long to keep the data of a replaced or deleted blob, so that readers can finish; 15m by default
     #[arg(long, value_name = "TIME", value_parser = typed::duration)]
     grace: Option<Duration>,
 }

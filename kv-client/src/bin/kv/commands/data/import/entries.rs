@@ -18,7 +18,8 @@ use crate::commands::data::record::{self, NO_VALUE, Record};
 pub(super) struct Entry {
     /// The line on which the entry starts.
     pub(super) line: u64,
-    /// The first line on which the next entry can start. An import resumes there once this entry is written.
+    /// The earliest input line on which the next entry can start. Once this entry is written, an interrupted import can
+    /// resume from that line.
     pub(super) next_line: u64,
     pub(super) key: Bytes,
     pub(super) value: Bytes,
@@ -244,7 +245,8 @@ mod tests {
         assert!(refused > 500, "{refused}");
     }
 
-    /// Parses `input`, and returns the entries that were read along with the final result.
+    /// Parses `input` starting at `from_line`. Returns the entries that were read, and the error that stopped the
+    /// parser, if any.
     fn outcome(input: impl Read, from_line: u64) -> (Vec<Entry>, Result<(), InputError>) {
         let mut entries = Vec::new();
         let end = read(input, from_line, |entry| {
@@ -314,7 +316,8 @@ mod tests {
     }
 
     /// Fuzzes the import parser: any input must either parse or be rejected with a valid line number. The first byte of
-    /// each fuzz input selects where the input is split into two reads, and the line at which the import starts.
+    /// each fuzz input selects two parameters: the line at which the import starts, and the offset at which the input
+    /// is split into two reads.
     #[test]
     fn any_file_is_read_or_refused_at_a_line() {
         let exported = r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}{"key_hex":"00ff","value64":"","revision":7}"#;

@@ -25,8 +25,8 @@ use super::{
 };
 use crate::output::shown;
 
-/// Maximum memory, in bytes, for buffering the keys of an etcd dump until the first non-empty value appears. If it is
-/// exceeded, the dump is rejected as having no values.
+/// Maximum memory, in bytes, for buffering the keys of an etcd dump while all values so far are empty. Beyond this
+/// limit, the dump is assumed to come from `--keys-only` and is rejected.
 const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of rejected etcd keys to list by name in the import report. The rest are only counted.
 const NAMED_KEYS_MAX: usize = 20;
@@ -35,11 +35,11 @@ const NAME_BYTES_MAX: usize = 200;
 /// Key prefixes under which kv stores its own records.
 const RESERVED_PREFIXES: [&str; 3] = ["topics/", "blobs/", "tickets/"];
 
-/// Import options that supply the information missing from an etcd dump.
+/// Options for importing an etcd dump, which say how to handle leased keys and empty values.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct DumpOptions {
-    /// How to import keys that have an etcd lease: skip, permanent, or a time to live such as 60s; by default they are
-    /// skipped and the exit code is 4
+    /// How to import keys that have an etcd lease: `skip` them, make them `permanent`, or give them a time to live such
+    /// as 60s. Without this option, they are skipped and kv exits with status 4
     #[arg(long, value_name = "CHOICE", value_parser = LeasePolicy::parse)]
     leased: Option<LeasePolicy>,
     /// Accept an etcd dump whose values are all empty, even though it looks like the output of --keys-only
@@ -66,8 +66,8 @@ impl LeasePolicy {
 }
 
 impl Part {
-    /// Identifies a standalone JSON object as part of an etcd dump, by fields that only etcd writes. Returns `None` for
-    /// any other object.
+    /// Determines which part of an etcd dump a standalone JSON object is, by looking for fields that only etcd writes.
+    /// Returns `None` if the object is not from an etcd dump.
     pub(super) fn of(object: &Object) -> Option<Self> {
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&object.text).ok()?;
         fields.keys().find_map(|name| match name.as_str() {
@@ -96,7 +96,8 @@ struct KeyValue {
 #[serde(deny_unknown_fields)]
 struct RangeResponse {
     more: Option<bool>,
-    /// Always empty here, because the array's elements were already yielded as separate objects.
+    /// The `kvs` array of etcd's range response. It is always empty here, because the parser has already yielded its
+    /// elements as separate objects.
     #[serde(rename = "kvs")]
     _kvs: Option<[IgnoredAny; 0]>,
     #[serde(rename = "header")]
@@ -114,16 +115,19 @@ pub(super) struct Dump {
     buffered: Vec<Entry>,
     buffered_bytes: usize,
     is_limited: bool,
-    /// Whether any key in the dump had fields stripped from it, possibly including its lease.
+    /// Whether the etcd dump seems to have been filtered, because an entry has no `mod_revision`. Lease ids may then
+    /// have been removed too.
     is_stripped: bool,
-    /// Whether an entry in kv's own format has a key or value that ends in base64 padding. If so, and all such entries
-    /// are valid base64 (`has_plain_entry` is false), the input is probably a stripped etcd dump.
+    /// Whether an entry in kv's export format has a key or value that ends in base64 padding. If so, and all entries in
+    /// that format are valid base64 (`has_plain_entry` is false), the input is probably an etcd dump that was filtered
+    /// down to its `key` and `value` fields.
     has_padded_entry: bool,
     has_plain_entry: bool,
     leased: u64,
     tagged: u64,
     reserved: u64,
-    /// Messages for the first few keys that kv can't store. `further_refusals` counts the rest.
+    /// Error messages for the first few etcd keys that kv can't store because they or their values violate its size
+    /// limits. `further_refusals` counts the remaining such keys.
     refusals: Vec<String>,
     further_refusals: u64,
 }
@@ -131,9 +135,9 @@ pub(super) struct Dump {
 /// The warnings and counts to report when an import finishes.
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    /// Number of imported or skipped keys that had an etcd lease.
+    /// Number of keys in the etcd dump that had a lease, whether they were imported or skipped.
     pub(super) leased: u64,
-    /// Messages about keys that were not imported even though the user did not ask to skip them.
+    /// Messages about keys that the import had to skip. Keys that the user chose to skip are not reported here.
     pub(super) left_out: Vec<String>,
     pub(super) notes: Vec<String>,
 }
@@ -143,7 +147,8 @@ impl Dump {
         Self { options, has_values: options.empty_values, ..Self::default() }
     }
 
-    /// Processes the next object of an etcd dump, and returns the entries that are now ready to be written.
+    /// Processes the next JSON object of an etcd dump, and returns the entries that are ready to be written. Entries
+    /// are buffered until the dump has contained a non-empty value.
     pub(super) fn take(&mut self, part: Part, object: &Object) -> Result<Drain<'_, Entry>, InputError> {
         let taken = match part {
             Part::KeyValue => parse(object).and_then(|pair| self.take_pair(pair, object)),
@@ -209,8 +214,9 @@ impl Dump {
         Ok(())
     }
 
-    /// Records whether an entry in kv's own format looks base64-encoded, since an etcd dump stripped to `key` and
-    /// `value` is indistinguishable from that format. Fails if keys from an earlier dump are still buffered.
+    /// Records whether an entry in kv's export format looks base64-encoded. If so, it may really come from an etcd dump
+    /// that was filtered down to `key` and `value`, since the two formats are then indistinguishable. Fails if keys
+    /// from an earlier etcd dump in the input are still buffered.
     pub(super) fn inspect_native_entry(&mut self, entry: &Entry) -> Result<(), InputError> {
         if !self.has_plain_entry {
             let texts = [&entry.key, &entry.value];
@@ -232,7 +238,8 @@ impl Dump {
         self.refusals.push(format!("the key \"{name}{ellipsis}\" is left out, since {cause}"));
     }
 
-    /// Fails if keys are still buffered because the dump has not contained any non-empty value.
+    /// Fails if the etcd dump has contained keys but only empty values so far, which suggests that it was made with
+    /// `--keys-only`.
     pub(super) fn check_values(&self) -> Result<(), InputError> {
         let Some(first) = self.buffered.first() else { return Ok(()) };
         let cause = format!(
