@@ -127,8 +127,8 @@ impl DirectoryStarts {
         let _closed = known.wait_for(|known| known.is_over(peer, start)).await;
     }
 
-    /// Waits until this node's start number exceeds `told`, and returns the new number. The start number is a counter
-    /// in the data directory that increases at each startup and periodically while the node runs.
+    /// Waits until this node's start number exceeds `last_reported`, and returns the new number. The start number is a
+    /// counter in the data directory that increases at each startup and periodically while the node runs.
     pub(crate) async fn until_number_exceeds(&self, last_reported: u64) -> u64 {
         let mut known = self.known.subscribe();
         let counted = known.wait_for(|known| known.own().start.number > last_reported).await;
