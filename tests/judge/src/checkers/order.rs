@@ -94,7 +94,7 @@ fn is_informative(operation: &Operation) -> bool {
     }
 }
 
-/// Creates a synthetic `wait_durable` operation that reports the async write `operations[place]` as durable. `by` is
+/// Creates a synthetic `wait_durable` operation that reports the async write `operations[op_index]` as durable. `by` is
 /// the real operation that proved the write durable, and supplies the invocation and completion times.
 fn synthetic_wait_durable(op_index: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
     let call = Call::WaitDurable { token: token_of(&operations[op_index])? };

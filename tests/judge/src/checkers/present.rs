@@ -67,8 +67,8 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 }
 
 impl KeyFacts {
-    /// Records what `operation`, at history index `place`, reveals about the key's state before the run's final read of
-    /// that key. `read_from` is the event number at which the final read was invoked.
+    /// Records what `operation`, at history index `op_index`, reveals about the key's state before the run's final read
+    /// of that key. `read_from` is the event number at which the final read was invoked.
     ///
     /// A write that was still in flight at that point may have changed the key, but the final read doesn't have to
     /// reflect it.

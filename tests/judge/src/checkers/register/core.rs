@@ -79,8 +79,8 @@ impl Shrinker {
     /// Finds a small non-linearizable subset of the history prefix `beginning`.
     ///
     /// Each candidate consists of the operation that can't be linearized, the most recent earlier operations that match
-    /// `is_meant`, and all writes that these operations depend on. The number of earlier operations doubles with each
-    /// attempt, until it reaches `before_max`.
+    /// `is_candidate`, and all writes that these operations depend on. The number of earlier operations doubles with
+    /// each attempt, until it reaches `before_max`.
     fn shrink_to_recent(
         &mut self,
         beginning: &[RegisterOperation],
