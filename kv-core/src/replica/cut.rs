@@ -20,32 +20,34 @@ use crate::{
     },
 };
 
-/// A shard leader's state for the snapshot or backup cut that it is taking part in.
+/// A shard leader's progress in a cut: a consistent point in time across shards, taken for a snapshot or a backup.
 pub(super) struct LeaderCut {
     term: Term,
-    /// The cut index, which is the leader's last log index when it started holding back writes.
+    /// This shard's position in the consistent cut: the leader's last log index when it started holding back writes.
     index: LogIndex,
-    /// For a backup cut, the id of the backup, whose checkpoint mark is at the cut index.
+    /// The backup's id, if the consistent cut is for a backup. The backup's checkpoint is then taken at `index`.
     backup: Option<CutId>,
     is_holding: bool,
-    /// The leadership confirmation that was requested when the write hold was released.
+    /// The id of the ReadIndex request that confirms this replica's leadership for the cut. Set when the write hold is
+    /// released.
     confirmation: Option<ConfirmationId>,
-    /// The pinned state at the cut index, stored until the node collects it.
+    /// A point-in-time view of the shard at the consistent cut's log index. Stored here until the node retrieves it
+    /// with `take_pin`.
     pin: Option<(PinOrigin, Pin)>,
 }
 
-/// Identifies the loaded replica state from which a pin was made. A replica only deletes or replaces its files after
-/// losing that state.
+/// Identifies the replica, and the particular load of its state, from which a pin (a point-in-time view) was created. A
+/// replica only deletes or replaces its files after that loaded state is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PinOrigin {
     replica: ReplicaId,
     load: u64,
 }
 
-/// The steps of a cut, in protocol order.
+/// A leader's steps in taking a consistent cut across shards, in protocol order.
 impl Replica {
-    /// Returns this leader's shard, term and arc (hash range) if it can take part in a cut, or `None` otherwise.
-    /// `backup` is the backup's id, or `None` for a snapshot cut.
+    /// Returns this leader's shard, term and hash range if it can take part in a consistent cut across shards, or
+    /// `None` otherwise. `backup` is the backup's id, or `None` if the cut is for a snapshot.
     pub(crate) fn ready_for_cut(&self, backup: Option<CutId>) -> Option<ReadyLeader> {
         let state = self.pinnable_state().ok()?;
         let is_ready = self.leads()
@@ -55,7 +57,8 @@ impl Replica {
         is_ready.then(|| ReadyLeader { shard: self.shard(), term: self.term(), arc: state.arc() })
     }
 
-    /// Records the cut index and stops proposing writes. Returns `false` if the replica can't take part in the cut.
+    /// Starts this shard's part of a consistent cut across shards: records the last log index and stops proposing
+    /// writes. Returns `false` if the replica can't take part.
     pub(crate) fn hold(&mut self, backup: Option<CutId>, cx: &mut Context<'_>) -> bool {
         self.end_cut(cx);
         if self.ready_for_cut(backup).is_none() || (backup.is_some() && !self.append_mark(cx)) {
@@ -71,8 +74,9 @@ impl Replica {
         true
     }
 
-    /// Returns whether a cut requires commands to stay queued. A hold for snapshot readers is ended early, before its
-    /// queue grows enough to make the shard reject requests.
+    /// Returns whether commands must stay queued because a consistent cut is holding back writes. If the cut is for a
+    /// snapshot and the queue is growing too long, ends the hold early so that the shard doesn't have to reject
+    /// requests.
     #[cold]
     pub(super) fn check_write_hold(&mut self, cx: &Context<'_>) -> bool {
         let Some(cut) = &mut self.cut else { return false };
@@ -83,15 +87,16 @@ impl Replica {
         cut.is_holding
     }
 
-    /// Ends a cut's write hold, so that the leader resumes proposing.
+    /// Stops holding back writes for a consistent cut, so that the leader resumes proposing.
     pub(crate) fn stop_holding(&mut self) {
         if let Some(cut) = &mut self.cut {
             cut.is_holding = false;
         }
     }
 
-    /// Handles the release of a cut, once its point in time has passed. Checks that the log hasn't grown since the hold
-    /// began, and requests confirmation that no other replica became leader in the meantime.
+    /// Runs the release step of a consistent cut, after the instant that the cut captures has passed. Checks that the
+    /// log didn't grow while writes were held back, and requests confirmation that no other replica became leader in
+    /// the meantime.
     pub(crate) fn release_hold(&mut self, cx: &mut Context<'_>) -> Result<(), CutRefusal> {
         let cut = self.cut_of_this_term()?;
         if cut.index != self.consensus.last_index() {
@@ -109,8 +114,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Pins the state if it is applied exactly up to the cut index. The state can't have passed that index before the
-    /// hold is released.
+    /// Creates the point-in-time view (pin) for a consistent cut, if the applied index is exactly the cut's log index.
+    /// The applied index can't pass that index until the cut's write hold is released.
     #[cold]
     pub(super) fn pin_if_at_cut(&mut self, cx: &mut Context<'_>) {
         let Some(mut cut) = self.cut.take() else { return };
@@ -121,18 +126,20 @@ impl Replica {
         self.cut = Some(cut);
     }
 
-    /// Takes the cut's pin, or returns `None` if it hasn't been created yet.
+    /// Removes and returns the point-in-time view (pin) for the current consistent cut, or returns `None` if the view
+    /// hasn't been created yet.
     pub(crate) fn take_pin(&mut self) -> Option<(PinOrigin, Pin)> {
         self.cut.as_mut()?.pin.take()
     }
 
-    /// Returns whether leadership is confirmed for the current cut. If so, the cut index is also applied, because
-    /// confirmations wait for it just as reads do.
+    /// Returns whether this replica's leadership is confirmed for the current consistent cut. If so, the log is also
+    /// applied up to the cut's index, because a confirmation waits for that index just as a read does.
     pub(crate) fn is_cut_confirmed(&self) -> Result<bool, CutRefusal> {
         Ok(self.cut_of_this_term()?.confirmation.is_some_and(|confirmation| self.is_leadership_confirmed(confirmation)))
     }
 
-    /// Discards the current cut. A backup that is still waiting for the cut's release fails.
+    /// Discards the consistent cut that this leader is taking part in. If the cut is for a backup and hasn't reached
+    /// its release step, the backup fails.
     pub(crate) fn end_cut(&mut self, cx: &mut Context<'_>) {
         let Some(cut) = self.cut.take() else { return };
         if let Some((_, pin)) = cut.pin {
@@ -150,10 +157,11 @@ impl Replica {
     }
 }
 
-/// Pins and leadership confirmations, which are used both with and without a cut.
+/// Point-in-time views (pins) and leadership confirmations. Both are also used outside of consistent cuts across
+/// shards.
 impl Replica {
-    /// Checks that this replica leads a shard that is open for requests and, if `position` is given, owns that hash
-    /// ring position.
+    /// Checks that this replica is the leader, and that no restore has closed the shard to requests. If `position` is
+    /// given, also checks that the shard owns that hash ring position.
     pub(crate) fn check_snapshot(&self, position: Option<Position>, cx: &Context<'_>) -> Result<(), Error> {
         check_snapshot(position, &self.consensus, &self.machine, cx)
     }
@@ -169,19 +177,21 @@ impl Replica {
         self.requests.is_leadership_confirmed(confirmation, &self.machine)
     }
 
-    /// Pins the replica's current state, or returns `None` if it has no readable state.
+    /// Creates a point-in-time view (a pin) of the replica's current state, or returns `None` if the state isn't
+    /// readable.
     pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<(PinOrigin, Pin)> {
         self.pinnable_state().ok()?;
         Some((self.origin(), self.machine.pin(cx)?))
     }
 
-    /// Returns the identity of the currently loaded state, which a pin made now would have as its origin.
+    /// Returns an id for the replica's currently loaded state. Each pin (point-in-time view) carries the id of the
+    /// state that it was created from.
     pub(crate) fn origin(&self) -> PinOrigin {
         PinOrigin { replica: self.id(), load: self.machine.load_number() }
     }
 
-    /// Returns the replica's state if pins of it may be read. Fails if the state is missing or disputed, or the shard
-    /// is closed for a restore.
+    /// Returns the replica's state if point-in-time views (pins) of that state may be read. Fails if no state is
+    /// loaded, the replicas' states have diverged, or the shard is closed for a restore.
     pub(crate) fn pinnable_state(&self) -> Result<&ShardState, Loss> {
         let state = self.state().filter(|_| !self.machine.is_disputed()).ok_or(Loss::Replica)?;
         if state.header().is_closed() { Err(Loss::Restore) } else { Ok(state) }

@@ -86,7 +86,8 @@ impl Replica {
         self.handle_if_failed(taken, cx);
     }
 
-    /// Handles a checkpoint thread event that doesn't indicate a fault in the replica.
+    /// Handles an event from the checkpoint thread that can't invalidate the replica's state or log, such as a
+    /// completed checkpoint write.
     fn job_done(&mut self, event: CheckpointEvent, cx: &mut Context<'_>) {
         let Self { consensus, machine, .. } = self;
         match event {
@@ -115,8 +116,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Handles a checkpoint that was synced and read back, by comparing digests and reporting to the other replicas.
-    /// The report is sent even if this replica's state was outvoted, in which case it lists no checkpoints.
+    /// Handles a checkpoint that was synced and read back: compares its digest with those of the other replicas, and
+    /// sends them a digest report. If a quorum has a different digest, this replica discards its state and sends a
+    /// report that lists no checkpoints.
     fn checkpoint_durable(&mut self, footer: &Footer, cx: &mut Context<'_>) {
         if self.machine.checkpoint_durable(footer, &self.consensus) {
             let compared = self.machine.compare(&self.consensus, cx);
@@ -141,14 +143,14 @@ impl Replica {
         validate::accepts_leader(&self.consensus, from, claimed, map)
     }
 
-    /// Promises not to help elect a new leader before `until` on the node's steady clock, which backs the leader's read
-    /// lease. A quiescent replica doesn't need to be woken for this.
+    /// Promises not to help elect a new leader before `until`, a time on the node's monotonic clock. The leader's read
+    /// lease relies on this promise. An idle (quiescent) replica doesn't need to be woken to make it.
     pub(crate) fn promise(&mut self, until: Time) {
         self.consensus.promise(until);
     }
 
-    /// Records that the replica on node `from` confirmed this leader in ReadIndex round `number`, with a promise that
-    /// allows a lease of `lease_micros`. Returns whether that confirms anything new.
+    /// Records that the replica on node `from` acknowledged this leader in ReadIndex round `number`, granting a read
+    /// lease of `lease_micros`. Returns whether the acknowledgement completes any round.
     ///
     /// # Errors
     /// Fails if a correct node would never send this acknowledgement.

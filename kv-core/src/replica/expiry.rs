@@ -21,11 +21,13 @@ use crate::{
     },
 };
 
-/// Maximum total size in bytes of the delayed messages in one expiry batch. The batch ends with the timer that reaches
-/// this limit, because a single log entry may append all of those messages.
+/// Maximum total size in bytes of the delayed topic messages in one expiry batch. Each message is rewritten when it
+/// becomes due, and a single log entry may rewrite all of them. The message that reaches this limit is the last in the
+/// batch.
 const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Maximum percentage of the node's memtable budget that the expiry batches of all shards together may append.
+/// Limit on the delayed topic messages that the expiry batches of all shards may write together, as a percentage of the
+/// node's memtable budget.
 const APPENDED_TABLES_PERCENT: u64 = 25;
 
 /// The state of a leader's search for expired keys, kept between expiry batches.
@@ -39,7 +41,7 @@ pub(super) struct ExpirySearch {
     last_rows: Vec<(LogTime, Key)>,
 }
 
-/// Queues commands to expire the keys that are due, if this replica is the leader responsible for that.
+/// Queues commands to delete the keys whose TTL has run out. Only an up-to-date leader does this (see `keeps_time`).
 ///
 /// # Errors
 /// Fails if the key index can't be read.
@@ -103,8 +105,8 @@ pub(super) fn queue_due(
     Ok(())
 }
 
-/// Returns the limit in bytes on the delayed messages in one expiry batch. Every shard on the node may have a batch in
-/// flight, including shards led by other nodes, so each gets an equal share of the available space.
+/// Returns how many bytes of delayed topic messages one expiry batch may write. Every shard on the node may have a
+/// batch in flight, including shards led by other nodes, so each shard gets an equal share of the available space.
 fn appended_bytes_max(consensus: &Consensus, cx: &Context<'_>) -> u64 {
     let peers = &cx.health.space;
     let has_space = |replica| consensus.node_of(replica).is_none_or(|node| !peers.is_full(node));
@@ -122,14 +124,15 @@ fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {
     consensus.configuration().all_voters().filter_map(|replica| consensus.node_of(replica))
 }
 
-/// Returns whether the replica must record the shard's time in its log before the node shuts down. A sole voter does no
-/// leadership transfer, which normally records the time, so it saves the time for its own restart.
+/// Returns whether the replica must write the shard's TTL clock to the Raft log before the node shuts down. The clock
+/// is normally recorded during the leadership transfer. A sole voter does no transfer, so it has to save the clock
+/// explicitly for its restart.
 pub(super) fn must_log_time_before_stop(consensus: &Consensus, machine: &Machine) -> bool {
     keeps_time(consensus, machine) && consensus.configuration().all_voters().count() == 1
 }
 
-/// Returns whether this replica is responsible for advancing the shard's time: it leads a shard that has keys with
-/// TTLs, and its estimate of that time is as up to date as possible.
+/// Returns whether this replica is responsible for advancing the shard's TTL clock. It must be the leader, the shard
+/// must have keys with TTLs, and the replica's estimate of the clock must be as up to date as possible.
 pub(super) fn keeps_time(consensus: &Consensus, machine: &Machine) -> bool {
     let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == consensus.term();
     machine.state().is_some_and(is_current)

@@ -419,7 +419,7 @@ impl Consensus {
         let _ = self.raft.step(message_to_raft(message));
     }
 
-    /// Returns whether Raft was given a snapshot whose install record isn't synced yet.
+    /// Returns whether Raft was given a snapshot whose installation isn't durably recorded in the WAL yet.
     ///
     /// Invariant: the replica doesn't campaign during that time, because Raft would try to read entries that no longer
     /// exist.
@@ -432,8 +432,8 @@ impl Consensus {
         self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_taken)
     }
 
-    /// Discards the snapshot that was passed to Raft if Raft rejected it, meaning that no `Ready` contained it. Must be
-    /// called after all Readies of an event loop turn. Returns whether a snapshot was discarded.
+    /// Discards the pending snapshot if Raft rejected it, and returns whether it was discarded. A snapshot counts as
+    /// rejected if no `Ready` contained it, so call this only after handling every `Ready` of the event loop turn.
     pub(crate) fn discard_rejected_snapshot(&mut self) -> bool {
         self.snapshot.take_if(|snapshot| !snapshot.is_taken).is_some()
     }

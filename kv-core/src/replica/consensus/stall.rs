@@ -23,8 +23,8 @@ const DOUBLINGS_MAX: u32 = 4;
 /// Number of election timeouts for which a stalled leader doesn't campaign after stepping down. It would otherwise win
 /// again, because it has the longest log.
 const ABSTAIN_TIMEOUTS: u64 = 4;
-/// How long a doubled stall timeout stays in effect, as a multiple of that timeout. This leaves time for the other
-/// replicas to have led in between.
+/// How long a doubled stall timeout stays in effect after a stalled leader steps down, as a multiple of that timeout.
+/// It must last long enough for the other replicas to try leading before this one is elected again.
 const RELAPSE_FACTOR: u64 = 3;
 
 /// Detects that a leader's commit index has stopped advancing despite pending entries.
@@ -35,7 +35,8 @@ pub(super) struct StallDetector {
     /// Number of ticks for which an entry has been waiting without the commit index advancing.
     ticks: u64,
     doublings: u32,
-    /// The steady clock time until which a new stall counts as a repeat and keeps the doubled timeout.
+    /// When the doubled stall timeout expires, on the node's monotonic clock. A leader that stalls again before then
+    /// keeps the doubled timeout.
     doubled_until: Time,
     abstains_until: Time,
 }
@@ -46,8 +47,8 @@ impl StallDetector {
         steady < self.abstains_until
     }
 
-    /// Resets the stall backoff when a leader transfers leadership to this replica. That leader wasn't stuck, so not
-    /// all links are slow.
+    /// Resets the doubled stall timeout when leadership is transferred to this replica. A successful transfer shows
+    /// that the previous leader could replicate its log, so the network isn't slow everywhere.
     pub(super) fn record_leader_transfer(&mut self) {
         self.doublings = 0;
     }

@@ -186,12 +186,12 @@ pub(crate) fn term_max(consensus: &Consensus) -> Term {
 
 /// Returns whether this replica still recognizes the sender of a ReadIndex round as its leader.
 ///
-/// Invariant: it only does so while its own term equals the leader's, regardless of any other state. It doesn't need a
-/// verified state, because its response counts wherever its vote does. Its term doesn't need to be synced either; see
-/// [`crate::turn::rounds`] for the proof.
+/// Invariant: the replica only accepts a leader whose term equals its own. The state machine doesn't need to be loaded
+/// and verified, because this response counts towards the same quorums as the replica's vote. The term doesn't need to
+/// be synced either; see [`crate::turn::rounds`] for the proof.
 ///
 /// # Errors
-/// Fails if a correct replica would never make this claim.
+/// Fails if `claimed` is invalid, meaning that a correct leader would never send it.
 pub(crate) fn accepts_leader(
     consensus: &Consensus,
     from: NodeId,

@@ -160,7 +160,8 @@ impl Machine {
         !cx.pressure.are_memtables_full()
     }
 
-    /// Returns whether committed entries remain that only this event loop turn's budget kept from being applied.
+    /// Returns whether there are committed entries that are ready to be applied, but were deferred because this event
+    /// loop turn ran out of budget.
     pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.applicable_index());
         is_behind && !cx.pressure.are_memtables_full() && !self.prefetcher.is_waiting()

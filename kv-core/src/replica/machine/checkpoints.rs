@@ -72,20 +72,22 @@ use crate::{
 
 /// Number of ticks after which a checkpoint that ran out of disk space is retried.
 const NO_SPACE_RETRY_TICKS: u64 = 20;
-/// Number of ticks that a replica waits at its memtable or log size limit before taking a checkpoint without a mark.
+/// Number of ticks that a replica at its memtable or log size limit waits for a checkpoint mark in the Raft log. If
+/// none arrives, the replica takes a checkpoint on its own.
 const OVERDUE_TICKS: u64 = 4;
-/// Typical time in microseconds for a new checkpoint to be confirmed, or for a Raft log truncation to reach the WAL.
+/// Typical time in microseconds for a quorum to confirm a new checkpoint, or for a Raft log truncation to be recorded
+/// in the WAL. Used as a grace period before another checkpoint is requested to free log space.
 const PROGRESS_GRACE_MICROS: u64 = 200_000;
 
-/// A replica with a state stops accepting entries once the bytes applied since its last checkpoint reach this multiple
-/// of `checkpoint_log_bytes_max`.
+/// Limit on the log bytes applied since the last checkpoint, as a multiple of `checkpoint_log_bytes_max`. At this
+/// limit, a replica whose state machine is loaded stops accepting entries.
 const LOG_FULL_FACTOR: usize = 2;
-/// A replica without a state stops accepting entries once its retained committed entries reach this multiple of
-/// `checkpoint_log_bytes_max`.
+/// Limit on the committed log bytes that a replica retains while its state machine isn't loaded, as a multiple of
+/// `checkpoint_log_bytes_max`. At this limit, the replica stops accepting entries.
 const STATELESS_LOG_FULL_FACTOR: usize = 3;
 
-/// Minimum checkpoint size in bytes at which shards stagger their checkpoints. Smaller checkpoints finish too quickly
-/// for that to matter.
+/// Minimum checkpoint size in bytes at which shards stagger their checkpoints to avoid writing them simultaneously.
+/// Smaller checkpoints finish too quickly to need staggering.
 const STAGGERED_BYTES_MIN: usize = 4 * 1024 * 1024;
 
 /// Tracks a replica's checkpoints, and the counters that determine when the next one is due.
@@ -100,13 +102,14 @@ pub(super) struct CheckpointState {
     ticks: u64,
     /// Bytes of log entries applied since the last checkpoint started.
     log_bytes: usize,
-    /// Whether a new checkpoint was requested, for a follower, for a peer without a state, or to free the oldest WAL
-    /// segment.
+    /// Whether a new checkpoint was requested, either to free the oldest WAL segment or for another replica that is
+    /// lagging or has lost its state.
     is_wanted: bool,
-    /// Whether a checkpoint was due at the last check. The next event loop turn that touches the replica checks again.
+    /// Whether a checkpoint was due at the last check. The check is repeated in the next event loop turn that processes
+    /// this replica.
     is_due: bool,
-    /// Whether the node requested that the Raft log be truncated all the way to the confirmed checkpoint, for example
-    /// to free the oldest WAL segment. If so, no earlier entries are retained for lagging followers.
+    /// Whether the node requested that the Raft log be truncated all the way to the newest quorum-confirmed checkpoint,
+    /// for example to free the oldest WAL segment. If so, no earlier entries are retained for lagging followers.
     is_truncation_requested: bool,
     /// When a checkpoint last finished or the Raft log was last truncated, on the steady clock.
     progress_at: Option<Time>,
@@ -192,8 +195,9 @@ impl Machine {
         }
     }
 
-    /// Requests a checkpoint mark if a checkpoint is due, or starts a checkpoint without a mark if the replica is at
-    /// its limits and none arrived. Returns `true` if this replica is the leader and must propose a mark.
+    /// If a checkpoint is due, requests a mark: the log entry at which all replicas take the same checkpoint. If the
+    /// replica is at its size limits and no mark has arrived, starts a checkpoint on its own instead. Returns `true` if
+    /// this replica is the leader and must propose a mark.
     #[must_use]
     pub(crate) fn checkpoint_if_due(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         // Raft may have needed a snapshot for a follower and found no suitable checkpoint.
@@ -235,8 +239,8 @@ impl Machine {
         is_due && self.marks.request_mark(is_full, consensus, cx)
     }
 
-    /// Starts a checkpoint at a mark that was just applied, or skips the mark if the previous checkpoint is still in
-    /// progress.
+    /// Starts a checkpoint after applying a mark, the log entry at which all replicas take the same checkpoint. Skips
+    /// the mark if the previous checkpoint is still in progress.
     pub(crate) fn checkpoint_at_mark(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         debug_assert_eq!(self.applied(), Some(index), "all replicas freeze their state right behind the mark's entry");
         self.marks.record_applied();
@@ -298,8 +302,8 @@ impl Machine {
         }
     }
 
-    /// Schedules a retry of a checkpoint that failed because the disk was full. Its memtable stays frozen and its log
-    /// entries are retained until a retry succeeds.
+    /// Schedules a retry of a checkpoint that failed because the disk was full. The memtable stays frozen, and the log
+    /// entries that it covers are retained, until a retry succeeds.
     pub(crate) fn checkpoint_out_of_space(&mut self, table: FrozenMemtable, header: StateHeader) {
         // If there is no state, the checkpoint belongs to a state that was discarded.
         if self.checkpointing.is_writing && self.state().is_some() {
@@ -345,8 +349,8 @@ impl Machine {
         self.compare(consensus, cx)
     }
 
-    /// Records that another replica requested a state. That replica can't agree with any checkpoint, so the digests are
-    /// compared again.
+    /// Records that the replica on node `from` lost its state and requested a copy. A replica without a state can't
+    /// help confirm a checkpoint, so the remaining replicas' digests are compared again.
     ///
     /// # Errors
     /// Fails if a quorum of the voters has a different state than this replica.
@@ -372,9 +376,11 @@ impl Machine {
         self.marks.compare(consensus, cx).map_err(|Outvoted| Fault::Outvoted)
     }
 
-    /// Marks the checkpoint at `index` as confirmed and truncates the log, once the quorum's agreement is recorded on
-    /// disk. It can't count as confirmed earlier, because a replica that lost the agreement in a restart would have
-    /// neither the log nor a snapshot for a lagging follower.
+    /// Marks the checkpoint at `index` as confirmed and truncates the log. Called once it is recorded on disk that a
+    /// quorum agrees on the checkpoint's digest.
+    ///
+    /// Truncating any earlier would be unsafe. A restart could lose the agreement, leaving the replica with neither log
+    /// entries nor a snapshot to send to a lagging follower.
     pub(crate) fn confirmation_persisted(&mut self, index: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(state) = self.phase.state() else { return };
         // `Marks` only keeps the newest few checkpoints. For an older one, rebuild the boundary from the log and the
@@ -396,10 +402,11 @@ impl Machine {
         self.checkpointing.is_wanted = true;
     }
 
-    /// Truncates the Raft log up to the confirmed checkpoint, except for entries that a snapshot receiver still needs.
+    /// Truncates the Raft log up to the newest quorum-confirmed checkpoint, except for entries that a snapshot receiver
+    /// still needs.
     ///
-    /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may be
-    /// enough, and the node calls this again if it isn't.
+    /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may free
+    /// enough space, and the node calls this method again if it doesn't.
     pub(crate) fn truncate_log_to_checkpoint(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let was_requested = std::mem::replace(&mut self.checkpointing.is_truncation_requested, true);
         self.truncate_log(consensus, cx);
@@ -415,14 +422,14 @@ impl Machine {
     }
 
     /// Truncates the Raft log as far as possible, because the node retains too much log in memory or on disk. This also
-    /// discards entries that a snapshot receiver needs next, so that receiver will need another transfer round.
+    /// discards the entries that a snapshot receiver needs to catch up, so that receiver will need another snapshot.
     pub(crate) fn force_truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         self.retained.release_logs_below(consensus.confirmed_checkpoint());
         self.truncate_log_to_checkpoint(consensus, cx);
     }
 
-    /// Truncates entries up to the newest confirmed checkpoint, as far as the size limits require and snapshot
-    /// receivers allow.
+    /// Truncates the Raft log, at most up to the newest quorum-confirmed checkpoint. Keeps some earlier entries for
+    /// lagging followers if the size limits allow, and always keeps those that a snapshot receiver needs.
     fn truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(checkpoint) = consensus.confirmed_checkpoint() else { return };
         let Phase::Live(state) = &mut self.phase else { return };
@@ -455,8 +462,8 @@ impl Machine {
         }
     }
 
-    /// Returns how many more bytes writes may add to the in-memory Raft log if that budget is [scarce](scarce_budget),
-    /// or `None` otherwise.
+    /// Returns how many more bytes writes of this class may add to the in-memory Raft log, if [at most a
+    /// quarter](scarce_budget) of the log's budget is left. Returns `None` if more is left.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
@@ -464,8 +471,8 @@ impl Machine {
         scarce_budget(self.checkpointing.log_bytes, class.bound(LOG_FULL_FACTOR * settings.checkpoint_log_bytes_max()))
     }
 
-    /// Returns whether the Raft log has capacity for a bulk write of `bytes` bytes. Unapplied entries count too,
-    /// because a few of them can take up all of the remaining capacity.
+    /// Returns whether the Raft log has capacity for a bulk write of `bytes` bytes. Entries that aren't applied yet
+    /// count as used space, because even a few large ones can fill the log.
     pub(crate) fn has_budget_for_bulk(
         &self,
         unproposed: usize,
@@ -500,9 +507,9 @@ impl Machine {
 /// Returns the size in bytes at which a checkpoint of `shard` becomes due, which is about `percent` percent of
 /// `bytes_max`.
 ///
-/// The threshold varies between shards by up to 20% in either direction. Under an even load, they would otherwise all
-/// write their checkpoints simultaneously, which saturates the disk for seconds and frees more segments than the WAL
-/// can keep for reuse.
+/// The threshold varies between shards by up to 20% in either direction. Otherwise, evenly loaded shards would all
+/// write their checkpoints simultaneously. That would saturate the disk for seconds, and free more segments than the
+/// WAL can keep for reuse.
 fn due_bytes(bytes_max: usize, percent: usize, shard: ShardId) -> usize {
     let bytes = bytes_max * percent / 100;
     if bytes < STAGGERED_BYTES_MIN {

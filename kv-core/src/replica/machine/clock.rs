@@ -31,8 +31,8 @@ use crate::{
     },
 };
 
-/// Number of ticks that a new leader waits for another replica's time estimate, resending its request on each tick.
-/// After that, it uses its own estimate.
+/// Number of ticks that a new leader waits for another replica's estimate of the shard's TTL clock before falling back
+/// to its own estimate. The request is resent on each tick.
 const LEADER_WAIT_TICKS: u64 = 4;
 /// Number of ticks after which a follower resends its request for time estimates.
 const FOLLOWER_RESEND_TICKS: u64 = 10;
@@ -42,7 +42,8 @@ const FOLLOWER_RESEND_TICKS: u64 = 10;
 struct Estimate {
     time: LogTime,
     at: Time,
-    /// The applied index for which the estimate holds. It stays valid until the next log entry that contains a time.
+    /// The log index that was applied when this clock estimate was made. The estimate stays valid until the next log
+    /// entry that contains a timestamp.
     index: LogIndex,
 }
 
@@ -56,7 +57,8 @@ impl Estimate {
     }
 }
 
-/// Tracks a replica's estimate of the shard's time, and its requests for the other replicas' estimates.
+/// Tracks a replica's estimate of the shard's time (the clock by which TTLs expire), and its requests for the other
+/// replicas' estimates.
 #[derive(Debug, Default)]
 pub(super) struct ShardClock {
     own: Estimate,
@@ -64,7 +66,8 @@ pub(super) struct ShardClock {
     received: BTreeMap<NodeId, Estimate>,
     /// Number of ticks spent waiting for the other replicas' estimates, or `None` if no request is pending.
     request_ticks: Option<u64>,
-    /// The last term in which this replica, as the leader, requested estimates or didn't need to.
+    /// The last term in which this replica, as the leader, requested the other replicas' clock estimates. Also set when
+    /// the leader applies a timestamp of its own, which makes the request unnecessary.
     request_term: Term,
 }
 
@@ -74,8 +77,9 @@ impl ShardClock {
         Self { own: Estimate::of(state, steady), request_ticks: Some(0), ..Self::default() }
     }
 
-    /// Updates the estimate after applying an entry that contains a time. The leader that wrote the entry (`is_own`)
-    /// keeps its running estimate, since it would otherwise lose the commit latency of every entry.
+    /// Updates the clock estimate after applying an entry that contains a timestamp. The leader that wrote the entry
+    /// (`is_own`) keeps its running estimate. Otherwise its clock would fall behind by the commit latency of every
+    /// entry.
     pub(super) fn observe_entry_time(&mut self, state: &ShardState, is_own: bool, steady: Time) {
         let entry_estimate = Estimate::of(state, steady);
         self.own = if is_own && self.own.now(steady) >= entry_estimate.time {
@@ -94,13 +98,14 @@ impl ShardClock {
         self.own.now(steady)
     }
 
-    /// Returns whether the replica is waiting for the other replicas' time estimates. A leader must not write a time to
-    /// the log while it waits, because that would invalidate those estimates.
+    /// Returns whether the replica is waiting for the other replicas' estimates of the shard's TTL clock. A waiting
+    /// leader must not write a timestamp to the log, because that would invalidate those estimates.
     pub(super) fn awaits_estimates(&self, state: Option<&ShardState>) -> bool {
         self.request_ticks.is_some() && state.is_some_and(shares_time)
     }
 
-    /// Returns whether no time estimates are awaited or pending, so that a tick has nothing to do.
+    /// Returns whether a tick has nothing to do, because the replica is neither waiting for clock estimates from other
+    /// replicas nor has any left to evaluate.
     pub(super) fn is_quiescent(&self, state: &ShardState) -> bool {
         self.received.is_empty() && !self.awaits_estimates(Some(state))
     }
@@ -169,8 +174,9 @@ impl ShardClock {
         TimeReport { time: self.time(steady), applied: state.applied().0, wants_answer: false }
     }
 
-    /// Adopts the highest received estimate that counts from the same log entry as this replica's own. Estimates for
-    /// states that this replica hasn't reached yet are kept for later.
+    /// Adopts the highest clock estimate received from another replica. Only estimates that are based on the same
+    /// logged timestamp as this replica's own are comparable. Estimates made at a log index beyond `applied` are kept
+    /// for later.
     fn adopt_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
         // A leader adopts no estimate while an entry with a time is waiting to be applied. TTLs will count from that
         // time, and jumping ahead of it would expire their keys early.

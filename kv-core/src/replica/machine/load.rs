@@ -28,9 +28,10 @@ const RETRY_TICKS_MAX: u64 = 160;
 /// Tracks the state loads that the checkpoint thread runs for one replica.
 #[derive(Debug)]
 pub(super) struct Loads {
-    /// The last snapshot install recorded in the WAL. A load switches to its files if that hasn't happened yet.
+    /// The last Raft snapshot installation recorded in the WAL. Loading the state first moves that snapshot's files
+    /// into place, if that hasn't happened yet.
     install: Option<Install>,
-    /// Number of loads in progress. Only the result of the last one is used.
+    /// Number of state loads in progress. Only the result of the most recently started load is used.
     running: u32,
     /// Total number of loads started since the replica was opened.
     pub(super) begun: u64,
@@ -54,7 +55,8 @@ impl Loads {
         self.running > 0
     }
 
-    /// Records the start of a load, and returns the snapshot install whose files it may have to switch to.
+    /// Records the start of a state load. Returns the last Raft snapshot installation, if any, because the load may
+    /// first have to move that snapshot's files into place.
     fn begin(&mut self) -> Option<Install> {
         self.running += 1;
         self.begun += 1;
@@ -153,8 +155,8 @@ impl Machine {
         assert!(consensus.confirmed_checkpoint().is_none(), "a replica without a state offers no snapshot");
     }
 
-    /// Starts replacing the state with a snapshot. The replica has no state until the snapshot's files are switched in
-    /// and verified.
+    /// Starts replacing the state machine's contents with a Raft snapshot. The state is unavailable until the
+    /// snapshot's files are moved into place and verified.
     pub(crate) fn begin_install(&mut self, install: Install, consensus: &mut Consensus) {
         self.lose_state(consensus);
         self.retained.keep_installed(install.index);
@@ -244,7 +246,7 @@ impl Machine {
         if is_last && !self.is_quarantined() { Err(Fault::NoCheckpoint(reason)) } else { Ok(()) }
     }
 
-    /// Marks the replica as having no state, and schedules a request for one from a peer.
+    /// Marks the replica's state as lost, and schedules a request for a peer's checkpoint to replace it.
     pub(crate) fn await_peer_state(&mut self, reason: String, cx: &mut Context<'_>) {
         point!(StateLost);
         self.phase = Phase::Stateless;
@@ -265,11 +267,11 @@ impl Machine {
         cx.start_job(CheckpointJob::RemoveCheckpoints { replica: self.replica });
     }
 
-    /// Schedules a retry of a load that failed temporarily, because the disk is full or the system is out of file
+    /// Schedules a retry of a state load that failed temporarily, because the disk is full or the system is out of file
     /// descriptors.
     ///
-    /// Invariant: such a failure says nothing about the contents of the files or the key index. They are loaded again
-    /// after a backoff, and a state is only requested from a peer if the local one is corrupt.
+    /// Invariant: a temporary failure doesn't indicate that the checkpoint files or the key index are corrupt. The load
+    /// is retried after a backoff, and a peer's checkpoint is only requested if the local data is corrupt.
     pub(crate) fn load_deferred(&mut self) {
         if self.loads.end() {
             self.loads.schedule_retry();
@@ -285,7 +287,7 @@ impl Machine {
     }
 }
 
-/// Receiving a state from a peer.
+/// Receiving a checkpoint from a peer to replace the replica's state.
 impl Machine {
     /// Handles a peer's offer of a checkpoint.
     ///

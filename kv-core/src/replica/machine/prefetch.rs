@@ -45,7 +45,7 @@ pub(super) struct Prefetcher {
     keys: Vec<(RecordKey, u8)>,
     /// Keys that are waiting for a disk fetch, each with its number of cache misses so far.
     missed: BTreeMap<RecordKey, u8>,
-    /// Keys whose records were read, but didn't fit in the state's prefetch budget.
+    /// Keys whose records were prefetched but then dropped, because the replica's prefetch memory budget was full.
     over_budget: BTreeSet<RecordKey>,
     /// The keys of all disk fetches in flight.
     fetching: BTreeSet<RecordKey>,
@@ -64,8 +64,9 @@ impl Prefetcher {
         self.keys.extend(self.missed.remove_entry(key));
     }
 
-    /// Loads the records that the next entry needs, and returns whether all of them are available. More may be missing
-    /// after a wait, because a checkpoint may have moved some out of the memtables.
+    /// Loads the records needed to apply the next log entry, and returns whether all of them are available. A later
+    /// call may find additional records missing, because a checkpoint may have moved them out of the memtables in the
+    /// meantime.
     #[inline]
     pub(super) fn prefetch(
         &mut self,
@@ -94,8 +95,8 @@ impl Prefetcher {
         }
     }
 
-    /// Loads the queued records that are in memory, and starts disk fetches for the rest. Returns whether none are
-    /// left.
+    /// Looks up the queued keys, loading the records that are in memory and starting disk fetches for the rest. Returns
+    /// `true` once all lookups are complete.
     #[inline]
     pub(super) fn advance(
         &mut self,

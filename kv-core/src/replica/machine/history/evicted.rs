@@ -7,10 +7,11 @@
 
 use crate::model::{range::KeyRange, types::Revision};
 
-/// Maximum number of key spans in the summary. At this limit, the closest half of the neighbouring pairs are merged.
+/// Maximum number of key spans in the summary of evicted changes. At this limit, the closest neighbours are merged,
+/// which halves the number of spans.
 const SPANS_MAX: usize = 32;
-/// Length in bytes of the key prefix that the summary tracks. Keys that share such a prefix are treated as the same
-/// key.
+/// Number of leading key bytes that the summary of evicted changes tracks. Keys that are equal in these bytes are
+/// treated as the same key.
 const HEAD_BYTES: usize = 64;
 
 /// A fixed-length key prefix, padded with zeros. It preserves key order: a greater key never has a smaller prefix.
@@ -18,7 +19,8 @@ type Head = [u8; HEAD_BYTES];
 
 #[derive(Debug, Default)]
 pub(super) struct EvictedChanges {
-    /// The revision up to which nothing is known, so that any key may have changed.
+    /// The revision up to which evicted changes weren't summarized. Any key may have changed at or before this
+    /// revision.
     unknown_up_to: Revision,
     /// The spans of changed keys, sorted and non-overlapping.
     spans: Vec<Span>,
@@ -32,7 +34,8 @@ struct Span {
 }
 
 impl EvictedChanges {
-    /// Creates a summary that assumes that any key may have changed up to revision `unknown_up_to`.
+    /// Creates an empty summary of evicted changes. Any key is assumed to have changed at or before revision
+    /// `unknown_up_to`.
     pub(super) fn up_to(unknown_up_to: Revision) -> Self {
         Self { unknown_up_to, spans: Vec::new() }
     }
@@ -65,8 +68,8 @@ impl EvictedChanges {
             || self.spans.iter().any(|span| span.revision > after && span.last >= from && !is_behind(&span.first))
     }
 
-    /// Merges the closest half of the neighbouring spans. Two spans are closer the longer the common prefix of their
-    /// adjacent ends is.
+    /// Halves the number of spans by merging the closest neighbours. Closeness is the length of the common prefix of
+    /// one span's last key and the next span's first key.
     fn merge_closest(&mut self) {
         let common = |pair: &[Span]| pair[0].last.iter().zip(&pair[1].first).take_while(|(a, b)| a == b).count();
         let mut gaps: Vec<_> = self.spans.windows(2).map(common).zip(0..).collect();

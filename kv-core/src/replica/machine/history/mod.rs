@@ -26,8 +26,9 @@ use crate::{
     state::{ShardState, record::SplitChild},
 };
 
-/// Average change size in bytes at or above which evicted changes are summarized even if nobody is watching. The cost
-/// is small compared with writing them, and large changes are what shortens a history.
+/// Average change size in bytes at or above which changes evicted from the watch history are summarized even if no
+/// watch is active. Summarizing large changes costs little compared with writing them, and they push older changes out
+/// of the history fastest.
 const LARGE_CHANGE_BYTES: u64 = 1_024;
 
 /// The recent key changes of one replica, from which watches are served.
@@ -50,11 +51,11 @@ struct HistoryEntry {
     last: Revision,
     /// The log entry's encoded commands.
     data: Bytes,
-    /// The entry's change events. Empty if each command made exactly one change, in which case they are decoded from
-    /// `data`.
+    /// The log entry's change events. Empty if each command made exactly one change, in which case the events are
+    /// decoded from `data` on demand.
     events: Box<[Event]>,
-    /// Size in bytes of the keys and values that aren't part of `data`, because they came from transaction locks or
-    /// were computed.
+    /// Size in bytes of the events' keys and values that aren't in the log entry's `data`, because they came from
+    /// transaction locks or were computed while applying the entry.
     extra_bytes: usize,
 }
 
@@ -207,8 +208,8 @@ fn event_of(Change { key, value, revision, place }: Change) -> Event {
     Event { kind, key, revision, place, value: value.unwrap_or_default() }
 }
 
-/// Appends the change events for one command to `events`. An outcome replayed from a session has an earlier revision,
-/// and produces no event.
+/// Appends the change events for one command to `events`. A retried command that gets its cached outcome from the
+/// client's session produces no event, because that outcome has an earlier revision.
 fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, events: &mut Vec<Event>) {
     if let CommandOutcome::Stepped(stepped) = outcome {
         return events.extend(stepped.changes.iter().cloned().map(event_of));

@@ -52,63 +52,70 @@ use crate::{
     },
 };
 
-/// Number of ticks after which a replica resends its digest report while its newest checkpoint is unconfirmed, or a
-/// follower repeats its request for a checkpoint mark.
+/// Retry interval in ticks. A replica resends its checkpoint digests at this interval until a quorum confirms its
+/// newest checkpoint. A follower also uses it when asking the leader to start a checkpoint.
 const RESEND_TICKS: u64 = 20;
-/// Maximum number of ticks that the leader delays the next checkpoint mark for replicas that respond to heartbeats but
-/// haven't reported on the previous mark.
+/// Maximum number of ticks that the leader waits for responsive replicas to report on the last group-wide checkpoint
+/// before it starts the next one. A replica counts as responsive if it responds to heartbeats.
 const REPORT_TIMEOUT_TICKS: u64 = 100;
-/// Number of ticks after which a proposed checkpoint mark that was never applied is considered lost.
+/// Number of ticks after which a proposed mark (the log entry that makes all replicas take a checkpoint) is considered
+/// lost if it hasn't been applied.
 const MARK_TIMEOUT_TICKS: u64 = 40;
-/// Minimum number of ticks between two checkpoint marks.
+/// Minimum number of ticks between two marks, the log entries that make all replicas take a checkpoint.
 const MARK_INTERVAL_TICKS_MIN: u64 = 2;
 
-/// Number of ticks before the first extra checkpoint mark during a digest dispute. The delay doubles for each later
-/// mark, up to `DISPUTE_DOUBLINGS_MAX` times. An extra mark is only useful if a responsive voter hasn't reported yet.
+/// Number of ticks to wait before requesting an extra group-wide checkpoint when the replicas' digests conflict. The
+/// delay doubles with each request, up to `DISPUTE_DOUBLINGS_MAX` times. An extra checkpoint only helps if a responsive
+/// voter hasn't reported its digest yet.
 const DISPUTE_TICKS: u64 = 40;
 const DISPUTE_DOUBLINGS_MAX: u32 = 8;
-/// How long a replica's request for a state is remembered, in microseconds. A replica without a state repeats its
-/// request every second, so one that has sent no request for this long may have obtained a state.
+/// How long a peer's request for a copy of the shard's state is remembered, in microseconds. A replica that has lost
+/// its state repeats the request every second, so after this long without a request it may have recovered.
 const STATE_REQUEST_AGE_MICROS_MAX: u64 = 20_000_000;
-/// Limit on the size of committed but unconfirmed entries, as a multiple of `checkpoint_log_bytes_max`. Beyond it, the
-/// leader rejects writes.
+/// Limit on the size of the committed entries after the newest quorum-confirmed checkpoint, as a multiple of
+/// `checkpoint_log_bytes_max`. Beyond this limit, the leader rejects writes.
 const UNCONFIRMED_FACTOR_MAX: usize = 4;
 
-/// A digest report is stale if its number is less than this far behind the latest number from the same sender.
+/// The window for detecting outdated checkpoint digest reports. A report is ignored if its number is behind the
+/// sender's latest by less than this value. A larger difference means that the sender restarted, because numbering
+/// starts at a random value.
 const STALE_REPORT_WINDOW: u64 = 1 << 32;
 
-/// A replica's state for comparing checkpoint digests: the known digests, and the timers for requesting marks and
-/// sending reports.
+/// Tracks the comparison of checkpoint digests between a shard's replicas. Holds the known digests, and the timers for
+/// sending digest reports and requesting marks (the log entries that make all replicas take a checkpoint).
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     reports: Reports,
-    /// The log index of the last checkpoint mark that this replica skipped because it was busy.
+    /// The log index of the last group-wide checkpoint that this replica skipped because it was still writing the
+    /// previous one.
     skipped: LogIndex,
     /// The log index of the newest checkpoint whose confirmation is being written to disk.
     persisting: Option<LogIndex>,
-    /// The log index of the newest mark with contradicting digests, until a quorum confirms a checkpoint at or after
-    /// it.
+    /// The log index of the newest checkpoint for which the replicas reported conflicting digests. Cleared once a
+    /// quorum confirms a checkpoint at or after that index.
     disputed: Option<LogIndex>,
-    /// Number of extra checkpoint marks requested during the current dispute.
+    /// Number of extra group-wide checkpoints requested to resolve the current conflict between the replicas' digests.
     dispute_marks: u32,
-    /// Number of ticks since a checkpoint mark was proposed, or `None` if no mark is waiting to be applied.
+    /// Number of ticks since this leader proposed a mark (the log entry that makes all replicas take a checkpoint), or
+    /// `None` if no mark is waiting to be applied.
     outstanding_ticks: Option<u64>,
-    /// Number of ticks since the last checkpoint mark was applied.
+    /// Number of ticks since this replica last applied a mark, the log entry that makes all replicas take a checkpoint.
     since_mark_ticks: u64,
     /// Number of ticks since this replica last sent its digest report to the other replicas.
     since_report_ticks: u64,
-    /// Number of ticks since this replica last requested a checkpoint mark from the leader.
+    /// Number of ticks since this follower last asked the leader to start a group-wide checkpoint.
     since_request_ticks: u64,
-    /// Number of ticks until the leader grants another follower request for a checkpoint mark.
+    /// Number of ticks until the leader accepts another request from a follower to start a group-wide checkpoint.
     request_cooldown_ticks: u64,
 
-    /// Whether the committed entries after the confirmed checkpoint have reached their size limit.
+    /// Whether the committed entries after the newest quorum-confirmed checkpoint have reached the size at which the
+    /// leader rejects writes.
     is_unconfirmed_full: bool,
     /// Whether the committed entries after the confirmed checkpoint have reached the lower size limit that applies to
     /// bulk writes.
     is_full_for_bulk: bool,
-    /// Whether regular checkpoint marks are suspended because the leader is taking part in a backup cut, which proposes
-    /// the next mark.
+    /// Whether regular group-wide checkpoints are suspended because the leader is taking part in a backup. The backup
+    /// triggers the next checkpoint itself.
     pub(crate) is_paused: bool,
 }
 
@@ -120,7 +127,8 @@ pub(super) enum ReportOutcome {
     /// The report was rejected as invalid, or is older than one already received.
     Ignored,
     Digests,
-    /// The report's digests were recorded, and this leader granted its request for a checkpoint mark.
+    /// The report's digests were recorded. The sender also requested a new group-wide checkpoint, and this leader
+    /// accepted the request.
     WantsMark,
 }
 
@@ -151,8 +159,8 @@ impl Marks {
         self.reports.is_contradicted_by(voter)
     }
 
-    /// Returns whether the committed but unconfirmed entries have reached their size limit, in which case the leader
-    /// must reject writes until a checkpoint is confirmed.
+    /// Returns whether the committed entries after the newest quorum-confirmed checkpoint have reached their size
+    /// limit. If so, the leader must reject writes until a newer checkpoint is confirmed.
     pub(crate) fn is_unconfirmed_full(&self) -> bool {
         self.is_unconfirmed_full
     }
@@ -165,14 +173,14 @@ impl Marks {
         self.outstanding_ticks = None;
     }
 
-    /// Records that the replica applied a checkpoint mark.
+    /// Records that the replica applied a mark, the log entry that makes all replicas take a checkpoint.
     pub(super) fn record_applied(&mut self) {
         self.outstanding_ticks = None;
         self.since_mark_ticks = 0;
     }
 
-    /// Notifies the other replicas that this replica takes no checkpoint at the mark at `index`, so that the leader
-    /// doesn't wait for it.
+    /// Notifies the other replicas that this replica is skipping the group-wide checkpoint at `index`, so that the
+    /// leader doesn't wait for its digest.
     pub(super) fn skip(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(MarkSkipped);
         self.skipped = index;
@@ -193,21 +201,22 @@ impl Marks {
         self.persisting = confirmed;
     }
 
-    /// Records that the confirmation of the checkpoint at `index` was written to disk. Returns the checkpoint's log
-    /// boundary, if it is still tracked.
+    /// Records that the quorum's confirmation of the checkpoint at `index` is now on disk. Returns the checkpoint's
+    /// index, term and configuration, or `None` if the checkpoint is no longer tracked.
     pub(super) fn finish_persisting(&mut self, index: LogIndex) -> Option<Boundary> {
         self.persisting = self.persisting.filter(|noting| *noting > index);
         self.reports.own_at(index).map(|own| own.boundary.clone())
     }
 
-    /// Records that the replica `asker` requested a state, which indicates that it has none.
+    /// Records that the replica `asker` requested a copy of the shard's state, which indicates that it lost its own.
     pub(super) fn record_state_request(&mut self, asker: ReplicaId, steady: Time) {
         self.reports.state_requests.entry(asker).or_insert(StateRequestTimes { first: steady, last: steady }).last =
             steady;
     }
 
-    /// Periodically requests the other replicas' digest reports. The report that would resolve a doubt about a voter's
-    /// state is only sent once, and may be lost.
+    /// Requests the other replicas' checkpoint digests, at most once every `RESEND_TICKS` ticks. Used while a voter is
+    /// suspected of having an incorrect state. The report that would clear the suspicion is only sent once unless
+    /// requested, and may have been lost.
     pub(crate) fn request_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.since_report_ticks >= RESEND_TICKS {
             self.report_to_all(ReportRequest::Answer, consensus, cx);
@@ -355,7 +364,7 @@ impl Marks {
         self.disputed = disputed;
     }
 
-    /// Returns the nodes whose voters are known to have a checkpoint at `index`, each with its digest.
+    /// Returns the node id and digest of each voter that is known to have a checkpoint at `index`.
     fn holders(&self, index: LogIndex, consensus: &Consensus) -> Vec<(NodeId, Digest)> {
         let held = self.reports.voter_digests_at(index, consensus.id(), consensus.configuration());
         held.into_iter().filter_map(|(voter, digest)| Some((consensus.node_of(voter)?, digest))).collect()
@@ -372,8 +381,9 @@ impl Marks {
         }
     }
 
-    /// Sends a digest report after a checkpoint was written. Called after [`Self::compare`], so that no responses are
-    /// requested if the checkpoint is already confirmed.
+    /// Sends this replica's checkpoint digests to the other replicas after a checkpoint was written. Requests their
+    /// digests in return, unless a quorum has already confirmed the checkpoint. Call this after [`Self::compare`],
+    /// which determines that.
     pub(crate) fn report_checkpoint(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let wants = if self.is_newest_unconfirmed(consensus) { ReportRequest::Answer } else { ReportRequest::Nothing };
         self.report_to_all(wants, consensus, cx);
@@ -402,7 +412,8 @@ impl Marks {
         cx.send(to, PeerMessage::Marks { shard: consensus.shard(), report });
     }
 
-    /// Returns whether no mark, confirmation or dispute is pending, so that a tick would only advance counters.
+    /// Returns whether a tick would only advance counters, because no group-wide checkpoint is waiting to start or to
+    /// be confirmed, and the replicas' digests don't conflict.
     pub(super) fn is_quiescent(&self, consensus: &Consensus) -> bool {
         !self.is_unconfirmed_full
             && self.disputed.is_none()
@@ -411,8 +422,8 @@ impl Marks {
             && !self.is_newest_unconfirmed(consensus)
     }
 
-    /// Advances the timers and resends unanswered digest reports. Called on every tick. Returns whether another
-    /// checkpoint mark should be requested to resolve a dispute.
+    /// Advances the timers and resends unanswered checkpoint digest reports. Called on every tick. Returns whether an
+    /// extra group-wide checkpoint should be requested to resolve a conflict between the replicas' digests.
     pub(super) fn tick(&mut self, is_disputed: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         self.advance_ticks(1);
         self.reports
@@ -445,17 +456,19 @@ impl Marks {
         wants_mark
     }
 
-    /// Returns whether this leader should propose another checkpoint mark because the committed but unconfirmed entries
-    /// have reached the size limit for bulk writes, so that it is holding writes back.
+    /// Returns whether this leader is holding back bulk writes because too much log has accumulated since the last
+    /// quorum-confirmed checkpoint. If so, it should propose a mark, the log entry that makes all replicas take a
+    /// checkpoint.
     ///
-    /// The replicas may each have taken a checkpoint without a mark, at different indexes. There is then nothing to
-    /// confirm and, with no writes being accepted, no mark would be due until the next periodic checkpoint.
+    /// This can happen when each replica took a checkpoint on its own, at a different index, so that none can be
+    /// confirmed. With no writes being accepted, no mark would otherwise be due until the next periodic checkpoint.
     pub(super) fn blocks_writes(&self, consensus: &Consensus) -> bool {
         self.is_full_for_bulk && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
     }
 
-    /// Returns whether any voter, including this replica, may still report a digest that is missing for the newest
-    /// checkpoint or disputed mark. Only the leader knows which voters are responsive.
+    /// Returns whether a voter, possibly this replica, may still supply a missing digest for the newest checkpoint or
+    /// for the one whose digests conflict. The leader ignores unresponsive voters. A follower can't tell which voters
+    /// are responsive, and counts them all.
     fn expects_more_reports(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest() else { return true };
         let answers = |voter: &ReplicaId| !consensus.leads() || consensus.is_recently_active(*voter);
@@ -465,8 +478,8 @@ impl Marks {
         self.disputed > Some(newest) || others.any(|voter| answers(&voter) && !has_reported(&voter))
     }
 
-    /// Requests a checkpoint mark. On the leader, returns `true` if it must propose one now. A follower sends a request
-    /// to the leader and returns `false`.
+    /// Requests a mark, the log entry that makes all replicas take a checkpoint. On the leader, returns `true` if the
+    /// caller must propose the mark now. A follower forwards the request to the leader and returns `false`.
     pub(super) fn request_mark(&mut self, is_full: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         if consensus.leads() {
             // Unless memory is full, wait for slow replicas before the next mark. Otherwise they would skip every
@@ -491,7 +504,8 @@ impl Marks {
         false
     }
 
-    /// Returns whether the newest checkpoint is confirmed, or no outstanding digest report for it is worth waiting for.
+    /// Returns whether the leader can stop waiting for digests of the newest checkpoint: a quorum has confirmed it, all
+    /// responsive voters have reported, or the wait has timed out.
     pub(crate) fn is_last_mark_settled(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest().filter(|_| self.is_newest_unconfirmed(consensus)) else {
             return true;

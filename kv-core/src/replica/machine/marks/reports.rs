@@ -42,8 +42,8 @@ use crate::{
     turn::message::{MarkDigest, REPORTED_MARKS_MAX},
 };
 
-/// How long a voter must keep requesting a state before it is considered to have none, in microseconds. A single
-/// request may just have been delayed.
+/// How long a voter must keep requesting a copy of the shard's state before it is considered to have lost its own, in
+/// microseconds. A single request isn't enough, because it could be an old, delayed message.
 const STATELESS_MICROS: u64 = 5_000_000;
 
 /// The checkpoint digests of a shard's replicas, as known to one replica.
@@ -53,7 +53,8 @@ pub(super) struct Reports {
     pub(super) own: VecDeque<OwnCheckpoint>,
     /// The latest digest report from each other replica.
     pub(super) others: BTreeMap<ReplicaId, Report>,
-    /// Replicas that requested a state and haven't reported a checkpoint since.
+    /// The replicas that requested a copy of the shard's state after losing their own, and haven't reported a
+    /// checkpoint since.
     pub(super) state_requests: BTreeMap<ReplicaId, StateRequestTimes>,
 }
 
@@ -63,7 +64,7 @@ pub(super) struct OwnCheckpoint {
     pub(super) digest: Digest,
 }
 
-/// The times of a replica's first and most recent request for a state.
+/// When a replica that lost its state first requested a copy from this replica, and when it last did so.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StateRequestTimes {
     pub(super) first: Time,
@@ -82,7 +83,7 @@ impl Report {
         self.checkpoints.iter().find(|mark| mark.index == index).map(|mark| mark.digest)
     }
 
-    /// Returns whether the sender has checkpointed or skipped the mark at `index`, or a later one.
+    /// Returns whether the report's sender has taken or skipped a checkpoint at log index `index` or later.
     pub(super) fn has_answered(&self, index: LogIndex) -> bool {
         self.skipped >= index || self.checkpoints.last().is_some_and(|mark| mark.index >= index)
     }
@@ -146,7 +147,8 @@ impl Reports {
         }
     }
 
-    /// Returns whether the replica `other` has been requesting a state for long enough to conclude that it has none.
+    /// Returns whether the replica `other` has been requesting a copy of the shard's state for long enough to conclude
+    /// that it lost its own.
     fn has_no_state(&self, other: ReplicaId) -> bool {
         self.state_requests.get(&other).is_some_and(|asking| asking.last.micros_since(asking.first) >= STATELESS_MICROS)
     }
@@ -171,8 +173,8 @@ impl Reports {
         configuration.all_voters().filter_map(|voter| Some((voter, of(&voter)?))).collect()
     }
 
-    /// Returns the highest reported index after `above` at which the voters' digests conflict and none has a quorum.
-    /// This includes indexes at which this replica has no checkpoint.
+    /// Returns the highest log index after `above` at which the voters reported conflicting checkpoint digests and no
+    /// digest has a quorum. This includes indexes at which this replica has no checkpoint.
     pub(super) fn contested_above(
         &self,
         above: Option<LogIndex>,
