@@ -107,7 +107,7 @@ impl Replica {
     }
 }
 
-/// The replica's work in one event loop turn.
+/// The main processing steps that a replica runs in each iteration of the event loop.
 impl Replica {
     /// Handles a request. The request receives exactly one response, either immediately or later.
     pub(crate) fn request(&mut self, request: Request, default: Durability, cx: &mut Context<'_>) {
@@ -115,7 +115,8 @@ impl Replica {
         self.handle_if_failed(admitted, cx);
     }
 
-    /// Checks that this replica would accept `transaction` as the transaction's primary shard.
+    /// Checks that this replica would accept `transaction` if its shard were the primary shard, which decides whether
+    /// the transaction commits.
     pub(crate) fn check_transaction(&self, transaction: &Transaction, cx: &Context<'_>) -> Result<(), Error> {
         requests::backups::check_open(&self.machine)?;
         self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
@@ -239,8 +240,8 @@ impl Replica {
         }
     }
 
-    /// Proposes all queued commands, unless a cut or backup is holding back writes, and starts a ReadIndex confirmation
-    /// for all waiting reads.
+    /// Proposes all queued commands, unless a snapshot or backup is holding back writes. Also starts a ReadIndex
+    /// confirmation for all waiting reads.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
             let is_held = (self.cut.is_some() && self.check_write_hold(cx))
@@ -349,22 +350,22 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether there are entries to apply or scans to serve that were only deferred because of this event loop
-    /// turn's budget.
+    /// Returns whether any entries to apply or scans to serve were deferred only because this event loop turn ran out
+    /// of budget.
     pub(crate) fn has_more_work(&self, cx: &Context<'_>) -> bool {
         self.machine.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.machine)
     }
 
-    /// Starts a checkpoint or queues a checkpoint mark if one is due. Called at the end of each event loop turn in
-    /// which the replica was active.
+    /// If a checkpoint is due, either starts it directly or queues a mark, the log entry that makes all replicas take a
+    /// checkpoint. Called at the end of each event loop turn in which the replica was active.
     pub(crate) fn checkpoint_if_due(&mut self, cx: &mut Context<'_>) {
         if self.machine.checkpoint_if_due(&self.consensus, cx) {
             self.requests.queue_internal(Command::Mark);
         }
     }
 
-    /// Advances the checkpoint and mark timers, and then starts a checkpoint or queues a mark if one is due. Called at
-    /// the end of each event loop turn that includes a tick.
+    /// Advances the checkpoint timers, and then calls [`Self::checkpoint_if_due`]. Called at the end of each event loop
+    /// turn that includes a tick.
     pub(crate) fn tick_checkpoints(&mut self, cx: &mut Context<'_>) {
         self.machine.tick_checkpoints(&self.consensus, cx);
         self.checkpoint_if_due(cx);

@@ -13,15 +13,16 @@
 use super::{Replica, consensus::heartbeats::HeartbeatProxy};
 use crate::{state::ShardState, turn::Context};
 
-/// A small proxy for a quiescent (idle) replica, which holds the little state that the node needs until the replica
-/// wakes.
+/// A small proxy that stands in for a quiescent (idle) replica. It holds the few values that the node needs until the
+/// replica wakes.
 #[derive(Clone, Debug)]
 pub(crate) struct Quiescence {
     pub(crate) heartbeats: HeartbeatProxy,
-    /// Number of checkpoint checks skipped while the replica was quiescent. There is one check per event loop turn that
-    /// includes a tick.
+    /// Number of times that the periodic check for a due checkpoint was skipped while the replica was idle. The check
+    /// normally runs once in each event loop turn that includes a tick.
     skipped_checks: u64,
-    /// Number of checkpoint checks after which a checkpoint may be due, so that the replica must be woken.
+    /// The value of `skipped_checks` at which a checkpoint may become due. The idle replica must be woken instead of
+    /// skipping that check.
     check_due: u64,
     /// Memory used by the replica's client sessions, in bytes.
     pub(crate) sessions_bytes: usize,
@@ -30,8 +31,8 @@ pub(crate) struct Quiescence {
 }
 
 impl Quiescence {
-    /// Tries to skip a periodic checkpoint check. Returns false if a checkpoint may be due, in which case the replica
-    /// must be woken.
+    /// Tries to skip an idle replica's periodic check for a due checkpoint. Returns false if a checkpoint may be due,
+    /// in which case the replica must be woken.
     pub(crate) fn skip_checkpoint_check(&mut self) -> bool {
         let is_due = self.skipped_checks + 1 >= self.check_due;
         self.skipped_checks += u64::from(!is_due);

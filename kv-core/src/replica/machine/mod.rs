@@ -48,7 +48,8 @@ use crate::{
     turn::{Context, message::TimeReport},
 };
 
-/// The bit that is set in the ids of pinned trees, so that they can't collide with replica ids in the key index.
+/// The bit that marks an LSM tree id as belonging to a point-in-time view (a pin). The key index identifies all other
+/// trees by replica id, and this bit prevents collisions with those ids.
 const PINNED_TREE: u64 = 1 << 63;
 
 /// A replica's state machine, together with its checkpoints.
@@ -151,8 +152,8 @@ impl Machine {
         state.order(budget)
     }
 
-    /// Pins the current state and its tree in the key index, for a point-in-time read. Returns `None` if the state is
-    /// not live or owns no keys, or if the key index fails.
+    /// Creates a point-in-time view (a pin) of the current state, including its checkpointed data in the key index.
+    /// Returns `None` if the state is not loaded or owns no keys, or if the key index fails.
     pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<Pin> {
         let time = self.time(cx);
         let Phase::Live(state) = &mut self.phase else { return None };
@@ -246,9 +247,10 @@ impl Machine {
             && !consensus.log().is_snapshot_wanted()
     }
 
-    /// Checks whether the state machine can become quiescent, meaning that ticks would only advance its counters. If
-    /// so, returns the number of ticks until a checkpoint may be due. A turn with several ticks counts as a single
-    /// tick, both here and in [`Self::advance_ticks`].
+    /// If the state machine is idle, so that ticks would only advance its counters, returns the number of ticks until a
+    /// checkpoint may be due. Otherwise returns `None`.
+    ///
+    /// Several ticks in the same event loop turn count as one, both here and in [`Self::advance_ticks`].
     pub(crate) fn quiesce(&self, consensus: &Consensus, cx: &Context<'_>) -> Option<u64> {
         let state = self.state()?;
         // If any keys have a TTL, the leader checks for expired keys on every tick.
@@ -266,7 +268,8 @@ impl Machine {
         is_quiescent.then_some(if state.is_changed() { ticks_left } else { u64::MAX })
     }
 
-    /// Advances the checkpoint and mark timers by the ticks that passed while the replica was quiescent.
+    /// Advances the checkpoint timers by `ticks`, the number of ticks that passed while the replica was quiescent
+    /// (idle).
     pub(crate) fn advance_ticks(&mut self, ticks: u64) {
         self.checkpointing.advance_ticks(ticks);
         self.marks.advance_ticks(ticks);
@@ -280,7 +283,7 @@ impl Machine {
         self.clock.time(cx.steady)
     }
 
-    /// Returns the first batch of keys whose TTL has run out by the shard's current time.
+    /// Returns the first batch of keys whose TTL has run out, according to the shard's clock.
     pub(crate) fn due(
         &mut self,
         tree: &Tree<'_>,

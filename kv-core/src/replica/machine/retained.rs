@@ -18,8 +18,8 @@ use crate::{
     turn::Context,
 };
 
-/// Number of ticks without a new entry or another snapshot after which a voter that installed a snapshot assumes that
-/// its shard is idle and that it has caught up.
+/// Number of ticks that a voter waits for a new entry or another snapshot after installing a Raft snapshot. If neither
+/// arrives, the voter assumes that the shard is idle and that it has caught up.
 const IDLE_TICKS: u64 = 200;
 
 #[derive(Debug, Default)]
@@ -29,7 +29,8 @@ pub(crate) struct SnapshotRetention {
     installed: Option<LogIndex>,
     /// Number of ticks since this replica last received or loaded checkpoint files.
     idle_ticks: u64,
-    /// The checkpoint index up to which the checkpoint thread was last instructed to pin files.
+    /// The log index of the newest checkpoint whose files the checkpoint thread was last told to protect from
+    /// compaction.
     pinned: Option<LogIndex>,
 }
 
@@ -67,8 +68,8 @@ impl SnapshotRetention {
         self.idle_ticks = 0;
     }
 
-    /// Stops retaining log entries for a replica whose snapshot transfer failed. Its next snapshot will use the newest
-    /// checkpoint.
+    /// Stops retaining log entries for a replica whose snapshot transfer failed. The next snapshot sent to that replica
+    /// will use the newest checkpoint.
     pub(crate) fn release_log(&mut self, replica: ReplicaId) {
         self.receivers.entry(replica).and_modify(|needs| needs.log_above = None);
     }

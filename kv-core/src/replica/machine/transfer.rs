@@ -306,8 +306,8 @@ impl SnapshotReceiver {
     }
 
     /// Passes the snapshot to raft, now that the staged files have been verified against the manifest. If the replica
-    /// requested the checkpoint because it had no state, bypasses raft and returns the install for the caller to
-    /// perform.
+    /// requested the checkpoint itself after losing its state, raft is bypassed, and the caller must perform the
+    /// returned `Install`.
     ///
     /// # Errors
     /// Fails if the snapshot shows that this replica's Raft log has diverged from the group's log.
@@ -370,8 +370,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Accepts the fetched checkpoint for a replica that has no state, and returns the install to perform. Fails the
-    /// transfer if the replica's Raft log does not continue from that checkpoint.
+    /// Accepts a peer's checkpoint as the replacement for this replica's lost state, and returns the `Install` for the
+    /// caller to perform. Fails the transfer if the replica's Raft log does not continue from that checkpoint.
     fn accept_checkpoint(
         &mut self,
         configuration: Configuration,
@@ -464,8 +464,8 @@ impl SnapshotReceiver {
         self.verify_next_part(cx);
     }
 
-    /// Requests a checkpoint from a peer if the replica has no state. The first request is sent immediately, and is
-    /// retried every `RESEND_TICKS` ticks.
+    /// Requests a checkpoint from a peer if the replica has lost its state. The first request is sent immediately, and
+    /// retries follow every `RESEND_TICKS` ticks.
     fn request_state(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_>) {
         if !matches!(phase, Phase::Stateless) {
             return;

@@ -4,12 +4,12 @@
 
 use crate::{model::types::ShardId, turn::Context};
 
-/// Maximum number of bytes that one verification job reads. Piece writes for other snapshot streams have to wait while
-/// a job runs.
+/// Maximum number of bytes that one snapshot verification job reads. While a job runs, data arriving for other
+/// snapshots has to wait before it is written to disk.
 const JOB_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// The verification rate, as a multiple of the transfer rate. The sender waits during verification, and everything
-/// written to the shard in that time adds to the next snapshot round.
+/// The rate at which a received snapshot is verified, as a multiple of the transfer rate. The sender waits during
+/// verification, and everything written to the shard in that time makes the follow-up snapshot larger.
 const RATE_FACTOR: u64 = 4;
 
 /// Minimum number of ticks over which a snapshot's arrival rate is averaged. The first piece is not rate-limited, so a
@@ -18,7 +18,8 @@ const ARRIVAL_TICKS_MIN: u64 = 20;
 
 #[derive(Debug)]
 pub(super) struct VerificationPacer {
-    /// Number of verified bytes that the per-tick allowance has not covered yet.
+    /// The rate limiter's debt: the number of bytes already verified that are still to be deducted from the per-tick
+    /// allowance.
     debt_bytes: u64,
     is_running: bool,
     /// Average number of bytes received per tick during the transfer.
@@ -26,13 +27,14 @@ pub(super) struct VerificationPacer {
 }
 
 impl VerificationPacer {
-    /// Creates a pacer for a transfer that received `bytes` bytes in `ticks` ticks.
+    /// Creates a rate limiter for verifying a snapshot whose transfer delivered `bytes` bytes in `ticks` ticks.
     pub(super) fn new(bytes: u64, ticks: u64) -> Self {
         Self { debt_bytes: 0, is_running: false, arrival_bytes: bytes / ticks.max(ARRIVAL_TICKS_MIN) }
     }
 
-    /// Starts a verification job and returns its byte limit, or returns `None` if a job is already running or the rate
-    /// limit is reached. `ticks` is the age of the snapshot stream.
+    /// Starts a job that verifies part of a received snapshot, and returns how many bytes the job may read. Returns
+    /// `None` if a job is already running or the rate limit is reached. `ticks` is the time since the snapshot transfer
+    /// started.
     pub(super) fn begin_job(&mut self, shard: ShardId, ticks: u64, cx: &Context<'_>) -> Option<u64> {
         let move_bytes = cx.settings.move_bytes_per_tick();
         let allowed = self.bytes_per_tick(move_bytes);

@@ -117,11 +117,11 @@ impl Requests {
         looked_up
     }
 
-    /// Returns the key's current entry for a write that failed its condition and requested the previous entry, provided
-    /// that the key is still at revision `current`.
+    /// Returns the key's current entry, to be included in the error for a conditional write that failed and had
+    /// `return_previous` set. Returns `None` if the key is no longer at revision `current`.
     ///
     /// Invariant: the entry is read when the response is built. It is neither stored in the session nor included in the
-    /// digest, so that replicas running different builds agree.
+    /// digest, so that replicas running different builds have identical states.
     fn conflicting_entry(
         &self,
         command: &Command,
@@ -165,8 +165,8 @@ impl Requests {
         if self.topic_waits.is_idle() { Ok(()) } else { self.topic_waits.answer(consensus, machine, cx) }
     }
 
-    /// Completes a follower's ReadIndex probe if the state has applied the probe's index, and records the time as of
-    /// which the state is now known to be current.
+    /// Completes a follower's pending ReadIndex request once the read index is applied. Records that the state is known
+    /// to be current as of the time that the request was sent.
     pub(crate) fn settle_probe(&mut self, machine: &Machine) {
         if let Some(as_of) = machine.applied().and_then(|applied| self.reads.follower.settle_probe(applied)) {
             self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(as_of));
@@ -313,12 +313,12 @@ impl Requests {
         self.answer_from(state, read, age_micros, consensus, machine, cx)
     }
 
-    /// Serves a read from `state`, after validating the shard's arc (hash range) and epoch against that replicated
-    /// state.
+    /// Serves a read from `state`, after checking the request's key and epoch against the shard's hash range and epoch
+    /// in that state.
     ///
     /// Invariant: each event loop turn reads a bounded number of bytes for responses. Beyond that, reads are rejected
-    /// as overloaded. The limit is needed because a small request can read a large value, and a client can't be charged
-    /// for a response before it is built.
+    /// as overloaded. The limit is needed because a small request can read a large value, and a response only counts
+    /// towards its client's limits once it is built.
     #[inline]
     fn answer_from(
         &mut self,
@@ -465,7 +465,7 @@ impl Requests {
         self.ranges.answer(&mut self.reads, consensus, machine, cx)
     }
 
-    /// Returns whether any range read is ready to be served, and is only waiting for scan budget.
+    /// Returns whether a scan or watch request is ready to be served as soon as an event loop turn has budget for it.
     pub(crate) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
         self.ranges.has_ranges_to_read(machine)
     }

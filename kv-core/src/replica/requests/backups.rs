@@ -40,7 +40,7 @@ pub(super) fn check_readable(machine: &Machine) -> Result<(), Error> {
     }
 }
 
-/// Rejects a client's key operation if a restore in progress blocks it.
+/// Rejects a client's read or write if a restore in progress has closed the shard to that kind of operation.
 #[inline]
 pub(super) fn check_for_client(operation: &Operation, machine: &Machine) -> Result<(), Error> {
     use Operation::{Changes, Get, GetTtl, Page, Transact, Write};
@@ -58,20 +58,20 @@ pub(super) fn restoring_error() -> Error {
 }
 
 impl Requests {
-    /// Checks that this replica can take part in a backup cut: it must be the leader, and no restore may be in
-    /// progress.
+    /// Checks that this replica can take part in a backup: it must be the leader, and no restore may be in progress.
     pub(crate) fn check_backup(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         check_open(machine).map_err(|_| Error::invalid(RESTORING))
     }
 
-    /// Returns whether a checkpoint mark or a split is waiting to be proposed or applied.
+    /// Returns whether a command that makes all replicas take a checkpoint (a mark or a shard split) is waiting to be
+    /// proposed or applied.
     pub(crate) fn has_mark(&self) -> bool {
         self.proposals.has_mark() || self.proposals.has_split()
     }
 
-    /// Queues a command that records a backup's completion or a restore's progress, or that writes a batch of restored
-    /// keys.
+    /// Queues the command for a backup or restore request. The command records a backup's completion, records a
+    /// restore's progress, or writes a batch of restored keys.
     #[cold]
     pub(super) fn queue_backup(
         &mut self,

@@ -14,8 +14,8 @@ use crate::{
     turn::{Context, settings::Settings},
 };
 
-/// Checks that the replica is the leader, that no restore has closed the shard, and that the shard owns the hash ring
-/// `position`, if one is given.
+/// Checks that the replica is the leader, and that no restore has closed the shard to requests. If `position` is given,
+/// also checks that the shard owns that hash ring position.
 pub(crate) fn check_snapshot(
     position: Option<Position>,
     consensus: &Consensus,
@@ -46,8 +46,8 @@ impl Requests {
             || (self.proposals.has_queued() && self.len() >= settings.waiting_requests_max / 2)
     }
 
-    /// Proposes a checkpoint mark ahead of the queued commands. Returns its log index, or `None` if raft can't accept a
-    /// proposal right now.
+    /// Proposes a mark (the log entry that makes all replicas take a checkpoint) ahead of the queued commands. Returns
+    /// the mark's log index, or `None` if raft can't accept a proposal right now.
     pub(crate) fn propose_mark(
         &mut self,
         consensus: &mut Consensus,

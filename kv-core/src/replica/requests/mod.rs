@@ -54,8 +54,8 @@ use crate::{
     },
 };
 
-/// When a request queue is drained, its new capacity is the last batch's length rounded up to a multiple of this value,
-/// and capped at `BATCH_CAPACITY_MAX`.
+/// Granularity of the capacity that is preallocated for a drained request queue. The previous batch's length is rounded
+/// up to a multiple of this value, and capped at `BATCH_CAPACITY_MAX`.
 const BATCH_CAPACITY_STEP: usize = 4;
 const BATCH_CAPACITY_MAX: usize = 32;
 
@@ -94,9 +94,9 @@ impl Requests {
         }
     }
 
-    /// Returns the number of pending requests, excluding scans, watches and topic waits. Those have separate limits so
-    /// that they can't crowd out writes, and are only included here while they wait for a lock or a leadership
-    /// confirmation.
+    /// Returns the number of pending requests. Scans, watches and long polls for topic messages are excluded, because
+    /// they have separate limits that keep them from crowding out writes. Scans and watches do count while they wait
+    /// for a lock or a leadership confirmation.
     pub(crate) fn len(&self) -> usize {
         self.proposals.len() + self.reads.len() + self.blocked.len() + self.cold.len() + self.durable_waits.len()
     }
@@ -117,7 +117,7 @@ impl Requests {
         self.proposals.has_uncommitted_async()
     }
 
-    /// Advances the timers by ticks that passed while no request was pending.
+    /// Advances the read and watch timers by `ticks`, the number of ticks that passed while no request was pending.
     pub(crate) fn advance_ticks(&mut self, ticks: u64) {
         self.reads.advance_ticks(ticks);
         self.ranges.watches.advance_ticks(ticks);
@@ -190,13 +190,13 @@ impl Requests {
         }
     }
 
-    /// Fails all requests that are waiting for the state, because the state may be unavailable for a long time or must
-    /// not be exposed.
+    /// Fails all pending requests, because the replica's state may be unavailable for a long time or must not be
+    /// exposed.
     ///
-    /// Invariant: requests fail immediately when the state has to be fetched from a peer or is disputed. Commands that
-    /// were never proposed fail as not applied, and proposed commands fail with an unknown outcome. The running totals
-    /// of proposed commands are kept, because those commands may still commit, and reads must wait for any that were
-    /// acknowledged.
+    /// Invariant: requests fail immediately when the state has to be fetched from a peer, or when the replicas' states
+    /// have diverged. Commands that were never proposed fail as not applied, and proposed commands fail with an unknown
+    /// outcome. The proposed commands are still tracked afterwards, because they may yet commit, and reads must wait
+    /// for any that were already acknowledged.
     pub(crate) fn refuse_all(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         // These requests had no effect, so reject them as not applied. The node's internal commands stay queued.
         let mut rejected: Vec<RequestId> = self.topic_waits.take_all().collect();
@@ -235,7 +235,8 @@ impl Requests {
         }
     }
 
-    /// Clears the state's confirmed freshness after the state was lost, because its replacement may be older.
+    /// Clears the time at which the replica was last confirmed to be up to date. Called when its state is lost, because
+    /// the replacement state may be older.
     pub(crate) fn state_lost(&mut self) {
         self.reads.fresh_as_of = None;
     }
@@ -386,8 +387,9 @@ impl Requests {
         }
     }
 
-    /// Returns whether [`Self::propose`] has a message to send that saves a follower's watches from waiting for the
-    /// next heartbeat.
+    /// Returns whether [`Self::propose`] has a message to send on behalf of a follower's watches: a commit index
+    /// broadcast on the leader, or a ReadIndex request on the follower. Without that message, the watches would have to
+    /// wait for the next heartbeat.
     #[inline]
     pub(crate) fn has_message_for_watches(&self, consensus: &Consensus) -> bool {
         let watches = &self.ranges.watches;
@@ -424,8 +426,8 @@ impl Requests {
         self.reads.follower.handle_probe_response(from, number, index, self.shard, cx);
     }
 
-    /// Returns whether there was a watch in the last few minutes, either on this replica or on a follower while this
-    /// replica was the leader.
+    /// Returns whether the shard was watched in the last few minutes. This covers watches on this replica and, while it
+    /// was the leader, on its followers.
     pub(crate) fn was_watched(&self) -> bool {
         self.ranges.watches.was_watched()
     }

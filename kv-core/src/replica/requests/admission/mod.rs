@@ -31,10 +31,11 @@ use crate::{
 };
 
 /// Number of pending commands in a shard at which a node stops queueing its own internal commands, and retries later
-/// instead. Without this limit they would pile up while a leader has no quorum: the leader reissues such commands
+/// instead. Without this limit, internal commands would pile up while a leader has no quorum: the leader reissues them
 /// repeatedly, and every node keeps reporting its address to the meta shard.
 ///
-/// Outside the meta shard, only maintenance commands count towards the limit, and each counts double.
+/// Outside the meta shard, only maintenance commands (those that a leader reissues until they are applied) count
+/// towards the limit, and each counts double.
 pub const INTERNAL_COMMANDS_MAX: usize = 16;
 
 impl Requests {
@@ -213,9 +214,11 @@ impl Requests {
         }
     }
 
-    /// Charges the values that a write or transaction would currently return to this event loop turn's response budget.
-    /// If the budget is exhausted, rejects the request and returns false. This happens at admission because a write
-    /// that was applied must get its response, however much unread data its client has.
+    /// Reserves space in this event loop turn's response budget for the values that a write or transaction would
+    /// currently return. If the budget is exhausted, rejects the request and returns false.
+    ///
+    /// The check happens at admission because it can't be done later. Once a write is applied it must get its response,
+    /// no matter how far behind the client is in reading responses.
     ///
     /// # Errors
     /// Fails if the key index fails. The request still receives a response.
@@ -276,13 +279,14 @@ impl Requests {
         self.proposals.has_callers()
     }
 
-    /// Returns whether a key expiry command may be queued: the previous one has been applied, and the node has capacity
-    /// for deletes.
+    /// Returns whether a key expiry command may be queued. The previous expiry command must have been applied, and the
+    /// node must be accepting deletes.
     pub(crate) fn admits_expiry(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> bool {
         !self.is_expiring() && self.check_capacity(WriteKind::Essential, consensus, machine, cx).is_ok()
     }
 
-    /// Reserves the keys whose expiry was blocked by a lock, so that new transactions can't lock them again.
+    /// Reserves the expired keys that couldn't be deleted because a transaction had locked them, so that new
+    /// transactions can't lock them again.
     pub(crate) fn reserve_overdue(&mut self, due: &DueKeys, now: LogTime) {
         self.blocked.overdue.update(due, now);
     }
@@ -371,7 +375,7 @@ impl Requests {
     }
 
     /// Checks whether a two-phase commit step can be accepted. Steps that release locks are accepted even while writes
-    /// are rejected, because otherwise a full disk would block keys in other shards.
+    /// are rejected. Otherwise a full disk on this node would leave keys locked in other shards.
     fn check_step(&self, step: &Step, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
@@ -397,8 +401,9 @@ impl Requests {
         self.proposals.queue(QueuedCommand { waiting, command: Command::Step(step), durability: Durability::Sync });
     }
 
-    /// Checks whether a client session can be opened. A child shard only inherits sessions that were opened before the
-    /// split, so a request to open a session for a key must be retried until any pending split is applied.
+    /// Checks whether a client session can be opened. If `key` is given and a shard split is pending, the request is
+    /// rejected and must be retried after the split. The key may move to the child shard, which only inherits sessions
+    /// that were opened before the split.
     fn check_open_session(
         &self,
         key: Option<&Key>,
@@ -457,8 +462,8 @@ fn returns_values(operation: &Operation) -> bool {
     }
 }
 
-/// Converts an operator's placement plan into a `SetPreferredLeader` command if the plan only changes the preferred
-/// leader, so that the choice persists.
+/// Converts an operator's replica placement command into `SetPreferredLeader` if it only changes the preferred leader,
+/// so that the operator's choice persists. Returns all other commands unchanged.
 fn persist_leader_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCommand {
     match command {
         ClusterCommand::Plan { shard, epoch, nodes }
@@ -471,8 +476,8 @@ fn persist_leader_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCo
     }
 }
 
-/// Classifies a transaction by whether it adds data. Topic consumers count as essential, so they keep running on a
-/// nearly full disk, because they free space.
+/// Classifies a transaction as either adding data or essential. Essential writes are still accepted on a nearly full
+/// disk. Topic consumers count as essential, because consuming messages frees space.
 fn kind_of(transaction: &Transaction) -> WriteKind {
     let appends = transaction.topic.iter().any(|command| command.action.messages().is_some());
     if appends

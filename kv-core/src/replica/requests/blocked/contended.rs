@@ -12,20 +12,22 @@ use std::collections::BTreeMap;
 
 use crate::model::types::{Key, Time};
 
-/// How long readers may block a key's writers before the key is reserved for the writers, in microseconds. A single
-/// conflict therefore doesn't penalize readers.
+/// How long readers may block a key's writers before the key is reserved for the writers, in microseconds. This grace
+/// period keeps a single conflict from locking readers out.
 const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
-/// Time window in which conflicts on a key count as the same period of contention, in microseconds. A lone writer backs
-/// off for up to 250 ms, and its next attempt may conflict in a different shard.
+/// Time window in which conflicts on a key count as the same period of contention, in microseconds. It must cover the
+/// gap between one writer's conflicts on the key: the writer backs off for up to 250 ms, and its next attempt may fail
+/// in a different shard instead.
 const CONFLICT_WINDOW_MICROS: u64 = 500_000;
-/// How long a contended key stays reserved for writers, in microseconds. A transaction that writes to two shards spends
-/// nearly half of this time backing off until it has both keys. Must not exceed the coordinator's `RESERVED_MICROS_MAX`,
-/// or readers would retry too early.
+/// How long a contended key stays reserved for writers, in microseconds. A transaction that writes to two shards needs
+/// nearly half of this time, spent in backoffs, to acquire both keys. This value must not exceed the transaction
+/// coordinator's `RESERVED_MICROS_MAX`, or readers would retry too early.
 const RESERVED_MICROS: u64 = 1_000_000;
 /// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.
 const KEYS_MAX: usize = 1_024;
 
-/// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's steady clock.
+/// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's monotonic
+/// clock.
 #[derive(Debug, Default)]
 pub(super) struct ContendedKeys(BTreeMap<Key, Contention>);
 
@@ -37,8 +39,8 @@ struct Contention {
 }
 
 impl ContendedKeys {
-    /// Records that a reader blocked a writer of `key`, and reserves the key for writers if this has continued for long
-    /// enough.
+    /// Records that a reader blocked a writer of `key`. Reserves the key for writers once readers have been blocking it
+    /// for `WRITER_WAIT_MICROS_MAX`.
     pub(super) fn record_blocked_writer(&mut self, key: &Key, steady: Time) {
         match self.0.get_mut(key).filter(|contention| contention.until > steady) {
             Some(contention)

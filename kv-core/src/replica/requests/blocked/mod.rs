@@ -64,8 +64,9 @@ pub(super) struct BlockedRequests {
 /// The requests that are blocked on one transaction lock.
 #[derive(Debug, Default)]
 struct Waiters {
-    /// The applied index when a request last blocked on the lock. A reloaded state must reach this index before the
-    /// lock's absence means that it was released.
+    /// The applied index at the time that a request last blocked on the lock. If the state is reloaded from an older
+    /// checkpoint, the lock may be missing without having been released, so it only counts as released once this index
+    /// is applied again.
     index: LogIndex,
     reads: Vec<BlockedRead>,
     writes: Vec<QueuedCommand>,
@@ -163,9 +164,9 @@ impl BlockedRequests {
         Ok(())
     }
 
-    /// Returns the rejection for a `Prepare` that must yield one of its keys, or `None` if it can proceed. A read-only
-    /// transaction yields to writers, and any transaction yields to a command or key expiry that has been waiting
-    /// longer.
+    /// Returns the rejection for a two-phase commit `Prepare` if other requests have priority on one of its keys, or
+    /// `None` if it can proceed. Writers have priority over a read-only transaction. A command or key expiry that is
+    /// already waiting for the key has priority over any transaction.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| {
             let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
@@ -296,7 +297,7 @@ impl BlockedRequests {
         (reads, writes)
     }
 
-    /// Blocks a read on `lock` again, after `take` removed it from its wait list.
+    /// Puts a blocked read back on the wait list for `lock`, after `take` removed the read.
     pub(super) fn requeue_read(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
         self.waiters_of(lock, state).reads.push(read);
     }

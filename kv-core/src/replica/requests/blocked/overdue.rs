@@ -17,13 +17,14 @@ use crate::{
     topics::ExpiredKey,
 };
 
-/// The keys that are reserved because their expiry is overdue, each with the start time of its reservation. All of them
-/// come from the latest expiry search, which bounds their number.
+/// The expired keys that a lock has kept from being deleted, and that new transactions therefore may not lock. Each
+/// maps to the start time of this reservation. The map is bounded, because all keys come from the latest search for
+/// expired keys.
 #[derive(Debug, Default)]
 pub(crate) struct OverdueKeys(BTreeMap<Key, LogTime>);
 
 impl OverdueKeys {
-    /// Updates the reservations from the result of a search for expired keys.
+    /// Updates the set of keys that are reserved for expiry, given the result of the latest search for expired keys.
     pub(crate) fn update(&mut self, due: &DueKeys, now: LogTime) {
         if self.0.is_empty() && due.locked.is_empty() {
             return;
@@ -43,7 +44,8 @@ impl OverdueKeys {
         self.0.extend(due.locked.iter().map(|(_, key)| (reservation_key(key), now)));
     }
 
-    /// Returns whether locking `key` would further delay an overdue expiry.
+    /// Returns whether `key` is reserved, because locking it would further delay the deletion of a key that has already
+    /// expired.
     pub(super) fn reserves(&self, key: &Key) -> bool {
         !self.0.is_empty()
             && (self.0.contains_key(key) || partition_head(key).is_some_and(|head| self.0.contains_key(&head)))
@@ -57,8 +59,8 @@ fn reservation_key(key: &Key) -> Key {
     }
 }
 
-/// Returns the head key of the topic partition whose prefix `key` has, if any. `key` need not be one that the partition
-/// actually uses.
+/// If `key` starts with a topic partition's prefix, returns the key of that partition's head (metadata) record. Only
+/// the prefix is checked, so `key` need not be a key that the partition actually uses.
 pub(super) fn partition_head(key: &Key) -> Option<Key> {
     let key = key.as_bytes();
     if !key.starts_with(TOPICS.as_bytes()) {

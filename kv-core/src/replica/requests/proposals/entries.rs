@@ -72,8 +72,8 @@ impl Proposals {
         }
     }
 
-    /// Proposes a checkpoint mark in an entry of its own. Returns its log index, or `None` if raft can't accept a
-    /// proposal right now.
+    /// Proposes a mark, the command that makes all replicas take a checkpoint, in a log entry of its own. Returns the
+    /// entry's index, or `None` if raft can't accept a proposal right now.
     pub(in crate::replica::requests) fn propose_mark(
         &mut self,
         consensus: &mut Consensus,
@@ -91,8 +91,9 @@ impl Proposals {
         (consensus.last_index() == index).then_some(index)
     }
 
-    /// Proposes a new generation id ahead of the first command in this term, if the cluster's feature level supports
-    /// generations. Returns false if raft has no capacity for the proposal.
+    /// Proposes a new generation ahead of the first command in this term, if the cluster's feature level supports
+    /// generations. A generation is a random id that lets a shard restored from a disk copy reject sessions and watch
+    /// tokens issued after the copy was made. Returns false if raft has no capacity for the proposal.
     fn propose_generation(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) -> bool {
         let level = cx.map.map().members.level.max(machine.state().map_or(Level::FIRST, ShardState::level));
         let proposed = OwnGeneration::Proposed(consensus.term());
@@ -182,9 +183,9 @@ impl Proposals {
         self.proposed.insert(index, ProposedEntry { term, waiting: kept, totals });
     }
 
-    /// Returns whether an async write can be acknowledged before its entry commits, which requires that the write is
-    /// certain to succeed if the entry does commit. The running totals used for this cover all of this leader's
-    /// unapplied commands, including earlier commands in the same entry.
+    /// Returns whether an async write can be acknowledged before its entry commits. The write must be certain to
+    /// succeed if the entry does commit. The check takes all of this leader's unapplied commands into account,
+    /// including earlier commands in the same entry.
     fn may_acknowledge_early(
         &self,
         command: &Command,

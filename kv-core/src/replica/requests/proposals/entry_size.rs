@@ -11,11 +11,12 @@ use crate::model::{
 
 /// Maximum total size in bytes of the commands in one Raft entry. A single larger command gets an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Extra bytes charged to a Raft entry's size limit for each key that a write, expiry or transaction may look up.
+/// Extra bytes that count towards a Raft entry's size limit for each key that a write, expiry or transaction may have
+/// to read when it is applied.
 const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
 
-/// Returns how many of `commands` fit into one Raft entry, which is always at least one. `held_bytes_max` limits the
-/// total size of the stored values that they may return or rewrite.
+/// Returns how many of `commands` fit into one Raft entry. The result is always at least one. `held_bytes_max` limits
+/// the total size of the stored values that the commands may return or rewrite.
 pub(super) fn entry_commands<'a>(
     mut commands: impl ExactSizeIterator<Item = &'a Command>,
     held_bytes_max: usize,

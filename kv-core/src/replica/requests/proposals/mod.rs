@@ -31,8 +31,9 @@ use crate::{
     turn::{io::Durability, settings::Settings},
 };
 
-/// Approximate limit in bytes on the commands waiting to be proposed, beyond which writes are rejected as overloaded.
-/// One event loop turn produces far less, but commands accumulate during a leadership transfer. The value is half of
+/// Approximate limit in bytes on the commands waiting to be proposed. Beyond it, writes are rejected as overloaded.
+///
+/// The queue normally stays far smaller, but commands accumulate during a leadership transfer. The value is half of
 /// raft's default limit on uncommitted data, so that raft can accept the whole queue if the transfer fails.
 const QUEUED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
@@ -75,7 +76,8 @@ impl QueuedCommand {
 pub(super) struct ProposedEntry {
     pub(super) term: Term,
     pub(super) waiting: Vec<CommandWaiter>,
-    /// This entry's contribution to the running totals in `Proposals`.
+    /// This entry's contribution to the counters that `Proposals` keeps over all unapplied entries. It is subtracted
+    /// when the entry is applied.
     totals: EntryTotals,
 }
 
@@ -94,8 +96,9 @@ struct EntryTotals {
     early_bytes: usize,
 }
 
-/// A replica's progress in starting a new generation, which it must do before the first command that it proposes after
-/// being opened. See [`crate::state::record::generations`].
+/// A replica's progress in starting a new generation, a random id that lets a shard restored from a disk copy reject
+/// newer sessions and watch tokens. After being opened, a replica must start a generation before it proposes its first
+/// command. See [`crate::state::record::generations`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OwnGeneration {
     #[default]
@@ -108,7 +111,7 @@ enum OwnGeneration {
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     /// Commands waiting to be proposed. They either arrived in this event loop turn, or are held back by a leadership
-    /// transfer, a cut or a backup.
+    /// transfer, a snapshot or a backup.
     queued: Vec<QueuedCommand>,
     /// Estimated encoded size of the commands in `queued`, in bytes.
     queued_bytes: usize,
@@ -116,30 +119,31 @@ pub(super) struct Proposals {
     proposed: BTreeMap<LogIndex, ProposedEntry>,
     /// Total number of commands in `queued` and `proposed`.
     count: usize,
-    /// The entries with early-acknowledged async writes, each with the time of its first acknowledgement. The time is
-    /// `None` if the clock has since gone backwards.
+    /// The log entries with async writes that were acknowledged before committing, each with the time of its first
+    /// acknowledgement. The time is `None` if the clock has since gone backwards.
     early: VecDeque<(LogIndex, Option<Time>)>,
-    /// The highest log index that linearizable reads must wait for, because it has an early-acknowledged async write or
-    /// is included in a consistent cut.
+    /// The highest log index that linearizable reads must wait for. Its entry either has an async write that was
+    /// acknowledged before committing, or is included in a snapshot or backup.
     acknowledged: LogIndex,
-    /// The highest log index whose entry was removed from the running totals. A reloaded state may be behind this
-    /// index.
+    /// The highest log index whose entry no longer counts towards the totals for unapplied commands. If the state is
+    /// reloaded from a checkpoint, its applied index may be lower than this.
     last_removed: LogIndex,
     early_commands: usize,
     early_bytes: usize,
     session_bytes: usize,
     sessions: usize,
-    /// Number of proposed but unapplied splits. A write that follows a split may find that its key has moved to another
-    /// shard.
+    /// Number of shard splits that are proposed but not yet applied. A write proposed after a split may find that its
+    /// key has moved to another shard.
     splits: usize,
-    /// Number of proposed but unapplied commands that lock keys or close the shard for a restore. A write that follows
-    /// one of them may be blocked or rejected.
+    /// Number of proposed but unapplied commands that lock keys or close the shard for a restore. A write proposed
+    /// after such a command may be blocked or rejected.
     prepares: usize,
     /// Number of proposed but unapplied maintenance commands, as defined by [`is_maintenance`].
     maintenance: usize,
     marks: usize,
     expiries: usize,
-    /// For each session with unapplied commands, their sequence numbers and the highest session floor that they carry.
+    /// For each client session with unapplied commands, the commands' sequence numbers and the highest floor among
+    /// them. A command's floor is the lowest sequence number for which the client still awaited a response.
     open: BTreeMap<SessionId, (SequenceMap<u32>, Sequence)>,
     generation: OwnGeneration,
 }
@@ -152,7 +156,8 @@ impl Proposals {
         }
     }
 
-    /// Records that the generation proposed by this leader has been applied.
+    /// Records that this leader's `BeginGeneration` command has been applied, so that the replica doesn't need to
+    /// propose another.
     pub(super) fn record_generation_applied(&mut self) {
         self.generation = OwnGeneration::Applied;
     }
@@ -174,8 +179,8 @@ impl Proposals {
         self.maintenance + self.queued.iter().filter(|queued| is_maintenance(&queued.command)).count()
     }
 
-    /// Returns whether a checkpoint mark is waiting to be proposed or applied, in which case another one would be
-    /// redundant.
+    /// Returns whether a mark (the command that makes all replicas take a checkpoint) is waiting to be proposed or
+    /// applied, in which case a second mark would be redundant.
     pub(super) fn has_mark(&self) -> bool {
         self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
     }
@@ -230,8 +235,9 @@ impl Proposals {
         }
     }
 
-    /// Returns the highest log index that linearizable reads must wait for. It covers the early-acknowledged async
-    /// writes, so that clients can read their own writes, and the entries included in a consistent cut.
+    /// Returns the highest log index that linearizable reads must wait for. It covers async writes that were
+    /// acknowledged before committing, so that clients can read their own writes. It also covers the entries included
+    /// in a snapshot or backup.
     pub(super) fn acknowledged_up_to(&self) -> LogIndex {
         self.acknowledged
     }
@@ -246,8 +252,9 @@ impl Proposals {
         self.early_commands > 0
     }
 
-    /// Adds a command in the entry at `index` to the running totals. `early` is the time of its early acknowledgement,
-    /// if it had one.
+    /// Counts a command of the entry at `index` towards the totals for unapplied commands, and towards `totals`, that
+    /// entry's share of them. `early` is the time at which the command was acknowledged, if that happened before it
+    /// committed.
     fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, totals: &mut EntryTotals) {
         // Each amount is added both to the totals and to the entry's share, which `take` subtracts when the entry is
         // applied.
@@ -420,8 +427,8 @@ impl Proposals {
         self.early.front().is_none_or(|(_, at)| at.is_some_and(|at| now.micros_since(at) <= micros_max))
     }
 
-    /// Returns whether a write with the idempotency key `stamp` is certain to be neither rejected nor deduplicated by
-    /// its session once all earlier commands are applied.
+    /// Returns whether the client's session is certain to accept a write with the idempotency key `stamp` once all
+    /// earlier commands are applied. Returns false if the write might be rejected or treated as a duplicate.
     fn stamp_is_certain(&self, state: &ShardState, stamp: SessionStamp) -> bool {
         // The session must accept the write in the current state.
         let known = state.session(stamp.session).filter(|session| {

@@ -43,8 +43,8 @@ use crate::{
     },
 };
 
-/// Number of ticks without progress after which a replica may serve one range read even if other shards have exhausted
-/// the scan budget.
+/// Number of ticks after which a starved replica may serve one scan or watch request, even if other shards have used up
+/// the event loop turn's scan budget.
 const STARVED_TICKS: u64 = 2;
 /// Maximum number of changes to scan for one watch response.
 const CHANGES_SCANNED_MAX: usize = 16_384;
@@ -86,9 +86,9 @@ struct RangeRead {
     confirmation: ConfirmationState,
 }
 
-/// Whether a range read has confirmed that the replica's state is current. A watch only needs this confirmation if its
-/// resume position is ahead of the state, which means either that the replica is lagging or that a restore has
-/// discarded that position.
+/// Tracks whether the replica's state is confirmed to be current for a scan or watch request. A watch only needs this
+/// confirmation if it resumes from a revision that is ahead of the state. In that case, either the replica is lagging
+/// or a restore has discarded that revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConfirmationState {
     NotNeeded,
@@ -168,12 +168,12 @@ impl RangeReads {
         self.watches.tick(fresh_as_of, &mut self.queue, consensus, machine, cx);
     }
 
-    /// Moves all quiet watches, which are parked until a key changes, back to the queue.
+    /// Moves all watch requests that are parked waiting for changes back to the queue of reads to serve.
     pub(super) fn requeue_quiet(&mut self) {
         self.queue.extend(self.watches.quiet.take_all());
     }
 
-    /// Moves the quiet (parked) watches whose deadline has passed back to the queue.
+    /// Moves the parked watch requests whose deadline has passed back to the queue of reads to serve.
     pub(super) fn requeue_overdue(&mut self, now: Time) {
         self.queue.extend(self.watches.quiet.take_overdue(now));
     }
@@ -261,7 +261,8 @@ impl RangeReads {
         Ok(())
     }
 
-    /// Returns whether the next range read is ready to be served, and is only waiting for scan budget.
+    /// Returns whether the next scan or watch request is ready to be served as soon as an event loop turn has budget
+    /// for it.
     pub(super) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
         self.queue.front().is_some_and(|range| machine.applied() >= Some(range.index) && !machine.is_disputed())
     }
@@ -372,8 +373,8 @@ impl RangeReads {
     }
 }
 
-/// Adds the changes after revision `after` to a watch response, and lowers the response's revision if they don't all
-/// fit. Returns false if the history no longer contains them.
+/// Adds the changes after revision `after` to a watch response. If they don't all fit, lowers the response's revision
+/// to match those that do. Returns false if `history` no longer reaches back to `after`.
 fn add_changes(
     response: &mut Changes,
     request: &ChangesRequest,

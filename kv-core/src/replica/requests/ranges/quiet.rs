@@ -24,7 +24,8 @@ pub(super) struct QuietWatches {
     /// The parked requests, ordered by the tick at which their wait times out.
     requests: BTreeMap<Ticket, Box<RangeRead>>,
     index: RangeIndex<Ticket>,
-    /// The revision up to which none of the parked requests has any changes to receive.
+    /// The revision that all parked watch requests have caught up to. None of them has undelivered changes at or before
+    /// it.
     revision: Revision,
     ticks: u64,
     arrivals: u64,
@@ -94,8 +95,8 @@ impl QuietWatches {
         self.take(due.copied().collect())
     }
 
-    /// Removes and returns up to `count_max` of the requests that were inserted before [`Self::arrivals`] reached
-    /// `arrivals`.
+    /// Removes and returns up to `count_max` parked watch requests that predate `arrivals`, a value that
+    /// [`Self::arrivals`] returned earlier.
     pub(super) fn take_earlier(&mut self, arrivals: u64, count_max: usize) -> Vec<RangeRead> {
         let earlier = self.requests.keys().filter(|ticket| ticket.arrival < arrivals);
         self.take(earlier.take(count_max).copied().collect())
@@ -107,8 +108,8 @@ impl QuietWatches {
         self.take(aged.map(|(ticket, _)| *ticket).collect())
     }
 
-    /// Removes and returns the requests whose deadline has passed. This is rare, because a wait normally times out no
-    /// later than halfway to the deadline, unless the node misses ticks.
+    /// Removes and returns the parked watch requests whose deadline has passed. This only happens if the node misses
+    /// ticks, because a request normally gets a response no later than halfway to its deadline.
     pub(super) fn take_overdue(&mut self, now: Time) -> Vec<RangeRead> {
         if now < self.deadline_min {
             return Vec::new();

@@ -20,7 +20,7 @@ const PREFIX_BYTES_MAX: usize = 256;
 /// An index from keys to the ids of the ranges that may contain them. `Id::default()` must be the smallest id.
 #[derive(Debug, Default)]
 pub(super) struct RangeIndex<Id> {
-    /// Pairs of a range's prefix hash and its id.
+    /// One element for each indexed key range: the hash of the prefix that all of its keys share, and the range's id.
     ids: BTreeSet<(u64, Id)>,
     /// Number of indexed prefixes of each length.
     lengths: BTreeMap<usize, usize>,

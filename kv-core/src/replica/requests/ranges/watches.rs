@@ -34,22 +34,23 @@ use crate::{
     turn::{Context, io::Consistency},
 };
 
-/// How long after its state was last confirmed to be current a follower with watches probes the leader again, in
-/// microseconds.
+/// Interval in microseconds at which a follower with watches sends the leader a ReadIndex request. It is measured from
+/// the time that the follower's state was last confirmed to be current.
 const PROBE_MICROS: u64 = 500_000;
 /// How long a replica may go without confirming that its state is current before it fails its waiting watch requests,
 /// in microseconds.
 const ISOLATION_TIMEOUT_MICROS: u64 = 2_000_000;
-/// Number of ticks for which a replica counts as watched after the last watch request, or after the last probe from a
-/// watched follower.
+/// Number of ticks for which a replica counts as having watches after its last watch request, or after the last
+/// ReadIndex request from a follower that has watches.
 const WATCHED_TICKS: u64 = 40;
-/// Number of ticks for which the leader broadcasts commits immediately after a probe from a follower without watches.
+/// Number of ticks for which the leader broadcasts each commit immediately, after receiving a ReadIndex request from a
+/// follower that has no watches.
 const PROBED_TICKS: u64 = 2;
 /// Number of ticks after the last watch activity during which a replica assumes that watches may resume. This is ten
 /// minutes with the default tick length.
 const EXPECTED_TICKS: u64 = 12_000;
-/// Maximum number of waiting watch requests per replica that one tick completes in order to renew their tokens. The
-/// rest are handled in later ticks.
+/// Maximum number of parked watch requests per replica that get an early response in one tick, to give their clients a
+/// newer resume token. The rest are handled in later ticks.
 const RENEWED_MAX: usize = 64;
 
 /// The watch requests of one replica that are waiting for changes.
@@ -57,25 +58,25 @@ const RENEWED_MAX: usize = 64;
 pub(in crate::replica::requests) struct Watches {
     /// Watch requests that are caught up with the state's revision.
     pub(super) quiet: QuietWatches,
-    /// Watch requests whose position is ahead of the state. They wait until the state catches up, or until it is
-    /// confirmed that it never will.
+    /// Watch requests that resume from a revision that this replica has not reached. They wait until the replica
+    /// catches up, or until a ReadIndex confirmation shows that the revision was lost.
     pub(super) ahead: Vec<RangeRead>,
     /// The shard's arc (hash range) when the watches were last checked against the state.
     seen_arc: Option<Arc>,
     watched_ticks: u64,
-    /// On a follower, whether its last probe informed the current leader that the follower has watches.
+    /// Whether this follower has told the current leader, in its last ReadIndex request, that it has watches.
     pub(in crate::replica::requests) is_announced: bool,
-    /// On the leader, the number of remaining ticks during which each commit is broadcast to followers immediately.
-    /// `told_commit` tracks what was last broadcast.
+    /// On the leader, the number of remaining ticks during which each commit is broadcast to followers immediately
+    /// instead of with the next heartbeat. `told_commit` tracks the last broadcast.
     eager_ticks: u64,
     told_commit: u64,
     expected_ticks: u64,
-    /// The state's revision at the last tick. `renewed` is the revision at which the last renewal of all watch tokens
-    /// started.
+    /// The shard's revision at the last tick. The next field, `renewed`, is the revision at which the replica last
+    /// started sending newer resume tokens to all parked watches.
     ticked: Revision,
     renewed: Revision,
-    /// While a token renewal is in progress, the value of `QuietWatches::arrivals` when it started. Only requests that
-    /// arrived earlier need renewing.
+    /// Set while parked watches are being sent newer resume tokens. Holds the value of `QuietWatches::arrivals` at the
+    /// start, because only the requests that arrived earlier need a new token.
     renewing: Option<u64>,
 }
 
@@ -96,8 +97,8 @@ impl Watches {
         self.expected_ticks = self.expected_ticks.saturating_sub(ticks);
     }
 
-    /// Completes the oldest waiting watch requests early if their clients' tokens are about to fall out of the change
-    /// history.
+    /// Responds early to the oldest parked watch requests if their clients' resume tokens are about to fall out of the
+    /// change history. The empty response gives each client a newer token.
     fn renew_tokens(&mut self, queue: &mut VecDeque<RangeRead>, history: &History, revision: Revision) {
         let history_depth = history.depth(revision);
         let last_tick = std::mem::replace(&mut self.ticked, revision);
@@ -140,18 +141,20 @@ impl Watches {
         self.record_possible_resume();
     }
 
-    /// Briefly enables immediate commit broadcasts after a follower's probe. The probe only completes when the follower
-    /// has applied the returned index, so the follower is waiting for that commit.
+    /// Makes the leader broadcast each commit immediately for a short time, after a follower's ReadIndex request. The
+    /// follower can't serve its reads until it has applied the read index, so it is waiting to learn of that commit.
     pub(in crate::replica::requests) fn record_follower_probe(&mut self) {
         self.eager_ticks = self.eager_ticks.max(PROBED_TICKS);
     }
 
-    /// Marks the replica as watched, because it received a request that waits for commits.
+    /// Records the arrival of a request that waits for new commits, such as a watch. The replica then counts as having
+    /// watches for `WATCHED_TICKS` ticks.
     pub(in crate::replica::requests) fn record_request(&mut self) {
         self.watched_ticks = WATCHED_TICKS;
     }
 
-    /// Records that a watch obtained a position in this shard, and may later resume from it.
+    /// Records that a watch has read from this shard, so the replica should expect it to resume from that revision
+    /// later.
     pub(super) fn record_possible_resume(&mut self) {
         self.expected_ticks = EXPECTED_TICKS;
     }
@@ -167,14 +170,14 @@ impl Watches {
     }
 
     /// Returns whether [`Self::broadcast_commit`] has anything to send. This can be true even after the last write got
-    /// its response, because a follower is only sent a commit index once it has acknowledged the entry.
+    /// its response, because a follower is only told that an entry is committed after acknowledging that entry.
     #[inline]
     pub(in crate::replica::requests) fn has_unsent_commit(&self, consensus: &Consensus) -> bool {
         self.eager_ticks > 0 && consensus.leads() && self.told_commit != consensus.commit_broadcast_version()
     }
 
-    /// Returns whether there was a watch in the last few minutes, either on this replica or on a follower while this
-    /// replica was the leader.
+    /// Returns whether the shard was watched in the last few minutes. This covers watches on this replica and, while it
+    /// was the leader, on its followers.
     pub(in crate::replica::requests) fn was_watched(&self) -> bool {
         self.expected_ticks > 0
     }
