@@ -176,8 +176,8 @@ impl Replica {
         self.consensus.has_committed_in_term()
     }
 
-    /// Returns whether the shard can be split as planned. No configuration change may be in progress, and the voters
-    /// must be on the nodes that the plan names.
+    /// Returns whether the shard is ready for `split`. No Raft configuration change may be in progress, and the voters
+    /// must be on exactly the nodes in `split.replicas`.
     pub(crate) fn may_split(&self, split: &Split) -> bool {
         let configuration = self.consensus.configuration();
         let nodes =
@@ -190,8 +190,8 @@ impl Replica {
             && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
     }
 
-    /// Returns whether this leader still has work to do before the node stops: it may yet find a successor to transfer
-    /// leadership to, or it must record the shard's time in the log.
+    /// Returns whether this leader still has work to do before the node shuts down. That is the case while a leadership
+    /// transfer is still possible, or while the shard's TTL clock has yet to be recorded in the log.
     pub(crate) fn needs_leader_transfer(&self) -> bool {
         self.consensus.needs_leader_transfer()
             || (self.requests.is_expiring() && expiry::must_log_time_before_stop(&self.consensus, &self.machine))
@@ -281,7 +281,8 @@ impl Replica {
         self.machine.table_bytes()
     }
 
-    /// Returns whether a checkpoint is being written, in which case the replica would skip a checkpoint mark.
+    /// Returns whether a checkpoint is being written. If so, the replica would have to skip a new group-wide
+    /// checkpoint.
     pub(crate) fn is_writing_checkpoint(&self) -> bool {
         self.machine.is_checkpoint_in_progress()
     }
@@ -303,8 +304,8 @@ impl Replica {
         log.bytes() - self.consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed))
     }
 
-    /// Returns how many more bytes writes of this class may add to the in-memory Raft log, or `None` if the budget is
-    /// not running low.
+    /// Returns how many more bytes writes of this class may add to the in-memory Raft log, if at most a quarter of the
+    /// log's budget is left. Returns `None` if more is left.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         self.machine.scarce_budget(class, settings)
     }

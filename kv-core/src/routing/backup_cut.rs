@@ -20,8 +20,8 @@ use crate::model::{
     types::{NodeId, ShardId},
 };
 
-/// Time limit for a cut's write hold, as a multiple of the measured round-trip time. A hold spans two round trips to
-/// the leaders and two commits, and is allowed twice that.
+/// How long leaders may hold back writes for a backup, as a multiple of the measured round-trip time. The hold normally
+/// lasts for two round trips to the leaders plus two commits, and this limit allows twice that.
 const ROUND_TRIPS_IN_A_HOLD: u64 = 8;
 
 /// A request to one replica to perform a step of a backup cut.
@@ -31,31 +31,32 @@ pub struct Call {
     pub node: NodeId,
     /// The shard that the replica belongs to.
     pub shard: ShardId,
-    /// The step that the replica should perform.
+    /// The step of the backup protocol that the replica should perform.
     pub step: BackupStep,
 }
 
-/// One shard's part of a backup cut.
+/// One shard's part of a backup cut, the consistent point in time across all shards that a backup captures.
 #[derive(Clone, Debug, Default)]
 pub struct ShardCut {
-    /// The shard's applied state at the cut's checkpoint mark.
+    /// The shard's applied state at the log entry where the backup's checkpoint is taken.
     pub state: AppliedState,
-    /// The replicas that hold the checkpoint files for `state`, starting with the leader. A complete cut has at least
-    /// one.
+    /// The nodes that hold the checkpoint files for `state`, each with its list of files, starting with the leader.
+    /// Never empty once the backup cut is complete.
     pub offers: Vec<(NodeId, OfferedFiles)>,
-    /// The nodes that host the shard's replicas. Once `Prepare` has succeeded, the leader comes first.
+    /// The nodes that host the shard's replicas. Once the backup's `Prepare` step has succeeded, the leader comes
+    /// first.
     nodes: Vec<NodeId>,
-    /// Whether any of the shard's replicas has completed the current stage's step.
+    /// Whether any of the shard's replicas has completed the current step of the backup protocol.
     is_answered: bool,
-    /// The nodes that reported in the last round that they were still working on the step.
+    /// The nodes whose last response said that they were still working on the current step of the backup protocol.
     pending: Vec<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// Measures the round-trip time to the leaders with a `Renew`, which takes the same network path as the next three
-    /// steps.
+    /// Measures the round-trip time to the shard leaders by sending each a `Renew` request. It takes the same network
+    /// path as the requests of the `Hold`, `Mark` and `Confirm` stages.
     Measure,
     Hold,
     Mark,
@@ -70,17 +71,19 @@ pub struct Cut {
     stage: Stage,
     shards: BTreeMap<ShardId, ShardCut>,
     is_first_round: bool,
-    /// Maximum time for which the leaders are requested to hold back writes, in microseconds.
+    /// The longest time for which this backup attempt asks the shard leaders to hold back writes, in microseconds.
     hold_micros: u64,
-    /// Total duration of the rounds from `Hold` to `Prove`, during which writes are held back, in microseconds.
+    /// Time spent in the `Hold`, `Mark` and `Confirm` stages, during which the shard leaders hold back writes, in
+    /// microseconds.
     held_micros: u64,
-    /// Time since any replica last completed a step, in microseconds.
+    /// Time since any replica last completed a step of the backup protocol, in microseconds.
     stalled_micros: u64,
     stall_timeout_micros: u64,
 }
 
 impl Cut {
-    /// Creates a cut of all shards in `map`. The cut fails if no replica completes a step for `stall_timeout_micros`.
+    /// Starts an attempt to take a consistent cut of all shards in `map`, for a backup. The attempt fails if no replica
+    /// makes progress for `stall_timeout_micros`.
     #[must_use]
     pub fn new(map: &ShardMap, stall_timeout_micros: u64) -> Self {
         let shards = map.shards.iter().map(|row| (row.shard, ShardCut { nodes: row.nodes(), ..ShardCut::default() }));
@@ -95,7 +98,8 @@ impl Cut {
         }
     }
 
-    /// Returns a new attempt to follow this failed one, with a longer write hold if the hold expired.
+    /// Returns a new attempt at the backup cut after this one failed. If this attempt exceeded the time limit for
+    /// holding back writes, the new one gets a longer limit.
     #[must_use]
     pub fn next_attempt(&self, map: &ShardMap) -> Self {
         // The measured round-trip time doesn't reveal slow commits, but an expired hold does.
@@ -103,13 +107,15 @@ impl Cut {
         Self { hold_micros: needed_micros.min(HOLD_MICROS_MAX), ..Self::new(map, self.stall_timeout_micros) }
     }
 
-    /// Returns whether this attempt exceeded its write hold, and the next attempt will get a longer one.
+    /// Returns whether this attempt exceeded the time limit for holding back writes, and the limit can still be raised
+    /// for the next attempt.
     #[must_use]
     pub fn may_hold_longer(&self) -> bool {
         self.held_micros >= self.hold_micros && self.hold_micros < HOLD_MICROS_MAX
     }
 
-    /// Returns an upper bound on how long any leader held back writes during this attempt, in microseconds.
+    /// Returns an upper bound on how long any shard leader held back writes during this backup attempt, in
+    /// microseconds.
     #[must_use]
     pub fn held_micros(&self) -> u64 {
         self.held_micros.min(HOLD_MICROS_MAX)
@@ -121,7 +127,8 @@ impl Cut {
         (self.stage == Stage::Complete).then_some(&self.shards)
     }
 
-    /// Returns the calls to send in the next round. Empty once the cut is complete.
+    /// Returns the next batch of requests, to be sent to the replicas concurrently. Empty once the backup cut is
+    /// complete.
     #[must_use]
     pub fn calls(&self) -> Vec<Call> {
         let mut calls = Vec::new();
@@ -149,8 +156,8 @@ impl Cut {
         }
     }
 
-    /// Returns the timeout for the next round's calls, in microseconds. The caller reports a call that exceeds it as a
-    /// `Timeout` error.
+    /// Returns the timeout for the requests from [`Self::calls`], in microseconds. If a request times out, the caller
+    /// must report its result as a `Timeout` error.
     #[must_use]
     pub fn wait_micros(&self) -> u64 {
         match self.stage {
@@ -161,8 +168,8 @@ impl Cut {
         }
     }
 
-    /// Returns the calls that release everything the nodes hold for this cut. Without them, the nodes release it
-    /// automatically after a timeout.
+    /// Returns the requests that release everything the nodes hold for this backup cut. If they aren't sent, the nodes
+    /// clean up automatically after a timeout.
     #[must_use]
     pub fn releases(&self) -> Vec<Call> {
         let calls = self.shards.iter().flat_map(|(&shard, part)| {
@@ -171,7 +178,8 @@ impl Cut {
         calls.collect()
     }
 
-    /// Advances the cut, given the results of [`Self::calls`] in any order and the duration of the round.
+    /// Advances the backup cut with the results of the requests from [`Self::calls`], in any order. `round_micros` is
+    /// how long that batch of requests took.
     ///
     /// # Errors
     /// Fails if this attempt at the cut can't succeed.
@@ -217,7 +225,8 @@ impl Cut {
         Ok(())
     }
 
-    /// Passes each result to its shard. Returns whether any replica completed the current stage's step.
+    /// Records each result in the progress of the shard that it came from. Returns whether any replica completed the
+    /// current step of the backup protocol.
     fn handle_results(&mut self, results: Vec<(Call, Result<BackupAnswer, Error>)>) -> Result<bool, Error> {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for (call, result) in results {
@@ -260,10 +269,12 @@ impl Cut {
 }
 
 impl ShardCut {
-    /// Processes the shard's results from one round, and returns whether any replica completed its step.
+    /// Processes this shard's responses to one batch of backup requests, and returns whether any replica completed the
+    /// current step.
     ///
     /// # Errors
-    /// Returns the most informative error if no replica has completed the step or is still working on it.
+    /// Fails if none of the replicas has completed the step and none is still working on it. The most informative of
+    /// their errors is returned.
     fn handle_results(
         &mut self,
         stage: Stage,

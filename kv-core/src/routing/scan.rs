@@ -33,18 +33,19 @@ use crate::model::{
 
 /// Maximum number of entries in a page of scan results.
 pub const PAGE_ENTRIES_MAX: usize = 1_000;
-/// Maximum total size in bytes of the keys and values in a merged scan page, unless the page has only one entry. A
-/// single shard's page ends with the entry that reaches this size.
+/// Maximum total size in bytes of the keys and values in a page of merged scan results, unless the page has only one
+/// entry. A page from a single shard may exceed it slightly, because that page includes the entry that reaches the
+/// limit.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Minimum number of entries and bytes to request from each shard, regardless of the number of shards. Only a scan that
-/// is close to its limit requests fewer entries.
+/// Minimum number of entries and bytes that a scan requests from each shard, however many shards there are. Fewer
+/// entries are only requested when the scan has nearly reached the caller's limit on results.
 const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
-/// Number of entries in the first page of a scan that may have many pages. The page is kept small because the first
-/// result is only returned once all of it has arrived.
+/// Number of entries in the first page of a scan that may have many pages. This page is kept small to reduce latency,
+/// because the caller gets no results until the whole page has arrived.
 const FIRST_PAGE_ENTRIES: usize = 128;
 
-/// Maximum number of bytes of large entries (those above a shard's share of a page) that a scan prefetches before they
-/// are needed.
+/// Maximum total size in bytes of the large entries that a scan prefetches. An entry is large if it exceeds the number
+/// of bytes that the scan requests from each shard.
 const PREFETCH_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
 
 /// The parameters of a range scan.
@@ -63,30 +64,32 @@ pub struct Scan {
 pub struct PageRequest {
     /// The remaining part of the scan.
     pub scan: Scan,
-    /// The hash ring positions to scan. The request is sent to the shard that owns the first of them.
+    /// The range of hash ring positions to scan. The request is sent to the shard that owns the start of this range.
     pub arc: Arc,
     /// Maximum number of entries to return, from 1 to [`PAGE_ENTRIES_MAX`].
     pub count_max: usize,
-    /// The page ends with the entry that brings its size to this many bytes, from 1 to [`PAGE_BYTES_MAX`].
+    /// Soft limit on the page's size in bytes, from 1 to [`PAGE_BYTES_MAX`]. The entry that reaches the limit is the
+    /// last one in the page.
     pub bytes_max: usize,
     /// If set, the page ends before any entry larger than this many bytes. Nodes running an older release return the
     /// entry anyway.
     pub entry_bytes_max: Option<usize>,
-    /// If set, requests totals with this grouping instead of entries, in ascending key order. The only limit that
-    /// applies is `bytes_max`, which then limits the bytes read. Nodes running an older release return entries anyway.
+    /// If set, the shard returns totals for each group of keys instead of the entries, scanning in ascending key order.
+    /// `bytes_max` then limits the bytes read, and the request's other limits are ignored. Nodes running an older
+    /// release return entries anyway.
     pub totals: Option<Grouping>,
 }
 
 /// One shard's response to a scan request. A page can be empty even if more entries follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The hash ring positions that the page covers. This is the requested arc, or its first part if the shard has
-    /// split.
+    /// The range of hash ring positions that the page covers. This is the requested range, or only its first part if
+    /// the shard has split.
     pub arc: Arc,
     /// The entries found, in scan order.
     pub entries: Vec<Found>,
-    /// The cursor for the next page, if more entries may follow. It is the range's next `from` bound, or its next `to`
-    /// bound in a reverse scan.
+    /// The cursor for the next page, if more entries may follow. Use it as the key range's `from` bound in the next
+    /// request, or as its `to` bound in a reverse scan.
     pub next: Option<Bytes>,
     /// The size in bytes of the next entry, if the page ended because that entry is too large.
     pub left_out: Option<usize>,
@@ -114,11 +117,11 @@ impl Found {
 }
 
 /// A state machine that scans all shards and merges their pages in key order. Until the scan [is done](Self::is_done),
-/// the caller sends all [requests](Self::requests), passes each response to [`Self::take`], and then collects the [next
-/// page](Self::next_page). A failed request aborts the scan.
+/// the caller sends all [requests](Self::requests), passes each response to [`Self::handle_page`], and then collects
+/// the [next page](Self::next_page). A failed request aborts the scan.
 ///
-/// The merger buffers at most 3.5 pages in total, or 14 KiB per shard if that is more. In addition it holds large
-/// entries: the next one, and up to 2 MiB that are prefetched.
+/// The merger buffers at most 3.5 pages in total, or 14 KiB per shard if that is more. Entries that are too large for a
+/// shard's share of a page are buffered on top of that: the next one in key order, and up to 2 MiB of prefetched ones.
 #[derive(Debug)]
 pub struct ScanMerger {
     reverse: bool,
@@ -145,8 +148,8 @@ struct Part {
 }
 
 impl ScanMerger {
-    /// Creates a scan that returns at most `limit` entries. `map` only determines how the initial requests are divided
-    /// into hash ring arcs.
+    /// Creates a scan that returns at most `limit` entries. The shard map `map` is only used to divide the hash ring
+    /// among the initial requests, so it may be stale.
     #[must_use]
     pub fn new(scan: Scan, limit: Option<u64>, map: &ShardMap) -> Self {
         let Scan { range, reverse, keys_only } = scan;
@@ -179,8 +182,8 @@ impl ScanMerger {
         self.left == 0 || self.parts.iter().all(|part| part.rest.is_none() && part.found.is_empty())
     }
 
-    /// Returns the requests to send before the next page. Each must go to the shard that owns the first position of its
-    /// arc.
+    /// Returns the requests that must be sent before the next page can be produced. Each request must go to the shard
+    /// that owns the start of its hash range (`arc`).
     #[must_use]
     pub fn requests(&self) -> Vec<PageRequest> {
         let open = self.parts.iter().filter(|part| part.rest.is_some()).count().max(1);
@@ -214,8 +217,8 @@ impl ScanMerger {
             .collect()
     }
 
-    /// Selects which of the parts whose next entry is large should be fetched now. These are the first ones in scan
-    /// order, within the prefetch budget.
+    /// Chooses which oversized entries to fetch now. `large` lists the hash ranges whose next entry was left out of a
+    /// page as too large. Returns the earliest of them in scan order that fit in the prefetch budget.
     fn select_large_to_fetch<'a>(
         &self,
         mut large: Vec<(&'a Part, &'a KeyRange)>,
@@ -349,8 +352,8 @@ impl Part {
     }
 }
 
-/// The first buffered entry of one part of a scan, as an element of the merge heap. The greatest head comes first in
-/// scan order.
+/// An element of the scan's merge heap, which holds the first buffered entry of one hash range. Elements are ordered so
+/// that the max-heap yields them in scan order.
 #[derive(PartialEq, Eq)]
 struct Head {
     found: Found,

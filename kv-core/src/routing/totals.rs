@@ -64,8 +64,8 @@ impl Totals {
 pub struct Grouping {
     /// Number of leading bytes of the key that are always part of the group's prefix.
     pub prefix_bytes: usize,
-    /// If this separator occurs after the first `prefix_bytes` bytes of a key, the group's prefix extends through its
-    /// first occurrence. Empty means no separator.
+    /// An optional separator that extends the group's prefix. If it occurs after the first `prefix_bytes` bytes of a
+    /// key, the prefix runs up to and including its first occurrence there. Empty if there is no separator.
     pub separator: Bytes,
 }
 

@@ -23,8 +23,8 @@ pub(super) const NO_LEADER_RETRY_MS: u64 = 50;
 /// How long a client should wait before retrying if the shard's next few commits will resolve the error, in
 /// milliseconds.
 pub(super) const NEXT_COMMIT_RETRY_MS: u64 = 10;
-/// How long a client should wait before retrying if the cluster must first agree on a new feature level, in
-/// milliseconds.
+/// How long a client should wait before retrying a request that needs a newer cluster feature level than the nodes have
+/// agreed on so far, in milliseconds.
 const LEVEL_RETRY_MS: u64 = 200;
 
 /// Returns the shard's row in the shard map and its leader. Errors include both as routing hints for the client.
@@ -63,7 +63,8 @@ pub(super) fn not_serving(machine: &Machine) -> Error {
     Error::not_applied(kind, message).with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }
 
-/// Checks that the replica is the leader, and that its state is live and not disputed.
+/// Checks that the replica is the leader and can serve requests: its state must be loaded, and the replicas' states
+/// must not have diverged.
 #[inline]
 pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
     let leads = consensus.leads();
@@ -77,8 +78,8 @@ pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Conte
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
-/// Checks that the shard has reached feature level `level`. If `needs_time` is set, also checks that the leader knows
-/// the shard's current time.
+/// Checks that the shard has reached the cluster feature level `level`. If `needs_time` is set, also checks that the
+/// leader has an up-to-date estimate of the shard's TTL clock.
 pub(super) fn check_extended(
     machine: &Machine,
     level: Level,
@@ -99,9 +100,10 @@ pub(super) fn check_extended(
     Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
-/// Checks `key` and `epoch` against the arc (hash range) and epoch in the replicated state. From the feature level that
-/// allows membership changes, only the key is checked, because the epoch in the shard map then also increases when
-/// replicas move, which the state doesn't track.
+/// Checks that the shard owns `key`, and that the request's `epoch` matches the epoch in the replicated state.
+///
+/// The epoch check is skipped once the cluster's feature level allows membership changes. From then on, moving a
+/// replica also increases the epoch in the shard map, and the replicated state doesn't track those increases.
 ///
 /// # Errors
 /// Fails if the client's shard map is stale.

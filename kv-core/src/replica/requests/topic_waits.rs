@@ -31,18 +31,21 @@ use crate::{
     },
 };
 
-/// Number of consecutive cache misses after which topic waiters are woken without checking for messages. A check reads
-/// three records: the partition's head, its extra record and a consumer group.
+/// Number of consecutive cache misses after which clients waiting on a topic are woken without checking whether there
+/// are messages. One check reads three records: the partition's two metadata records (head and `Extra`), and a consumer
+/// group's record.
 const MISSES_MAX: u8 = 3 * KEY_MISSES_MAX;
 
-/// Maximum total size in bytes of the copies of a partition's tail that are sent to waiting subscribers. Above this,
-/// the subscribers are only woken, and read the messages themselves at the pace of their connections.
+/// Maximum total bytes of newly published messages to include in the responses to a partition's waiting subscribers,
+/// counting one copy per subscriber. Above this, the subscribers are only woken, and read the messages themselves at
+/// the pace of their connections.
 const FAN_OUT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The topic consumers and subscribers that are waiting for messages on one replica.
 #[derive(Debug, Default)]
 pub(super) struct TopicWaits {
-    /// The wait queues of each partition, keyed by topic id and by the messages being waited for.
+    /// The wait queues of each topic partition. Each queue is keyed by the topic id and by what its clients are waiting
+    /// for: a given offset, or any message for a given consumer group.
     queues: BTreeMap<Partition, BTreeMap<(u64, Awaited), WaitQueue>>,
     /// The partitions that need to be rechecked for available messages.
     changed: BTreeSet<Partition>,
@@ -54,9 +57,9 @@ pub(super) struct TopicWaits {
 #[derive(Debug, Default)]
 struct WaitQueue {
     waiters: VecDeque<Waiter>,
-    /// Number of messages that already-woken consumers are expected to claim.
+    /// Number of available messages that are reserved for consumers that were woken but have not claimed them yet.
     expected_claims: u64,
-    /// Number of ticks for which claims have been expected but none has arrived.
+    /// Number of consecutive ticks in which none of the woken consumers has claimed the messages reserved for them.
     unclaimed_ticks: u8,
     next_due: Option<LogTime>,
     fetch: Option<FetchNumber>,
@@ -137,7 +140,8 @@ impl TopicWaits {
         self.fetching.remove(&number).map(|partition| self.changed.insert(partition)).is_some()
     }
 
-    /// Responds to the waits that have timed out, and marks the partitions that need a recheck. Called on every tick.
+    /// Responds to the long polls that have timed out, and flags the topic partitions that must be checked for messages
+    /// again. Called on every tick.
     pub(super) fn tick(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         let now = machine.time(cx);
         for (partition, wait_queues) in &mut self.queues {
@@ -236,8 +240,8 @@ impl TopicWaits {
     }
 }
 
-/// Reads a partition's messages starting at offset `from`. Returns `None` if a get of any of their keys would be
-/// rejected, or would have to wait for a lock or the disk.
+/// Reads a topic partition's messages starting at offset `from`. Returns `None` if they can't be read immediately,
+/// because the replica would reject the read, a key is locked, or a record is not cached.
 fn tail_if_available(
     partition: &Partition,
     topic_id: u64,
@@ -284,7 +288,7 @@ impl WaitQueue {
         before - self.waiters.len()
     }
 
-    /// Wakes enough waiters to claim `ready` messages, and returns the number of waiters woken.
+    /// Wakes just enough waiting consumers to claim the `ready` available messages, and returns the number woken.
     fn wake(&mut self, ready: u64, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();
         // Consumers that were woken but haven't claimed may have exited. Their messages must not stay reserved for

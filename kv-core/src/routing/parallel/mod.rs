@@ -29,7 +29,7 @@ const FORMAT: u8 = 1;
 /// its prefix plus [`GROUP_BYTES`].
 const GROUPS_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// One partition of a parallel scan: the keys in a range whose hash ring positions lie in an arc.
+/// One partition of a parallel scan: the keys in `range` that hash into `arc`, a contiguous section of the hash ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
     /// The range of keys to scan.
@@ -98,8 +98,8 @@ pub struct Count {
 }
 
 impl Count {
-    /// Creates a count of the keys in `range`. `map` only determines how the initial requests are divided into hash
-    /// ring arcs.
+    /// Starts counting the keys in `range`. The shard map `map` is only used to divide the hash ring among the initial
+    /// requests, so it may be stale.
     #[must_use]
     pub fn new(range: &KeyRange, grouping: Grouping, map: &ShardMap) -> Self {
         Self { grouping, unsent: Partition::all(range, map).into(), groups: BTreeMap::new(), groups_bytes: 0, keys: 0 }
@@ -119,7 +119,8 @@ impl Count {
         })
     }
 
-    /// Processes the response to the request `request`. The page may contain either totals or entries.
+    /// Processes `page`, the response to `request`. The page normally contains per-group totals, but a node running an
+    /// older release returns the entries themselves.
     ///
     /// # Errors
     /// Returns `Internal` if the page is not a valid response to the request, and `Invalid` if there are too many

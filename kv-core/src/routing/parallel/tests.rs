@@ -21,8 +21,8 @@ struct Shards {
     counters: BTreeMap<String, i64>,
     /// The last hash ring position of each shard.
     ends: BTreeSet<u64>,
-    /// For each page request, the position of a split that happens just before it (if any), and whether a node running
-    /// an older release responds.
+    /// What happens at each page request: the hash ring position at which a shard splits just before the request, if
+    /// any, and whether the responding node runs an older release.
     events: Vec<(Option<u64>, bool)>,
 }
 

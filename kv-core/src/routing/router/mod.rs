@@ -163,9 +163,9 @@ impl Router {
         Ok(taken)
     }
 
-    /// Handles a full shard map received from `node`. Adopts the map if it is newer, or if the responses so far show
-    /// that the cluster was restored from a copy, in which case [`Router::restores`] increases. Returns whether the map
-    /// was adopted.
+    /// Handles a full shard map received from `node`, and returns whether the router adopted it. A newer map is
+    /// adopted. Any other map is only adopted if the nodes' responses show that the cluster was restored from copies of
+    /// its data directories, which also increments [`Router::restores`].
     ///
     /// # Errors
     /// Fails if the map is invalid, and does not adopt it.
@@ -286,9 +286,9 @@ impl Router {
     /// Records that an operation sent to `node` at `sent_at` timed out. Returns whether the node is now considered
     /// down.
     ///
-    /// The timeout may have been caused by the caller's short deadline. The node is therefore only considered down if
-    /// it has sent no message at all for [`RESPONSE_TIMEOUT_MICROS_MIN`], measured from the first unanswered operation
-    /// of any caller.
+    /// A timeout alone may only mean that the caller's deadline was short. The node is therefore only considered down
+    /// once it has sent no message at all for [`RESPONSE_TIMEOUT_MICROS_MIN`]. That period starts with the oldest
+    /// unanswered operation, whichever caller sent it.
     fn record_timeout(&mut self, node: NodeId, sent_at: Time, now: Time, random: u64) -> bool {
         // The node has sent something since then, so it is up and only this operation was slow.
         if self.answered_since(node, sent_at) {
@@ -369,7 +369,8 @@ impl Router {
         }
     }
 
-    /// Updates one row of the shard map from a hint in an error. Returns whether the row was newer than the known one.
+    /// Updates one shard's row in the shard map from the routing hint in an error response. Returns whether `row` was
+    /// newer than the router's copy.
     fn update_row(&mut self, row: &ShardRow) -> bool {
         let Some(map) = &mut self.map else { return false };
         let old_arc = map.row(row.shard).and_then(|old| old.arc);
@@ -399,8 +400,8 @@ impl Router {
         self.health.get(&node).map_or(0, |health| health.backoff_until.micros_since(now))
     }
 
-    /// Records that an operation is being sent to `node`. If the node had failed, this is a trial request, and other
-    /// operations keep skipping the node while it is in flight, for up to the initial backoff.
+    /// Records that an operation is being sent to `node`. If the node failed earlier, this operation tests whether it
+    /// is back. Other operations keep skipping the node until it responds, for at most `NODE_BACKOFF_MICROS_MIN`.
     fn begin_trial(&mut self, node: NodeId, now: Time) {
         if let Some(health) = self.health.get_mut(&node).filter(|health| health.failures > 0) {
             point!(NodeRetried);

@@ -9,8 +9,8 @@ use crate::model::error::ErrorKind;
 /// The action that may let an operation succeed after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// Try another node, instead of waiting for a new leader on this one. The node is not the leader, or the problem
-    /// only affects its own replica, which is partitioned, corrupt or slow.
+    /// Try another node, instead of waiting for this one. Either this node is not the leader, or its replica is
+    /// partitioned, corrupt or slow while the others may be healthy.
     AnotherNode,
     /// Fetch a newer shard map, because the shard's hash range or replicas have changed.
     FreshMap,

@@ -19,17 +19,19 @@ use crate::model::{
     types::{NodeId, Time},
 };
 
-/// How long a node must keep reporting the same conflicting shard map before it counts as evidence of a cluster
-/// restore, in microseconds.
+/// How long a node must keep reporting the same shard map, one that differs from the client's without being newer,
+/// before this counts as evidence of a cluster restore. In microseconds.
 pub const MISMATCH_MICROS_MIN: u64 = 1_000_000;
-/// How long a node's shard map report stays valid without being repeated, in microseconds.
+/// How long the client remembers which shard map a node last reported, in microseconds. Older reports are ignored when
+/// detecting a cluster restore.
 const MISMATCH_EXPIRY_MICROS: u64 = 20_000_000;
 
 /// Detects a cluster restore by tracking the shard maps that nodes have reported since the router adopted its current
 /// map.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RestoreDetector {
-    /// The fingerprint of the router's shard map when it was adopted, before any rows were updated from error hints.
+    /// The fingerprint of the router's shard map as it was first adopted, before routing hints in error responses
+    /// updated any of its rows.
     pub(super) own: u64,
     /// The latest shard map report of each node that has responded within [`MISMATCH_EXPIRY_MICROS`].
     answers: BTreeMap<NodeId, ReportedMap>,
@@ -48,8 +50,8 @@ impl RestoreDetector {
         Self { own: fingerprint(map), answers: BTreeMap::new() }
     }
 
-    /// Records that `node` reported a shard map that is not newer than the router's map `own`. Returns whether this
-    /// indicates a restore, so that `map` must replace `own`.
+    /// Records that `node` reported the shard map `map`, which is not newer than the router's map `own`. Returns
+    /// whether the reports so far show that the cluster was restored, in which case `map` must replace `own`.
     pub(super) fn detect_restore(&mut self, own: &ShardMap, node: NodeId, map: &ShardMap, now: Time) -> bool {
         let reported = fingerprint(map);
         self.record(node, reported, now);
@@ -75,7 +77,8 @@ impl RestoreDetector {
         self.answers.insert(node, ReportedMap { fingerprint, first, last: now });
     }
 
-    /// Returns whether a majority of the nodes in `of` have consistently reported the shard map with this fingerprint.
+    /// Returns whether a majority of the nodes listed in the map `of` have each been reporting a shard map with this
+    /// `fingerprint` for at least `MISMATCH_MICROS_MIN`.
     fn majority_reports(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
         let is_persistent = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= MISMATCH_MICROS_MIN;
@@ -118,7 +121,8 @@ mod tests {
         router
     }
 
-    /// Has each of `nodes` report `map` at time `second`, and returns whether the router adopted it.
+    /// Passes `map` to the router as a response from each of `nodes`, at a time of `second` seconds. Returns whether
+    /// the router adopted the map.
     fn report(router: &mut Router, nodes: &[u64], map: &ShardMap, second: u64) -> bool {
         let taken = nodes
             .iter()

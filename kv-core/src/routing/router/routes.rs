@@ -12,7 +12,8 @@ use crate::model::{
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(align(32))]
 pub(super) struct Route {
-    /// The last hash ring position that the route covers. The route starts just after the previous one.
+    /// The last hash ring position that this route covers. Its range starts just after the previous route's last
+    /// position.
     last: u64,
     pub(super) shard: ShardId,
     pub(super) epoch: Epoch,
@@ -23,8 +24,8 @@ pub(super) struct Route {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Routes {
     routes: Vec<Route>,
-    /// A bucket index into `routes`. The hash ring is divided into as many equal buckets as there are routes, and each
-    /// element is the index of the route for its bucket's first position.
+    /// A lookup table that gives the starting point for a search in `routes`. The hash ring is divided into equal
+    /// buckets, one for each route. Element `i` is the index of the route that covers the first position of bucket `i`.
     starts: Vec<u32>,
 }
 

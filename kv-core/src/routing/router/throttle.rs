@@ -8,7 +8,8 @@
 
 use crate::model::types::Time;
 
-/// Number of operations that a client sends to an overloaded node for each one that the node accepts.
+/// The target ratio of operations sent to operations accepted for an overloaded node. The client throttles operations
+/// beyond this ratio.
 const ACCEPTS_MULTIPLIER: u32 = 2;
 /// A constant added to the denominator of the throttling probability, so that a few rejections have little effect.
 const SLACK: u32 = 8;
@@ -19,9 +20,11 @@ const HALF_LIFE_MICROS: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Throttle {
     since: Time,
-    /// Number of recent operations, whether accepted, rejected by the node or throttled locally.
+    /// Number of recent operations addressed to the node, including those that it rejected and those that the client
+    /// throttled.
     attempted: u32,
-    /// Number of recent operations that got any response other than an overload error.
+    /// Number of recent operations that the node accepted, meaning that it sent any response other than an overload
+    /// error.
     accepted: u32,
 }
 

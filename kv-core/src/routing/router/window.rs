@@ -9,15 +9,16 @@ use std::collections::VecDeque;
 
 use crate::model::types::Sequence;
 
-/// Maximum size of a session's window of sequence numbers, measured from the lowest open one (the floor). Additional
-/// writes wait until the floor advances, because a shard can't store more outcomes per session.
+/// Maximum number of sequence numbers in a session's window, which starts at the oldest unfinished write. Additional
+/// writes wait for that write to finish, because a shard can't store more outcomes per session.
 pub const WINDOW_MAX: usize = 1_024;
 
 /// A sliding window over the sequence numbers of a session's in-flight writes.
 #[derive(Clone, Debug)]
 pub struct Window {
     count_max: usize,
-    /// Number of closed sequence numbers below the floor. The floor is `closed + 1`.
+    /// Number of sequence numbers before the start of the window, all of which belong to finished writes. The window
+    /// starts at `closed + 1`.
     closed: u64,
     /// Whether each sequence number, starting at the floor, is still open. The first one always is.
     open: VecDeque<bool>,
@@ -30,8 +31,8 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Creates a window of `count_max` sequence numbers. Only simulations use fewer than [`WINDOW_MAX`], for shards
-    /// that store fewer outcomes.
+    /// Creates a window of `count_max` sequence numbers. The usual size is [`WINDOW_MAX`]. Only simulations use a
+    /// smaller one, to match shards that store fewer write outcomes per session.
     #[must_use]
     pub fn of(count_max: usize) -> Self {
         Self { count_max, closed: 0, open: VecDeque::new() }
@@ -64,7 +65,8 @@ impl Window {
         }
     }
 
-    /// Returns the lowest open sequence number, or the next one to be assigned if none is open.
+    /// Returns the lowest sequence number whose write has not finished, or the next number to be assigned if all writes
+    /// have finished.
     #[must_use]
     pub fn floor(&self) -> Sequence {
         Sequence(self.closed + 1)

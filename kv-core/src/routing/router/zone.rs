@@ -8,8 +8,8 @@ use crate::{
     routing::router::Router,
 };
 
-/// How long a replica in the client's zone is tried last after it failed a read, in microseconds. A read may wait on
-/// such a replica for a second, so this must be much longer than that.
+/// How long a replica in the client's zone is deprioritized after it fails a read, in microseconds. Each read that
+/// tries a failing replica may waste a second, so this period must be much longer than a second.
 pub(super) const AVOIDED_MICROS: u64 = 5_000_000;
 
 /// A replica's priority for zone-aware reads. Replicas with a lower rank are tried first.

@@ -30,8 +30,8 @@ use crate::model::{
     types::{Generation, Key, Revision, ShardId, Value},
 };
 
-/// How long a replica holds a watch request before responding even though nothing changed, in microseconds. The replica
-/// responds earlier if half of the request's timeout is shorter.
+/// How long a replica holds a watch request before sending a response with no changes, in microseconds. The wait is
+/// capped at half of the request's timeout.
 pub const PROGRESS_MICROS: u64 = 5_000_000;
 
 /// A watch's request to one shard for the changes to a range of keys.
@@ -41,13 +41,14 @@ pub struct ChangesRequest {
     pub range: KeyRange,
     /// The hash ring positions to watch. Keys at other positions are ignored.
     pub arc: Arc,
-    /// The revision up to which the client has received all changes. If `None`, the leader responds with the current
-    /// revision.
+    /// The revision up to which the client has received all changes. `None` for a new watch, in which case the leader
+    /// responds with the current revision to start from.
     pub after: Option<Revision>,
-    /// The shard generation that assigned the revision `after`, or a later generation.
+    /// The shard's generation when it assigned the revision `after`, or a later generation. A generation is a random id
+    /// that lets a shard restored from a disk copy detect revisions from the history that it lost.
     pub generation: Option<Generation>,
-    /// The first key that the client has not received in its initial listing, if the listing is incomplete. The listing
-    /// continues from this key.
+    /// The key at which the watch's initial listing of existing entries continues, or `None` if no listing is in
+    /// progress. The client has not received this key yet.
     pub unlisted: Option<Bytes>,
     /// Whether to return only keys, without their values.
     pub keys_only: bool,
@@ -56,14 +57,15 @@ pub struct ChangesRequest {
 /// One shard's response to a watch request, containing the changes to a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changes {
-    /// The hash ring positions that the response covers. This is the requested arc, or its first part if the shard has
-    /// split.
+    /// The range of hash ring positions that the response covers. This is the requested range, or only its first part
+    /// if the shard has split.
     pub arc: Arc,
     /// The shard to query for the next changes in `arc`.
     pub shard: ShardId,
     /// The revision up to which all changes have been delivered.
     pub revision: Revision,
-    /// The shard generation that assigned `revision`.
+    /// The shard's generation when it assigned `revision`. A generation is a random id that lets a shard restored from
+    /// a disk copy detect revisions from the history that it lost.
     pub generation: Option<Generation>,
     /// The change events, in ascending order of `Event::place`.
     pub changes: Vec<Event>,
@@ -82,8 +84,9 @@ pub struct Event {
     pub key: Key,
     /// The revision at which the key was changed.
     pub revision: Revision,
-    /// The shard's revision after the change, which determines the event's position in the stream. It is greater than
-    /// `revision` if a cross-shard transaction had locked the key.
+    /// The shard's revision after the change was applied, which determines the event's position in the stream. This
+    /// normally equals `revision`. It is greater for a write by a cross-shard transaction, because that write's
+    /// `revision` was assigned earlier, when the key was locked.
     pub place: Revision,
     /// The key's value if the key exists. Empty in a keys-only watch.
     pub value: Value,

@@ -65,8 +65,8 @@ impl Lease {
         self.grants.clear();
     }
 
-    /// Returns how much of the lease remains at `steady`, a time on the node's steady clock. `awake_since` is the time
-    /// since which the node has run without a pause.
+    /// Returns how much of the read lease remains at `steady`, a time on the node's monotonic clock. `awake_since` is
+    /// when the node last resumed from a pause. Lease grants from before then are ignored.
     pub(super) fn remaining(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> LeaseRemaining {
         if self.grants.is_empty() {
             return LeaseRemaining::Expired;

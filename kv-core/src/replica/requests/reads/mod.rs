@@ -53,8 +53,10 @@ pub(super) struct Read {
 }
 
 impl Read {
-    /// Returns a linearizable copy of this read. Used when a confirmation that started after the read arrived took
-    /// longer than the read's staleness bound. The state then contains every write acknowledged before the read was
+    /// Returns a copy of this read with linearizable consistency.
+    ///
+    /// Used for a bounded-staleness read whose ReadIndex confirmation took longer than its staleness bound. If the
+    /// confirmation started after the read arrived, the state contains every write acknowledged before the read was
     /// issued, which satisfies any bound.
     pub(super) fn as_linearizable(&self) -> Self {
         Self { consistency: Consistency::Linearizable, ..self.clone() }
@@ -76,8 +78,8 @@ pub(super) enum Waiter {
     Read(Read),
     /// A follower's probe (its ReadIndex request), which gets the read index as its response.
     Probe { from: NodeId, probe: u64 },
-    /// The replica's own request to confirm its leadership, for a snapshot or a backup. It always needs a round, even
-    /// under a lease.
+    /// The replica's own request to confirm its leadership, for a snapshot or a backup. Such a request always needs a
+    /// ReadIndex round, even if the leader holds a read lease.
     Internal(ConfirmationId),
 }
 
@@ -91,7 +93,8 @@ pub(crate) struct ConfirmationId(u64);
 pub(super) struct Reads {
     /// Requests that are waiting for the next ReadIndex round to start.
     pub(super) waiting: Vec<Waiter>,
-    /// The number of each follower node's latest probe that is waiting for the next ReadIndex round to start.
+    /// The followers' ReadIndex requests that are waiting for the next round to start. Maps each follower's node to the
+    /// number of its latest request.
     probes: BTreeMap<NodeId, u64>,
     /// The ReadIndex rounds in flight, oldest first.
     rounds: VecDeque<Round>,
@@ -104,18 +107,19 @@ pub(super) struct Reads {
     must_resend: bool,
     /// Requests whose read index is confirmed, but that have not been served yet.
     pub(super) confirmed: Vec<ConfirmedRead>,
-    /// Bounded-staleness reads whose confirmation was lost or became too old. They are requeued for a new one on the
-    /// next tick.
+    /// Bounded-staleness reads whose ReadIndex confirmation was lost or became too old. On the next tick, they are
+    /// queued for a new confirmation.
     pub(super) needs_reconfirmation: Vec<Read>,
     /// The Raft term in which the in-flight ReadIndex rounds were sent.
     term: Term,
-    /// The state is known to contain every write that was acknowledged before this time, as confirmed by a ReadIndex
-    /// round or probe.
+    /// The latest time at which the replica's state is known to have been current, as confirmed through ReadIndex. The
+    /// state contains every write that was acknowledged before this time.
     pub(super) fresh_as_of: Option<Time>,
     /// The reads and the ReadIndex probe that are pending while this replica is not the leader.
     pub(super) follower: FollowerReads,
     last_requested: ConfirmationId,
-    /// The replica's latest own leadership confirmation request that has succeeded, with its read index.
+    /// The id and read index of the last leadership confirmation that succeeded. Only confirmations that the replica
+    /// requested itself count, not those for client reads.
     pub(super) last_confirmed: (ConfirmationId, LogIndex),
 }
 
@@ -131,8 +135,8 @@ struct Round {
     waiters: Vec<Waiter>,
 }
 
-/// A request whose ReadIndex round has completed. A state that has applied `index` is current as of `as_of`, the
-/// round's start time.
+/// A request whose ReadIndex round has completed. Once the replica has applied `index`, its state is known to be
+/// current as of `as_of`, the round's start time.
 #[derive(Debug)]
 pub(super) struct ConfirmedRead {
     pub(super) index: LogIndex,
@@ -181,8 +185,9 @@ impl Reads {
         }
     }
 
-    /// Schedules a resend of the ReadIndex rounds that got no quorum within a heartbeat interval, since messages may
-    /// have been lost. Also requeues the reads whose confirmation arrived too late. Called on every tick.
+    /// Schedules a resend of the ReadIndex rounds that a quorum hasn't acknowledged within a heartbeat interval, since
+    /// messages may have been lost. Also requeues the bounded-staleness reads that need a new confirmation. Called on
+    /// every tick.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
         let requeued = std::mem::take(&mut self.needs_reconfirmation).into_iter().map(|read| Read {
             is_probe_sent: false,
@@ -238,11 +243,13 @@ impl Reads {
         has_capacity
     }
 
-    /// Queues an internal request to confirm this replica's leadership in the next ReadIndex round, and returns its id.
+    /// Queues an internal request to confirm this replica's leadership in the next ReadIndex round, and returns the
+    /// request's id.
     ///
-    /// Internal requests have no deadline, and would pile up while the log is stalled. The new request therefore
-    /// replaces the earlier ones, which its confirmation also covers. The oldest confirmed request is kept, because
-    /// otherwise a stream of requests could delay every result indefinitely.
+    /// Internal requests have no deadline, so they would pile up while the log is stalled. The new request therefore
+    /// replaces the earlier ones, since confirming it also confirms them. The exception is the oldest request whose
+    /// round has already completed. If that were replaced too, a steady stream of requests could delay every result
+    /// indefinitely.
     pub(super) fn request_confirmation(&mut self) -> ConfirmationId {
         let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Internal(_));
         let mut is_oldest = true;
@@ -279,7 +286,8 @@ impl Reads {
     }
 
     /// Starts a ReadIndex round for the waiting reads, or confirms them immediately if the leader holds a lease.
-    /// `acknowledged` is the highest log index with an early-acknowledged async write.
+    /// `acknowledged` is the highest log index with an async write that was acknowledged before committing. The reads
+    /// must wait for that index too.
     pub(super) fn begin_round(&mut self, acknowledged: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         if self.must_resend {
             // The round or its acknowledgements may have been lost.
@@ -418,7 +426,8 @@ impl Reads {
         has_confirmed
     }
 
-    /// Marks `waiters` as confirmed, given that this replica was the leader at time `as_of` with commit index `index`.
+    /// Marks `waiters` as confirmed, because this replica is known to have been the leader at time `as_of`, with commit
+    /// index `index`. Their read index is the higher of `index` and `acknowledged`.
     fn confirm(&mut self, index: LogIndex, acknowledged: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
         point!(ReadWaitedForAsync if acknowledged > index);
         // A client whose async write was acknowledged must be able to read it, even if it is not committed yet.

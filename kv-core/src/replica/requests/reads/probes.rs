@@ -60,8 +60,8 @@ impl FollowerReads {
         self.probe.is_some()
     }
 
-    /// Cancels the in-flight ReadIndex probe, because a change of leader or a clock jump would make its response
-    /// invalid.
+    /// Cancels this follower's in-flight ReadIndex request. Called after a change of leader or a clock jump, either of
+    /// which invalidates the response.
     pub(super) fn cancel_probe(&mut self) {
         self.probe = None;
         self.waiting.iter_mut().for_each(|read| read.is_probe_sent = false);

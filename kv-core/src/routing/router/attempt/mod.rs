@@ -38,11 +38,12 @@ use crate::{
 pub const SENDS_PER_ROUND_MAX: u32 = 8;
 /// Backoff after the first round of failed attempts, in microseconds, before jitter.
 pub const BACKOFF_MICROS_MIN: u64 = 5_000;
-/// Maximum backoff between rounds of attempts, in microseconds, unless a node requests a longer delay.
+/// Maximum backoff between two passes over a shard's replicas, in microseconds. A node may request a longer delay.
 pub const BACKOFF_MICROS_MAX: u64 = 200_000;
 /// Minimum backoff for an operation that the client throttled because a node is overloaded, in microseconds.
 const THROTTLED_BACKOFF_MICROS: u64 = 50_000;
-/// The retry delay reported in a throttled operation's error. It is zero because the operation has already backed off.
+/// The retry-after hint in the error for an operation that the client throttled. It is zero because the operation has
+/// already backed off.
 const NO_WAIT_MS: u64 = 0;
 
 /// Response timeout for the first attempt of a retryable operation, in microseconds. The timeout doubles after each
@@ -54,7 +55,8 @@ pub const RESPONSE_TIMEOUT_MICROS_MIN: u64 = 1_000_000;
 pub const SILENCE_TIMEOUT_MICROS: u64 = 500_000;
 
 /// Returns the backoff for an operation that has been searching for a leader for `searched_micros`. The backoff is a
-/// quarter of that time, within limits, so the operation finds a new leader at most 25% later than it could have.
+/// quarter of that time, clamped to the minimum and maximum backoff. Backing off therefore adds at most about 25% to
+/// the time needed to find a new leader.
 pub(super) fn leaderless_backoff_micros(searched_micros: u64) -> u64 {
     (searched_micros / 4).clamp(BACKOFF_MICROS_MIN, BACKOFF_MICROS_MAX)
 }
@@ -113,8 +115,8 @@ pub enum Decision {
         /// The backoff duration in microseconds, at least 1.
         micros: u64,
     },
-    /// The session has expired, and the write certainly had no effect. Assign the write a stamp (idempotency key) in a
-    /// new session, and then request the next decision with [`LastResult::Nothing`].
+    /// The session has expired, and the write certainly had no effect. The caller must give the write an idempotency
+    /// key in a new session, and then request the next decision with [`LastResult::Nothing`].
     Renew,
     /// The operation has failed with this error, whose outcome covers all attempts.
     GiveUp(Error),
@@ -213,9 +215,9 @@ impl Attempt {
         }
     }
 
-    /// Returns whether the caller should abort the current attempt once the node has sent nothing for
-    /// [`SILENCE_TIMEOUT_MICROS`], measured from no earlier than when the attempt was sent. The caller then reports
-    /// [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
+    /// Returns whether the current attempt should be aborted early if its node appears frozen. A node appears frozen
+    /// once it has sent nothing for [`SILENCE_TIMEOUT_MICROS`] since the later of its last message and the start of the
+    /// attempt. After aborting, the caller reports [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
     #[must_use]
     pub fn aborts_on_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
@@ -233,9 +235,9 @@ impl Attempt {
         }
     }
 
-    /// Returns the decision to use instead of a [`Decision::Send`] when the write's session predates a cluster
-    /// [restore](Router::restores). The write must not be sent in that session, because the response might belong to
-    /// another client's write.
+    /// Returns the decision that replaces a [`Decision::Send`] if the write's session was opened before a cluster
+    /// [restore](Router::restores). The write must not be sent in that session. Its id may now belong to another
+    /// client, so the response could be for that client's write.
     #[must_use]
     pub fn session_dropped(&mut self) -> Decision {
         self.sent = None;
@@ -378,9 +380,9 @@ impl Attempt {
         Reaction::Retry
     }
 
-    /// Clears the list of tried nodes after the first timeout, because those nodes may have elected a leader in the
-    /// meantime. This only happens once, because otherwise two unresponsive nodes could keep the operation from ever
-    /// reaching a third.
+    /// Clears the list of tried nodes after the operation's first timeout, because those nodes may have elected a
+    /// leader in the meantime. Later timeouts don't clear the list. If they did, two unresponsive nodes could keep the
+    /// operation from ever reaching a third.
     fn reset_tried_after_first_timeout(&mut self, now: Time) {
         if self.unanswered == 1 {
             self.tried.clear();

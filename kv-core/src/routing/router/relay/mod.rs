@@ -90,8 +90,8 @@ impl Relay {
     /// Returns the node to try next, and the response timeout in microseconds. The timeout only matters for remote
     /// nodes, since the local node always responds.
     ///
-    /// The known or hinted leader is preferred. Next comes the local node, once, if it has a replica. After that, the
-    /// shard's replicas are tried in round-robin order.
+    /// The known or hinted leader is preferred. Failing that, the local node is tried once if it has a replica. After
+    /// that, the shard's replicas are tried in round-robin order.
     pub fn next(&mut self, row: &ShardRow, now: Time) -> (NodeId, u64) {
         self.sent_at = now;
         let left = self.deadline.micros_since(now);
@@ -168,15 +168,18 @@ impl Relay {
     }
 
     /// Returns whether the write must now be sent as sync, even if the client requested async, because an earlier
-    /// attempt may have taken effect. An async write's token would not cover earlier attempts.
+    /// attempt may have taken effect. The token returned for an async write only tracks the durability of the last
+    /// attempt.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
         self.may_have_applied
     }
 
-    /// Converts the last attempt's error into the error for the whole call, with an outcome that covers all attempts.
-    /// The outcome of a read is always `NotApplied`. A conflict is returned unchanged, because it is the result of the
-    /// first execution, whichever attempt received it.
+    /// Converts the last attempt's error into the error for the whole call. Its outcome is `Unknown` if any attempt of
+    /// a write may have taken effect, and `NotApplied` otherwise, including for all reads.
+    ///
+    /// A conflict is returned unchanged. It is the result of the write's first execution, even if it was a retry that
+    /// received it.
     #[must_use]
     pub fn give_up(&self, error: Error) -> Error {
         match error.kind() {

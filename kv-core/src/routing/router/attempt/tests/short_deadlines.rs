@@ -5,8 +5,8 @@ use super::*;
 /// A timeout of 50 microseconds, which is too short for any node to respond.
 const SHORT: u64 = 50;
 
-/// Runs a read with a deadline that no node can meet, and reports `last` as its result. Returns the node that the read
-/// was sent to.
+/// Runs a read with a deadline that no node can meet, and passes `last` to the retry logic as the attempt's result.
+/// Returns the node that the read was sent to.
 fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
     let asked = sent_to(&read.next(router, LastResult::Nothing, at, u64::MAX));

@@ -16,7 +16,7 @@ fn router_in_b(zones: [&str; 3]) -> Router {
     router
 }
 
-/// Starts 60 operations, and returns how many of them are sent to each replica first.
+/// Starts 60 operations, and returns for each of the three replicas how many operations tried that replica first.
 fn first_choices(router: &mut Router, kind: OperationKind, now: Time) -> [usize; 3] {
     let first = |random| {
         let mut attempt = Attempt::new(kind, (&key()).into(), now.plus_micros(SECOND));
