@@ -132,11 +132,10 @@ impl ShardState {
         Ok(())
     }
 
-    /// Applies a log entry that changes the Raft configuration. If the change is not valid for the current
-    /// configuration, only the applied index advances.
+    /// Applies a log entry that changes the Raft configuration.
     ///
     /// # Errors
-    /// Fails if the change was not admitted.
+    /// Fails if the change is not valid for the current configuration. The applied index still advances in that case.
     pub fn apply_configuration(
         &mut self,
         index: LogIndex,
@@ -151,8 +150,8 @@ impl ShardState {
         Ok(())
     }
 
-    /// Discards the Raft configurations that were superseded by log index `index`. The one in effect at `index` is
-    /// kept, because a checkpoint needs every configuration from the start of the log onwards.
+    /// Discards the Raft configurations that were no longer in effect at log index `index`. The configuration in effect
+    /// at `index` is kept, because a checkpoint needs every configuration from the start of the log onwards.
     pub fn discard_configurations_before(&mut self, index: LogIndex) {
         let upto = self.header.configurations.partition_point(|(from, _)| *from <= index);
         self.header.configurations.drain(..upto.saturating_sub(1));
@@ -165,8 +164,9 @@ impl ShardState {
         std::mem::take(&mut self.read_bytes)
     }
 
-    /// Takes the changes that the last entry computed while it was applied, which appear in neither its commands nor
-    /// its outcomes.
+    /// Removes and returns the key changes that were computed while applying the last log entry, such as a
+    /// transaction's increments and a topic command's writes. They appear in neither the entry's commands nor its
+    /// outcomes.
     pub fn take_computed(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.computed)
     }
@@ -308,11 +308,11 @@ impl ShardState {
         CommandOutcome::LevelRaised
     }
 
-    /// Adjusts the state after a recovery from quorum loss. Bumps the revision so that none issued by the lost replicas
-    /// is reused. The generation that follows renumbers the sessions.
+    /// Adjusts the shard's state after a recovery from quorum loss. Bumps the revision, so that no revision issued by
+    /// the lost replicas is reused. New session ids are chosen by the `BeginGeneration` command that follows.
     ///
-    /// Any splits in progress are ended: the shard's arc now ends at `last`, and records beyond it become leftover
-    /// records.
+    /// Also ends any splits in progress. The shard's hash range now ends at `last`, and the records beyond it are
+    /// treated like those left behind by a split.
     fn recover(&mut self, level: Level, last: Position, revision_bump: Option<Leap>) -> CommandOutcome {
         // A major compaction may already have removed the records of dropped child shards, so their arcs can't be taken
         // back.
@@ -417,7 +417,7 @@ struct KeyAccess {
     is_own: bool,
     /// Whether the shard is closed to the command because a restore is running.
     is_closed: bool,
-    /// Whether a cross-shard transaction holds a lock on any of the command's keys. Also set for a topic command that
-    /// is deferred because the log entry has used up its budget for topic work.
+    /// Whether a cross-shard transaction holds a lock on any of the command's keys. Also set to defer a topic command
+    /// to a later log entry, once the current entry has read too much topic metadata.
     is_locked: bool,
 }

@@ -70,15 +70,17 @@ pub struct ShardState {
     changed: bool,
     /// Number of value bytes that commands have read since the last `take_read_bytes`. Not covered by the digest.
     read_bytes: usize,
-    /// Number of bytes of topic partition heads that the current log entry has read.
+    /// Number of bytes of topic partition metadata (head records) read so far while applying the current log entry.
     head_bytes: usize,
-    /// The changes computed while applying the last log entry, kept until `take_computed` is called.
+    /// The key changes computed while applying the last log entry, such as a transaction's increments and a topic
+    /// command's writes. Kept until `take_computed` is called.
     computed: Vec<Change>,
 }
 
 impl ShardState {
-    /// Creates a state from a checkpoint, or a shard's initial state. User entries are read from the key index on
-    /// demand. `resident` holds the records other than sessions that [stay in memory](record::is_resident).
+    /// Creates a shard's state from a checkpoint, or creates the initial state of a new shard. User entries are read
+    /// from the key index on demand. `resident` holds the records that are [always kept in
+    /// memory](record::is_resident), apart from sessions: transaction locks and the meta shard's records.
     ///
     /// # Errors
     /// Fails if a session or resident record can't be decoded.

@@ -33,30 +33,31 @@ use crate::{
 /// A point-in-time view of a shard's entries at one log index.
 #[derive(Clone, Debug)]
 pub struct Pin {
-    /// The id of the pin's tree in the key index.
+    /// The id under which the key index retains the checkpoint files (the LSM tree) for this point-in-time view.
     tree: ReplicaId,
     pub(crate) arc: Arc,
     pub(crate) index: LogIndex,
     pub(crate) revision: Revision,
-    /// The shard's time when the pin was created, from which remaining TTLs are calculated.
+    /// The shard's TTL clock when this point-in-time view was created. Remaining TTLs are calculated from it.
     time: LogTime,
     memtables: Memtables,
-    /// The pin's memory footprint when it was created or last narrowed.
+    /// The memory that this point-in-time view used when it was created, or when it was last narrowed to fewer keys.
     footprint: Footprint,
-    /// The in-progress copy of the needed key ranges, while the pin is being narrowed.
+    /// The partial copy of the key ranges that are still needed, while this point-in-time view is being narrowed to
+    /// those ranges.
     extract: Option<RangeExtractor>,
     /// The write locks of transactions whose outcome is not known yet. Their keys must not be read.
     in_doubt: Vec<KeyLock>,
-    /// The locks of committed transactions whose writes have not been applied to the pin's memtables yet.
+    /// The locks of committed transactions whose writes still have to be applied to this point-in-time view.
     committed: Vec<KeyLock>,
-    /// The shard's list of locks that belong to committed transactions. Cleared once the pin's in-doubt locks are
-    /// settled.
+    /// The shard's list of locks that belong to committed transactions, used to resolve locks whose outcome is unknown.
+    /// Cleared once this point-in-time view's own locks are resolved.
     pub(crate) commit_list: Vec<(Position, LockId)>,
 }
 
 impl ShardState {
-    /// Creates a point-in-time view of the state's entries. The key index must have pinned the replica's tree under the
-    /// id `tree` in the same event loop turn.
+    /// Creates a point-in-time view of the state's entries. Earlier in the same event loop turn, the caller must have
+    /// pinned the replica's checkpoint files in the key index under the id `tree`.
     pub(crate) fn pin(&mut self, tree: ReplicaId, arc: Arc, time: LogTime) -> Pin {
         let in_doubt: Vec<_> = self.locks().filter(|lock| lock.intent != Intent::Keep).cloned().collect();
         let mut footprint = self.footprint();
@@ -76,25 +77,26 @@ impl ShardState {
         }
     }
 
-    /// Returns the memory that a pin of this state could keep alive.
+    /// Returns the memory that a point-in-time view (a pin) of this state could keep alive.
     pub(crate) fn footprint(&self) -> Footprint {
         self.memtables.footprint()
     }
 
-    /// Estimates the memory in bytes that a pin restricted to `keys` would need.
+    /// Estimates the memory in bytes that a point-in-time view (a pin) would need if it only covered `keys`.
     pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
         RangeExtractor::estimate(&self.memtables, keys)
     }
 
-    /// Returns whether any key in `range` has a write lock, in which case a cross-shard transaction may have committed
-    /// a write that this shard has not applied yet.
+    /// Returns whether any key in `range` has a write lock. If so, a cross-shard transaction may have committed a write
+    /// that this shard has not applied yet.
     pub(crate) fn is_in_doubt(&self, range: &KeyRange) -> bool {
         self.locks_within(range, Arc::RING).any(|lock| lock.intent != Intent::Keep)
     }
 }
 
 impl Pin {
-    /// Returns the id of the pin's tree in the key index.
+    /// Returns the id under which the key index retains the checkpoint files (the LSM tree) for this point-in-time
+    /// view.
     #[must_use]
     pub fn tree(&self) -> ReplicaId {
         self.tree
@@ -109,13 +111,14 @@ impl Pin {
         }
     }
 
-    /// Estimates the memory in bytes that the pin would need if it were narrowed to `keys`.
+    /// Estimates the memory in bytes that this point-in-time view would need if it only covered `keys`.
     pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
         RangeExtractor::estimate(&self.memtables, keys) + self.lock_bytes()
     }
 
-    /// Narrows the pin to `keys`, stopping when `budget` (in bytes) runs out. Returns the released memtables once
-    /// narrowing is complete, and `None` until then. After completion, keys outside `keys` must not be read.
+    /// Shrinks this point-in-time view to `keys`, by copying their records out of its memtables until `budget` (in
+    /// bytes) runs out. Returns `None` if another call is needed, and the memtables that are no longer used once the
+    /// copy is complete. After that, keys outside `keys` must not be read.
     pub(crate) fn narrow(&mut self, keys: &RangeSet, budget: &mut usize) -> Option<Vec<FrozenMemtable>> {
         self.extract.get_or_insert_with(|| RangeExtractor::new(&self.memtables));
         let extract = self.extract.take_if(|extract| extract.advance(&self.memtables, keys, budget))?;
@@ -130,8 +133,8 @@ impl Pin {
         self.in_doubt.iter().chain(&self.committed).map(KeyLock::bytes).sum()
     }
 
-    /// Returns the locks whose outcome is in doubt, in the form that a commit list uses: the transaction's primary
-    /// position and the lock id.
+    /// Returns the locks of transactions whose outcome is unknown. Each is given as the hash ring position that
+    /// identifies the transaction's primary shard, and the lock's id, as in [`ShardState::commit_list`].
     pub(crate) fn locks(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.in_doubt.iter().map(|lock| (lock.owner.primary, lock.id()))
     }
@@ -141,22 +144,22 @@ impl Pin {
         self.in_doubt.iter().any(|lock| range.contains(lock.key.as_bytes()))
     }
 
-    /// Resolves all in-doubt locks. The locks in `committed` had committed at the time of the snapshot's cut, and all
-    /// others had not.
+    /// Resolves all locks whose transaction outcome was unknown. `committed` lists the locks whose transactions had
+    /// committed as of the snapshot. All other locks are dropped.
     pub(crate) fn settle(&mut self, committed: &BTreeSet<LockId>) {
         let locks = std::mem::take(&mut self.in_doubt);
         self.committed.extend(locks.into_iter().filter(|lock| committed.contains(&lock.id())));
         self.commit_list = Vec::new();
     }
 
-    /// Returns whether committed locks still have writes to apply, in which case [`Self::write_next_lock`] must be
-    /// called before any read.
+    /// Returns whether writes of committed transactions still have to be applied to this point-in-time view. If so,
+    /// they must be applied with [`Self::write_next_lock`] before any read.
     pub(crate) fn has_locks_to_write(&self) -> bool {
         !self.committed.is_empty()
     }
 
-    /// Applies the write of one committed lock to the pin, and returns the work done in bytes. A failed lookup leaves
-    /// the pin unchanged.
+    /// Applies one pending write of a committed transaction to this point-in-time view, and returns the work done in
+    /// bytes. If looking up the key fails, the view is left unchanged.
     pub(crate) fn write_next_lock(&mut self, tree: &Tree<'_>) -> Result<usize, StoreError> {
         let Some(lock) = self.committed.last() else { return Ok(0) };
         let mut cost = RECORD_COST_BYTES + lock.bytes();
@@ -180,23 +183,24 @@ impl Pin {
         Ok(cost)
     }
 
-    /// Returns whether the pin's memtables are sorted, so that [`Self::page`] may be called.
+    /// Returns whether this point-in-time view's memtables are sorted, so that [`Self::page`] may be called.
     pub(crate) fn is_ordered(&mut self) -> bool {
         self.order(&mut 0)
     }
 
-    /// Continues sorting the pin's memtables for scans, like [`ShardState::order`].
+    /// Continues sorting this point-in-time view's memtables for scans, like [`ShardState::order`]. Returns whether
+    /// they are fully sorted.
     pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
         self.memtables.order(budget)
     }
 
-    /// Looks up a key's entry in the pin, like [`ShardState::get`].
+    /// Looks up a key's entry in this point-in-time view, like [`ShardState::get`].
     pub(crate) fn get(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Entry>, StoreError> {
         Ok(writer::stored(&self.memtables, tree, key)?.map(|stored| stored.entry))
     }
 
-    /// Reads a page of a scan from the pin, like [`ShardState::page`]. The request's arc must start within the pin's
-    /// arc.
+    /// Reads a page of a scan from this point-in-time view, like [`ShardState::page`]. The request's hash range must
+    /// start within the view's hash range.
     pub(crate) fn page(&self, tree: &Tree<'_>, request: &PageRequest) -> Result<(Page, usize), StoreError> {
         let arc = Arc { last: request.arc.last.min(self.arc.last), ..request.arc };
         pages::page(&self.memtables, tree, request, arc, self.time)

@@ -28,8 +28,9 @@ use crate::{
     topics::{ExpiredKey, prefetch_keys},
 };
 
-/// Size in bytes above which a prefetch dry run treats a topic partition's head as absent. Decoding forged heads would
-/// cost more than blocking on the disk.
+/// Size in bytes above which a topic partition's head (metadata) record is ignored when working out which records to
+/// prefetch. Decoding oversized heads, which a malicious user can write, would cost more than the blocking disk reads
+/// that prefetching avoids.
 const DRY_RUN_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 impl ShardState {
@@ -52,8 +53,9 @@ impl ShardState {
         may_compute && self.missing_topic_records(commands, &mut on_key)
     }
 
-    /// Calls `on_key` for each record that topic commands and expiries need but that is not in memory, including keys
-    /// derived from partition heads and consumer groups. Returns whether any record is missing.
+    /// Calls `on_key` for each record that the topic commands and expiries in `commands` will read but that is not in
+    /// memory. This includes records that are only referenced by other records, such as a partition's metadata or a
+    /// consumer group. Returns whether any record is missing.
     #[inline(never)]
     fn missing_topic_records(&self, commands: &[Command], on_key: &mut dyn FnMut(RecordKey)) -> bool {
         // The entry may set the time and raise the feature level before its topic commands run.
@@ -100,8 +102,8 @@ impl ShardState {
         is_missing
     }
 
-    /// Reads a record for the next log entry, and caches it unless the prefetched records would then exceed
-    /// `bytes_max`. Returns the number of bytes that were read but not cached.
+    /// Reads a record that applying the next log entry will need, and caches it unless the prefetched records would
+    /// then exceed `bytes_max`. Returns the record's size in bytes if it was read but not cached, and 0 otherwise.
     pub(crate) fn prefetch(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
         self.memtables.prefetch(tree, key, bytes_max)
     }

@@ -58,13 +58,14 @@ impl ShardState {
         self.header.arc
     }
 
-    /// Returns the state's header, which holds everything that is not stored in records.
+    /// Returns the shard state's header, which holds the metadata that is not stored as key-value records, such as the
+    /// applied index and the revision.
     #[must_use]
     pub fn header(&self) -> &StateHeader {
         &self.header
     }
 
-    /// Returns whether `key` hashes into the shard's arc. The meta shard has no arc, and owns no keys.
+    /// Returns whether `key` falls into the shard's hash range. The meta shard has no hash range, and owns no keys.
     #[must_use]
     pub fn owns(&self, key: &Key) -> bool {
         self.header.owns(key)
@@ -93,7 +94,7 @@ impl ShardState {
         writer::stored(&self.memtables, tree, key)
     }
 
-    /// Runs `rule`, a piece of topic logic, with a function that looks up entries in this state.
+    /// Calls the closure `rule` with a function that looks up entries in this shard state, as the topic code requires.
     pub(crate) fn with_lookup<T>(&self, tree: &Tree<'_>, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
         writer::with_lookup(&self.memtables, tree, rule)
     }
@@ -221,8 +222,8 @@ impl ShardState {
         pages::page(&self.memtables, tree, request, arc, now)
     }
 
-    /// Returns the child shard that owns the hash ring `position`, if it was split off and the split has not settled
-    /// yet.
+    /// Returns the child shard that now owns the hash ring `position`, if the position was split off from this shard
+    /// and the split is not complete yet.
     #[must_use]
     pub fn split_child_at(&self, position: Position) -> Option<&SplitChild> {
         self.header.offshoots.iter().find(|child| child.arc().contains(position))
@@ -235,7 +236,7 @@ impl ShardState {
         self.locks.of(key)
     }
 
-    /// Returns a transaction lock on any key in the topic partition, if there is one.
+    /// Returns one of the transaction locks on the topic partition's keys, or `None` if none of its keys is locked.
     pub(crate) fn lock_in(&self, partition: &Partition) -> Option<&KeyLock> {
         self.locks.in_partition(partition)
     }
@@ -246,7 +247,7 @@ impl ShardState {
         self.locks.blocking(transaction)
     }
 
-    /// Returns whether `lock` is currently held, at a hash ring position that this shard owns.
+    /// Returns whether `lock` is currently held and its key belongs to this shard.
     #[must_use]
     pub fn holds(&self, lock: LockId) -> bool {
         self.header.has_position(lock.position) && self.locks.has(lock)
@@ -263,13 +264,14 @@ impl ShardState {
         self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 
-    /// Returns the commit list (the locks of committed transactions), limited to transactions whose primary key this
-    /// shard owns.
+    /// Returns the locks of the committed transactions that this shard decided as their primary shard. Each lock comes
+    /// with the hash ring position that identifies that primary shard.
     pub fn commit_list(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.locks.commit_list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
     }
 
-    /// Returns whether the transaction `owner`, for which this is the primary shard, is undecided and may still commit.
+    /// Returns whether the transaction `owner` is undecided and may still commit. This shard must be the transaction's
+    /// primary shard, which decides its outcome.
     #[must_use]
     pub fn is_undecided(&self, owner: &TransactionId) -> bool {
         two_phase::decision_on(&self.sessions, owner).is_none()

@@ -15,10 +15,11 @@ use crate::model::{
 };
 
 const FORMAT: u8 = 1;
-/// The format version of a watch token that includes a shard generation. Release 0.1.1 can't decode it.
+/// The format version of a watch token that includes generation ids, which let a shard detect revisions lost in a
+/// restore from disk copies. Release 0.1.1 can't decode this format.
 const FORMAT_WITH_GENERATIONS: u8 = 2;
-/// Maximum number of per-arc positions in a watch token: one for each shard, and the same number again for arcs that a
-/// recovery has merged.
+/// Maximum number of hash ranges for which a watch token holds a position. This allows one per shard, and as many again
+/// for ranges whose shards were merged by a recovery from quorum loss.
 const POSITIONS_MAX: usize = 2 * Level::NEWEST.shards_max();
 
 /// A position in a watch's stream of events. A watch that resumes from the token receives exactly the events that came
@@ -39,7 +40,8 @@ pub struct WatchToken {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ArcPosition {
     pub(super) arc: Arc,
-    /// The shard to query for the arc's next changes, or 0 if it must be looked up in the shard map.
+    /// The shard to query for the next changes in this hash range, or 0 if the shard must be looked up in the shard
+    /// map.
     pub(super) shard: ShardId,
     pub(super) after: Option<Revision>,
     pub(super) generation: Option<Generation>,
@@ -47,7 +49,8 @@ pub(super) struct ArcPosition {
 }
 
 impl WatchToken {
-    /// Creates a token with a single position, at revision `after`, for the whole range. Used by the in-memory store.
+    /// Creates a watch token that resumes after revision `after` for all keys in `range`, as if they were in a single
+    /// shard. Used by the client's in-memory store for tests.
     #[must_use]
     pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
         let is_listing = unlisted.is_some();
@@ -55,14 +58,15 @@ impl WatchToken {
         Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, positions: vec![place] }
     }
 
-    /// Returns the revision and the first unlisted key for the token's first hash ring arc. Used by the in-memory
-    /// store.
+    /// Returns the watch's position in the token's first hash range: the last delivered revision, and the key at which
+    /// the initial listing continues. Used by the client's in-memory store for tests.
     #[must_use]
     pub fn first_place(&self) -> (Option<Revision>, Option<&Bytes>) {
         (self.positions[0].after, self.positions[0].unlisted.as_ref())
     }
 
-    /// Returns the number of hash ring arcs in the token. A watch keeps one request in flight for each.
+    /// Returns the number of hash ranges (arcs) for which the token holds a position. A watch keeps one request in
+    /// flight for each range.
     #[must_use]
     pub fn arcs(&self) -> usize {
         self.positions.len()
@@ -97,7 +101,8 @@ impl WatchToken {
         }
     }
 
-    /// Returns the token without its shard generations, for older clients that can't decode them.
+    /// Returns the watch token without its generation ids, for older clients that can't decode them. The ids let a
+    /// shard detect revisions lost in a restore from disk copies.
     #[must_use]
     pub fn without_generations(mut self) -> Self {
         self.positions.iter_mut().for_each(|place| place.generation = None);

@@ -24,44 +24,46 @@ use crate::{
     topics::{ExpiredKey, Lookup, PlannedWrite, after_expiry},
 };
 
-/// Maximum number of bytes of partition heads that one log entry may read before its remaining topic work is deferred
-/// to later entries. Every topic command or expiry may rewrite its partition's head, and a forged head can be up to 1
-/// MiB.
+/// Maximum number of bytes of topic partition heads (metadata records) that one log entry may read. Any remaining topic
+/// work is deferred to later entries. The limit is needed because every topic command or expiry may rewrite a head, and
+/// a malicious user can write one of up to 1 MiB.
 const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Size in bytes up to which a topic record is harmless, even if every key in a log entry has one of this size.
+/// Size in bytes up to which a topic's metadata record is too small to need limiting. A log entry stays cheap to apply
+/// even if each of its keys involves a record of this size.
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
 
-/// The result of a transaction's topic command and the revision of each of its increments, or the reason why they were
-/// rejected.
+/// The result of executing a transaction's topic command and increments. On success, holds the topic command's result
+/// and the revision of each increment. Otherwise holds the reason for the rejection.
 type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 
-/// Returns whether a topic timer's value is larger than the size declared in its key, which means that it is forged.
-/// The leader limits an expiry based on the keys alone, so such a timer expires like an ordinary key, and its value is
-/// neither kept nor rewritten.
+/// Returns whether the value of a topic timer (the key that holds a delayed message) is larger than the size declared
+/// in the key. Only a user who writes to the topic's keys directly can cause this.
+///
+/// The leader sizes an expiry batch from the keys alone. An oversized timer therefore expires like an ordinary key, and
+/// its value is neither kept nor rewritten.
 pub(crate) fn is_oversized_timer(kind: KeyKind, entry: &Entry, level: Level) -> bool {
     let KeyKind::Slot(Slot::Timer { bytes, .. }) = kind else { return false };
     let message_bytes = entry.value.as_bytes().len().saturating_sub(VALUE_BYTES_MAX - DELAYED_BYTES_MAX);
     level >= Level::FAIR_EXPIRY && message_bytes as u64 > bytes
 }
 
-/// Returns whether topic commands rewrite this record in the same way as a partition's head, so that it counts towards
-/// the same limit. Messages and timers are bounded by their log entry instead, and the head itself is charged when it
-/// is read.
+/// Returns whether `key` holds topic metadata that commands rewrite as they do the partition's head record, and that
+/// therefore counts towards `HEAD_BYTES_MAX`. Returns false for the head itself, which is counted when it is read, and
+/// for messages and timers, whose size is bounded by their log entry.
 fn extends_a_head(key: &Key) -> bool {
     let Some((_, kind)) = Partition::of_key(key.as_bytes()) else { return false };
     !matches!(kind, KeyKind::Head | KeyKind::Message(_) | KeyKind::Slot(_))
 }
 
 impl Writer<'_> {
-    /// Returns whether the current log entry has budget left to process another topic partition, or to run another
-    /// topic command.
+    /// Returns whether the current log entry may process another topic command or partition, because it has not yet
+    /// read `HEAD_BYTES_MAX` bytes of partition metadata.
     pub(crate) fn may_read_head(&self) -> bool {
         *self.head_bytes < HEAD_BYTES_MAX || self.header.level < Level::FAIR_EXPIRY
     }
 
-    /// Charges the current log entry for the head of a partition whose keys are about to expire, and for the records
-    /// that are rewritten with it. Returns false if the budget is exhausted, in which case the keys must not expire
-    /// yet.
+    /// Counts a topic partition's metadata records towards the current log entry's budget, before keys in that
+    /// partition are expired. Returns false if the budget is exhausted, in which case the keys must not expire yet.
     pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
         if self.header.level < Level::FAIR_EXPIRY {
             return Ok(true);
@@ -134,7 +136,8 @@ impl Writer<'_> {
         Ok(Ok((result, revisions)))
     }
 
-    /// Performs the follow-up writes for topic keys that have expired.
+    /// Updates each topic partition after some of its keys have expired, for example by appending the delayed messages
+    /// whose timers fired.
     pub(crate) fn handle_expired(&mut self, expired: BTreeMap<Partition, Vec<ExpiredKey>>) -> Result<(), StoreError> {
         for (partition, keys) in expired {
             let moment = self.header.moment();

@@ -23,31 +23,32 @@ use crate::{
     },
 };
 
-/// Maximum interval in microseconds at which a leader records the shard's time in the Raft log while keys have a TTL.
-/// If all replicas crash, the time since the last record is lost.
+/// Maximum interval in microseconds at which a leader records the shard's TTL clock in the Raft log while any key has a
+/// TTL. If all replicas crash, the clock resumes from the last recorded value.
 pub const TIME_RECORD_INTERVAL_MICROS_MAX: u64 = 60_000_000;
-/// Minimum interval in microseconds at which a leader records the shard's time in the Raft log. Applies when a key is
-/// about to expire.
+/// Minimum interval in microseconds at which a leader records the shard's TTL clock in the Raft log. The interval is
+/// only this short when a key is about to expire.
 const TIME_RECORD_INTERVAL_MICROS_MIN: u64 = 1_000_000;
-/// Between its minimum and maximum, the interval for recording the shard's time is the earliest key's remaining TTL
-/// divided by this value. A crash of all replicas therefore delays that key's expiry by at most this fraction.
+/// Determines how often a leader records the shard's TTL clock in the Raft log. The interval is the shortest remaining
+/// TTL of any key divided by this value, clamped to the minimum and maximum interval. A crash of all replicas therefore
+/// delays that key's expiry by at most this fraction of its remaining TTL.
 const TIME_RECORD_INTERVAL_DIVISOR: u64 = 30;
 
-/// Cursors that determine where the search for expired keys starts. They are only an optimization, and are not covered
-/// by the digest.
+/// Cursors that determine where the search for expired keys starts. They are only an optimization, so they are excluded
+/// from the state digest that replicas compare.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadlines {
-    /// A lower bound on the keys of the shard's deadline rows, other than those in the backlogs. `None` if there are no
-    /// other rows.
+    /// A lower bound on the first row of the TTL index, which is sorted by deadline. Rows that were deferred to
+    /// `backlogs` are not considered. `None` if there are no other rows.
     pub(super) first_row: Option<RecordKey>,
     pub(super) backlogs: [Option<Backlog>; BacklogKind::ALL.len()],
-    /// Number of deadline rows added since the last expiry search.
+    /// Number of rows added to the TTL index since the last search for expired keys.
     pub(super) added_rows: usize,
 }
 
 impl Deadlines {
-    /// Creates cursors for a state whose first deadline row is unknown, because the state was just loaded or its arc
-    /// has grown.
+    /// Creates cursors that make the next search for expired keys start at the beginning of the TTL index. Used when
+    /// the earliest deadline is unknown, because the state was just loaded or the shard's hash range has grown.
     pub(crate) fn unknown(header: &StateHeader) -> Self {
         // A shard's time is only set once it gets its first key with a TTL.
         let may_have_rows = header.time > LogTime(0);
@@ -73,7 +74,7 @@ impl Deadlines {
                 .clamp(TIME_RECORD_INTERVAL_MICROS_MIN, TIME_RECORD_INTERVAL_MICROS_MAX)
     }
 
-    /// Updates the deadline index when the deadline of `key` changes from `old` to `new`.
+    /// Updates the TTL index when the expiry deadline of `key` changes from `old` to `new`.
     #[inline]
     pub(crate) fn move_row(
         &mut self,

@@ -27,16 +27,16 @@ use crate::{
     topics::ExpiredKey,
 };
 
-/// Maximum number of keys that expire in one log entry. This is also the size of each share of an expiry batch if no
-/// writes have set a TTL since the last expiry.
+/// Maximum number of keys that expire in one log entry. This is also how many keys each scan of the TTL index may
+/// collect, if no write has set a TTL since the last expiry.
 pub(crate) const EXPIRY_KEYS_MAX: usize = 256;
-/// Maximum number of extra keys in a share of an expiry batch. A share takes one extra key for each TTL set since the
-/// last expiry, so that expiry keeps up with writes even when commits are slow.
+/// Maximum number of keys that one scan of the TTL index may collect beyond `EXPIRY_KEYS_MAX`. A scan may collect one
+/// extra key for each TTL set since the last expiry, so that expiry keeps up with writes even when commits are slow.
 const EXTRA_KEYS_MAX: usize = 2_048;
-/// Maximum total size in bytes of the keys in one share of an expiry batch.
+/// Maximum total size in bytes of the expired keys that one scan of the TTL index collects.
 const KEY_BYTES_MAX: usize = 512 * 1024;
-/// The work budget in bytes for scanning new deadline rows in one expiry search. Each backlog has a separate budget of
-/// `BACKLOG_SEARCH_BYTES_MAX`.
+/// Maximum work in bytes that one search for expired keys spends on new rows of the TTL index. Each backlog of deferred
+/// keys has a separate budget of `BACKLOG_SEARCH_BYTES_MAX`.
 const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BACKLOG_SEARCH_BYTES_MAX: usize = 1024 * 1024;
 
@@ -45,32 +45,37 @@ type Row = (LogTime, Key);
 /// The result of a search for keys that are due to expire.
 #[derive(Debug, Default)]
 pub(crate) struct DueKeys {
-    /// The keys to expire next, with their deadlines, in ascending order.
+    /// The keys to expire next, each with its deadline, sorted by deadline.
     pub(crate) rows: Vec<Row>,
     /// The keys that are due but can't expire because of a transaction lock.
     pub(crate) locked: Vec<Row>,
-    /// Number of bytes that will be written when the delayed messages in `rows` expire.
+    /// Number of bytes that will be written when the delayed topic messages in `rows` become due and are appended to
+    /// their partitions.
     pub(crate) appended_bytes: u64,
     /// Whether the search hit a batch limit, so that more keys may be due.
     pub(crate) is_full: bool,
 }
 
-/// The kinds of expiring keys, each of which has its own backlog of keys that had to wait.
+/// The kinds of expiring keys, distinguished by what can delay their expiry. Each kind has its own backlog of keys
+/// whose expiry was deferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BacklogKind {
-    /// Any key other than a topic's messages, timers and clocks. Its expiry only waits for a lock on the key itself.
+    /// A key whose expiry needs no topic handling, and can only be delayed by a lock on the key itself. This covers
+    /// everything except a topic's messages, timers and clock keys.
     Ordinary,
-    /// A topic key: an old message, a retry or a clock. Its expiry waits for any lock in its partition.
+    /// A topic key: a message that has exceeded its maximum age, a retry timer, or the partition's clock key. A lock on
+    /// any key in the partition delays its expiry.
     OfTopic,
-    /// A delayed topic message. Its expiry waits for locks in its partition and also for free space, because the
-    /// message is rewritten under its offset.
+    /// The timer of a delayed topic message. Its expiry waits for locks in its partition, and also for free space,
+    /// because the message is then appended to the partition.
     DelayedMessage,
 }
 
 impl BacklogKind {
     pub(super) const ALL: [Self; 3] = [Self::Ordinary, Self::OfTopic, Self::DelayedMessage];
 
-    /// Returns the backlog kind of `key`, and whether a lock currently prevents it from expiring.
+    /// Returns the kind of expiry backlog that `key` belongs in, and whether a lock currently prevents the key from
+    /// expiring.
     fn of(key: &Key, locks: &Locks, level: Level) -> (Self, bool) {
         // The kind must not depend on the feature level, or an upgrade would hide a row from its backlog.
         let Some((partition, _)) = ExpiredKey::classify(key, Level::NEWEST) else {
@@ -81,26 +86,29 @@ impl BacklogKind {
     }
 }
 
-/// The range of deadline rows of one kind that earlier expiry searches passed over, and that must be revisited.
+/// A range of the TTL index that must be scanned again, because earlier searches deferred expired keys in it. Each
+/// `BacklogKind` has its own range.
 #[derive(Clone, Debug)]
 pub(super) struct Backlog {
     pub(super) first_row: RecordKey,
     last_deadline: LogTime,
 }
 
-/// The inputs of one search for expired keys. A cache miss in the key index can abort the search at any page, and the
-/// next search then finds the same keys.
+/// The inputs of one search for expired keys. The search may be aborted at any point by a cache miss in the key index.
+/// No keys are lost in that case, because the next search finds them again.
 pub(crate) struct ExpirySearch<'a> {
     pub(crate) header: &'a StateHeader,
     pub(crate) memtables: &'a mut Memtables,
     pub(crate) tree: &'a Tree<'a>,
     pub(crate) locks: &'a Locks,
     pub(crate) now: LogTime,
-    /// Limit in bytes on the delayed messages in one expiry batch. No more are added once it is reached.
+    /// Limit on the total size in bytes of the delayed topic messages in one expiry batch. No more messages are added
+    /// once the limit is reached.
     pub(crate) appended_bytes_max: u64,
 }
 
-/// The keys that one scan, of either the new deadline rows or a backlog, contributes to an expiry batch.
+/// The expired keys that one scan of the TTL index contributes to an expiry batch. A scan covers either the new rows or
+/// one backlog of deferred keys.
 struct ExpiryShare {
     rows: Vec<Row>,
     count_max: usize,
@@ -129,8 +137,8 @@ impl ExpiryShare {
     }
 }
 
-/// One page of the deadline rows for keys that this shard owns. The page may be nearly empty, because deleted rows
-/// count towards its limit.
+/// One page of the TTL index, limited to keys that this shard owns. The page may be nearly empty, because tombstones
+/// count towards its size limit.
 struct Page {
     rows: Vec<Row>,
     next: Option<RecordKey>,
@@ -163,8 +171,8 @@ impl Deadlines {
         Ok(due)
     }
 
-    /// Scans the deadline rows that are not in a backlog. Collects the ordinary keys that are due and unlocked, and
-    /// adds the other due keys to the backlogs.
+    /// Scans the rows of the TTL index that earlier searches haven't deferred. Collects the expired keys that are
+    /// neither locked nor part of a topic, and defers the other expired keys to the backlogs.
     fn walk_new_rows(&mut self, search: &mut ExpirySearch<'_>, count_max: usize) -> Result<ExpiryShare, StoreError> {
         // The first row may have been deleted long before its deadline. Check that it still exists before the leader
         // records the time because of it.
@@ -203,7 +211,7 @@ impl Deadlines {
         Ok(share)
     }
 
-    /// Extends the backlog for `kind` to include the deadline row of `key`.
+    /// Defers the expiry of `key`, by extending the backlog for `kind` to cover the key's row in the TTL index.
     fn extend_backlog(&mut self, kind: BacklogKind, deadline: LogTime, key: &Key) {
         let mut wider = Backlog { first_row: deadline_key(deadline, key), last_deadline: deadline };
         if let Some(old) = self.backlogs[kind as usize].take() {
@@ -215,7 +223,8 @@ impl Deadlines {
 }
 
 impl ExpirySearch<'_> {
-    /// Collects the keys in a backlog that can expire now, and shrinks the backlog to the rows that still exist.
+    /// Scans a backlog of keys whose expiry was deferred, and collects those that can expire now. Also shrinks the
+    /// backlog's range to the TTL index rows that still exist.
     fn walk_backlog(
         &mut self,
         backlog: &mut Option<Backlog>,
@@ -273,8 +282,8 @@ impl ExpirySearch<'_> {
         Ok(share)
     }
 
-    /// Reads a page of deadline rows starting at `from`. Returns `None` if `share` is full or has exhausted its work
-    /// budget.
+    /// Reads a page of the TTL index starting at `from`. Returns `None` if the scan, tracked by `share`, has collected
+    /// enough keys or exhausted its work budget.
     fn page(&mut self, from: &[u8], share: &mut ExpiryShare) -> Result<Option<Page>, StoreError> {
         if share.is_full() || !self.memtables.order(&mut share.budget) || share.budget == 0 {
             return Ok(None);
@@ -302,8 +311,9 @@ impl ExpirySearch<'_> {
     }
 }
 
-/// Returns the number of bytes written when a delayed message's timer fires: the message with its key, and two
-/// tombstones. The size is capped, because a forged key can declare any size.
+/// Returns the number of bytes written when a delayed topic message becomes due: the message with its key, and two
+/// tombstones. The message size comes from the timer's `key`, and is capped because a malicious user can write a key
+/// that declares any size.
 fn written_bytes(key: &Key) -> u64 {
     ExpiredKey::appended_bytes(key).min(VALUE_BYTES_MAX as u64) + 3 * key.as_bytes().len() as u64
 }

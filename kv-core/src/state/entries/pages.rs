@@ -26,10 +26,10 @@ use crate::{
     storage::disk::{Span, StoreError},
 };
 
-/// Maximum work for one scan page, in bytes. The page ends at this limit even if it is empty. Deleted keys and keys
-/// outside the requested arc count towards it.
+/// Maximum work for one scan page, in bytes. The page ends at this limit even if it is empty. Tombstones and keys
+/// outside the requested hash range count towards the limit.
 const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
-/// Maximum number of records that are aggregated into one page of totals.
+/// Maximum number of records that a shard aggregates for one response to a count request.
 const COUNTED_RECORDS_MAX: usize = 4_096;
 
 /// Reads the first page of entries in the requested range that lie in `arc`. Also returns the work done, in bytes. The
@@ -176,8 +176,8 @@ fn visit_entries(
     Ok((last, cost))
 }
 
-/// Returns the tombstone-only range that a walk covered before its first live record, or up to the last key it visited
-/// if it found none.
+/// Returns the range of tombstones at the start of a scan of `span`. The range ends at the first live record, or at the
+/// last key visited if the scan found no live record.
 fn passed_gap(span: &Span<'_>, first_live: Option<Bytes>, last: Option<&Bytes>, tombstones: usize) -> Gap {
     let mut from = Bytes::copy_from_slice(span.from);
     let mut to = Bytes::copy_from_slice(span.to);

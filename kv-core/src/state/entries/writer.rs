@@ -30,9 +30,10 @@ pub(crate) struct Writer<'a> {
     pub(crate) deadlines: &'a mut Deadlines,
     /// Running total of the value bytes that commands have read.
     pub(crate) read_bytes: &'a mut usize,
-    /// Number of bytes of topic partition heads that the current log entry has read so far.
+    /// Number of bytes of topic partition metadata (head records) read so far while applying the current log entry.
     pub(crate) head_bytes: &'a mut usize,
-    /// The changes that the current log entry has [computed](super::computed) so far.
+    /// The key changes [computed](super::computed) so far while applying the current log entry, such as a transaction's
+    /// increments and a topic command's writes.
     pub(crate) computed: &'a mut Vec<Change>,
 }
 
@@ -43,8 +44,8 @@ pub(crate) fn stored(memtables: &Memtables, tree: &Tree<'_>, key: &Key) -> Resul
     record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
 }
 
-/// Writes an entry to the active memtable. All entries are stored through this function, so it also removes the key
-/// from any tombstone gap that scans would skip.
+/// Writes an entry to the active memtable, and removes its key from the cached tombstone-only ranges that scans skip.
+/// All entries are stored through this function, which keeps that cache correct.
 #[inline]
 pub(crate) fn store(
     memtables: &mut Memtables,
@@ -71,8 +72,8 @@ fn deadline_after(ttl: Ttl, now: LogTime) -> LogTime {
     LogTime(now.0.saturating_add(ttl.millis() * 1_000))
 }
 
-/// Runs `rule`, a piece of topic logic, with a function that looks up entries. If a lookup fails, `rule` sees keys as
-/// absent, and the error is returned instead of its result.
+/// Calls the closure `rule` with a function that looks up entries, as the topic code requires. After a lookup fails,
+/// all keys appear absent to `rule`, and the lookup error is returned instead of the closure's result.
 pub(crate) fn with_lookup<T>(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -149,8 +150,8 @@ impl Writer<'_> {
         Ok(CachedOutcome::Written { revision, previous })
     }
 
-    /// Returns the index of the transaction's first unmet requirement, and the current revision of its key. Keys in
-    /// `granted` are skipped, because their requirements were checked when their locks were granted.
+    /// Finds the transaction's first failed precondition, and returns its index together with the key's current
+    /// revision. Keys in `granted` are skipped, because their preconditions were checked when they were locked.
     pub(crate) fn first_unmet(
         &mut self,
         transaction: &Transaction,
@@ -166,8 +167,8 @@ impl Writer<'_> {
         Ok(None)
     }
 
-    /// Executes a transaction whose size is `bytes`. The keys in `granted` are locked in other shards, which handle
-    /// those keys' part of the transaction.
+    /// Executes a transaction whose size is `bytes`. `granted` lists the keys that other shards have locked for the
+    /// transaction. Those shards handle the operations on those keys.
     pub(crate) fn run_transaction(
         &mut self,
         transaction: &Transaction,
@@ -251,8 +252,8 @@ impl Writer<'_> {
         Ok(old.map(|old| (self.delete(key, Some(&old)), old.entry)))
     }
 
-    /// Performs the write that was pending under a transaction lock: a put, or a delete if `put` is `None`. `revision`
-    /// is the revision assigned to the lock.
+    /// Performs a committed transaction's write to a key that it had locked. The write is a put, or a delete if `put`
+    /// is `None`. `revision` is the revision that was assigned when the key was locked.
     pub(crate) fn write_locked(
         &mut self,
         key: Key,

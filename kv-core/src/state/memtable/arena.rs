@@ -19,8 +19,8 @@ use std::{ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 
-/// Size in bytes of a record's header, which holds the key length and the value capacity, followed by the value's kind
-/// and length. The capacity is rounded up so that every record is aligned to this size.
+/// Size in bytes of the header of a memtable record. The header holds the key length, the space reserved for the value,
+/// and the value's kind and length. The reserved space is rounded up so that every record is aligned to this size.
 const HEAD_BYTES: usize = 8;
 /// Maximum size of an arena chunk in bytes. Every record fits in one chunk, and an offset within a chunk fits in
 /// [`OFFSET_BITS`].
@@ -122,7 +122,8 @@ impl Arena {
         self.sealed_large_values = self.large_values.len();
     }
 
-    /// Returns the number of bytes that cloning the arena would copy after a [seal](Self::seal).
+    /// Returns the number of bytes that cloning the arena would copy after [`Self::seal`] has made its full chunks
+    /// shareable.
     pub(crate) fn copied_bytes(&self) -> usize {
         size_of_val(&self.chunks[..])
             + size_of_val(&self.large_values[..])

@@ -18,7 +18,8 @@ const RECORD_OVERHEAD_BYTES: usize = 32;
 /// The work charged for visiting a record, whether or not it is copied, in bytes.
 const PASS_COST_BYTES: usize = 32;
 
-/// An in-progress copy of some key ranges out of a pin's memtables. The memtables must not change until it completes.
+/// An incremental copy of selected key ranges out of the memtables of a pin (a point-in-time view). The memtables must
+/// not change until the copy completes.
 #[derive(Clone, Debug)]
 pub(crate) struct RangeExtractor {
     copy: Memtable,
@@ -31,8 +32,8 @@ impl RangeExtractor {
         Self { copy: Memtable::with_seed(memtables.active.seed()), cursors: Default::default() }
     }
 
-    /// Estimates the memory in bytes that a pin restricted to `keys` needs. This is the size of a copy of those keys,
-    /// or of the whole memtables if that is smaller.
+    /// Estimates the memory in bytes that a point-in-time view of only `keys` needs. This is the size of a copy of
+    /// those keys' records, or the size of the whole memtables if that is smaller.
     pub(crate) fn estimate(memtables: &Memtables, keys: &RangeSet) -> usize {
         let whole_bytes = memtables.footprint().bytes();
         if keys.has_all_keys() {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 /// Maximum number of tombstone gaps per replica. The least recently used one is evicted.
 const GAPS_MAX: usize = 8;
-/// Minimum number of tombstones for a gap to be worth keeping. Of the smaller gaps, only the newest is kept, because
-/// the next scan may extend it.
+/// Minimum number of tombstones for a tombstone-only key range (a gap) to be worth caching. A smaller gap is only kept
+/// while it is the newest, because the next scan may extend it.
 const TOMBSTONES_MIN: usize = 64;
 
 /// A key range that contains only tombstones, from `from` (inclusive) to `to` (exclusive).
@@ -19,7 +19,7 @@ const TOMBSTONES_MIN: usize = 64;
 pub(crate) struct Gap {
     pub(crate) from: Bytes,
     pub(crate) to: Bytes,
-    /// Number of tombstones that scans have found in the gap.
+    /// Number of tombstones that scans have found in this key range.
     pub(crate) tombstones: usize,
 }
 
@@ -35,12 +35,14 @@ impl Gap {
 pub(crate) struct Gaps(Vec<Gap>);
 
 impl Gaps {
-    /// Returns the gap in which a forward scan from `key` would start, and marks it as recently used.
+    /// Returns the tombstone-only range that a forward scan starting at `key` can skip, if any, and marks the range as
+    /// recently used.
     pub(crate) fn at(&mut self, key: &[u8]) -> Option<&Gap> {
         self.find(|gap| gap.contains(key))
     }
 
-    /// Returns the gap in which a reverse scan from just below `key` would start, and marks it as recently used.
+    /// Returns the tombstone-only range that a reverse scan starting just below `key` can skip, if any, and marks the
+    /// range as recently used.
     pub(crate) fn below(&mut self, key: &[u8]) -> Option<&Gap> {
         self.find(|gap| *gap.from < *key && *key <= *gap.to)
     }
@@ -71,8 +73,8 @@ impl Gaps {
         self.0.push(new);
     }
 
-    /// Truncates the gap that contains `key`, if any, because a record is being written there. The lower part is kept,
-    /// since queues grow upwards and leave their tombstones below.
+    /// Truncates the cached tombstone-only range that contains `key`, if any, because a record is being written there.
+    /// The part below `key` is kept, since a queue appends ever higher keys and leaves its tombstones at the low end.
     #[inline]
     pub(crate) fn cut(&mut self, key: &[u8]) {
         if !self.0.is_empty() {

@@ -46,7 +46,8 @@ impl KeyOrder {
 /// A merging iterator over the keys of several memtables within a span. Yields each key once, in the span's direction.
 pub(crate) struct MergedKeys<'a>(BinaryHeap<Run<'a>>);
 
-/// The remaining keys of one sorted run, as an element of the merge heap. The greatest run holds the next key.
+/// The remaining keys of one sorted run, as an element of the merge heap. Runs are ordered so that the top of the
+/// max-heap holds the next key in scan order.
 struct Run<'a> {
     key: &'a [u8],
     rest: &'a [RecordOffset],

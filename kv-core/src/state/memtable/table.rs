@@ -107,7 +107,8 @@ impl Memtable {
         self.records.bytes()
     }
 
-    /// Returns the number of bytes that cloning the memtable would copy once its records are sealed.
+    /// Returns the number of bytes that cloning the memtable would copy. Records that the clone could share with the
+    /// original are not counted.
     pub(super) fn copied_bytes(&self) -> usize {
         self.slot_bytes() + self.records.copied_bytes()
     }

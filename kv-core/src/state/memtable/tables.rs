@@ -65,10 +65,11 @@ impl VisitedRecord<'_> {
 /// The memory that a pin (a point-in-time view of a shard) uses for its memtables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Footprint {
-    /// The active and frozen memtables that the pin shares with the state, each as its sequence number within that
-    /// state and its size in bytes.
+    /// The memtables (active and frozen) that a point-in-time view shares with the live shard state. Each is given as
+    /// its sequence number and its size in bytes.
     pub(crate) shared: [Option<(u64, usize)>; 2],
-    /// Number of bytes that belong to the pin alone.
+    /// Number of bytes that the point-in-time view holds exclusively, instead of sharing them with the live shard
+    /// state.
     pub(crate) copied_bytes: usize,
 }
 
@@ -77,7 +78,8 @@ impl Footprint {
         self.copied_bytes + self.shared.iter().flatten().map(|(_, bytes)| bytes).sum::<usize>()
     }
 
-    /// Returns this footprint without the memtables that `later`, a later footprint of the same state, still includes.
+    /// Returns this memory footprint minus the shared memtables that also appear in `later`, a newer footprint of the
+    /// same shard state.
     pub(crate) fn without(self, later: Self) -> Self {
         let is_gone = |number: u64| later.shared.iter().flatten().all(|(other, _)| *other != number);
         Self { shared: self.shared.map(|table| table.filter(|(number, _)| is_gone(*number))), ..self }
@@ -93,8 +95,8 @@ pub(crate) struct Memtables {
     pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
     active_order: KeyOrder,
     frozen_order: KeyOrder,
-    /// Records prefetched from the key index for the next log entry. They stay valid until that entry is applied,
-    /// because a checkpoint only changes keys in the frozen memtable, which contains none of these.
+    /// Records prefetched from the key index for the next log entry. A concurrent checkpoint can't make them stale,
+    /// because it only changes keys that are in the frozen memtable, and such keys are never prefetched.
     prefetched: BTreeMap<RecordKey, Option<Bytes>>,
     prefetched_bytes: usize,
     /// Known tombstone-only key ranges. This is a `RefCell` because scans add to it while only reading the state.
@@ -160,7 +162,7 @@ impl Memtables {
         Some(table)
     }
 
-    /// Returns a snapshot of the memtables. Later writes to either copy don't affect the other.
+    /// Returns a snapshot of the memtables. Later writes to the original don't affect the snapshot, and vice versa.
     pub(crate) fn pin(&mut self) -> Self {
         self.active.records.seal();
         let mut pinned = self.clone();
@@ -180,7 +182,7 @@ impl Memtables {
         [Arc::new(old.active)].into_iter().chain(old.frozen.map(|(_, table)| table)).collect()
     }
 
-    /// Returns the memory that a pin of these memtables would use if it were created now.
+    /// Returns the memory that a point-in-time view (a pin) of these memtables would use if it were created now.
     pub(crate) fn footprint(&self) -> Footprint {
         let frozen = self.frozen.as_ref().map(|(_, table)| &**table);
         let order_bytes = self.active.order_bytes() + frozen.map_or(0, Memtable::order_bytes);
@@ -211,11 +213,11 @@ impl Memtables {
         Ok(WalkResult { records, last, cost })
     }
 
-    /// Calls `visitor` for each record that a [walk](Self::walk) would return, and for the tombstones between them.
-    /// Returns [`WalkResult::last`] and [`WalkResult::cost`].
+    /// Calls `visitor` for each record that [`Self::walk`] would return, and for the tombstones between them. Returns
+    /// the last key visited and the work done, as in [`WalkResult::last`] and [`WalkResult::cost`].
     ///
-    /// The checkpoint thread may write to the tree concurrently. It only writes keys that are in the frozen memtable,
-    /// which shadows them here.
+    /// It is safe for the checkpoint thread to write to `tree` concurrently. That thread only writes keys that are in
+    /// the frozen memtable, and the memtable's records take precedence in this scan.
     pub(crate) fn visit(
         &self,
         tree: &Tree<'_>,

@@ -23,15 +23,15 @@ impl DowntimeHistory {
         self.0.count_ones()
     }
 
-    /// Returns whether the node was unresponsive for at least `dead_minutes` of the last hour, including the most
-    /// recent minute.
+    /// Returns whether the node was unresponsive in the most recent minute, and for at least `dead_minutes` minutes in
+    /// total during the last hour.
     #[must_use]
     pub fn is_dead(self, dead_minutes: u32) -> bool {
         self.minutes() >= dead_minutes && self.0 & 1 == 1
     }
 
-    /// Returns whether the node has been continuously responsive for at least as many minutes as it was unresponsive in
-    /// the last hour.
+    /// Returns whether the node's current streak of responsive minutes is at least as long as its total downtime in the
+    /// last hour.
     #[must_use]
     pub fn has_recovered(self) -> bool {
         self.0.trailing_zeros() >= self.minutes()

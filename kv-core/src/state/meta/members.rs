@@ -65,7 +65,8 @@ impl ClusterState {
         })
     }
 
-    /// Marks the host's active members as filling, so that its replicas and leaderships are redistributed among them.
+    /// Changes the active nodes of the server process `host` to `Filling`, so that the process's replicas and
+    /// leaderships are rebalanced among its nodes.
     pub(super) fn refill(&mut self, host: NodeId, changes: &mut Changes) {
         for member in self.hosts.members(host) {
             if self.member_state(member) == Standing::Active {
@@ -74,7 +75,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the initial member state for a node that joins as an additional member of `host`.
+    /// Returns the initial membership state for a new node that runs in an existing server process. `host` is the id of
+    /// that process's first node.
     fn initial_member_state(
         &self,
         host: NodeId,
@@ -90,8 +92,8 @@ impl ClusterState {
         }
     }
 
-    /// Changes a node's member state. An operator's command for a host's first member applies to all members of that
-    /// host.
+    /// Changes a node's membership state. A server process can run several nodes, and an operator's command for its
+    /// first node applies to all of them.
     pub(super) fn set_host_member_states(
         &mut self,
         node: NodeId,

@@ -51,7 +51,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
     rows: BTreeMap<ShardId, ClusterRow>,
-    /// The member state of every node that is not `Active`.
+    /// The membership state (for example draining or dead) of every node that is not `Active`.
     member_states: BTreeMap<NodeId, Standing>,
     hosts: Hosts,
     /// Replicas that were removed from their Raft groups, but may not have been deleted from their nodes yet.
@@ -65,8 +65,8 @@ pub struct ClusterState {
     pub(super) policy: Policy,
     last_node: NodeId,
     last_replica: ReplicaId,
-    /// The highest shard id that may have been used without having a row, either before a recovery or by an aborted
-    /// split.
+    /// The highest shard id that may have been used but has no row in the shard map, and so must not be assigned again.
+    /// Such ids come from aborted splits, or from before a recovery from quorum loss.
     last_shard: ShardId,
     awaits_acceptance: bool,
     pub(super) user_store: Arc<UserStore>,
@@ -76,13 +76,15 @@ pub struct ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterRow {
     row: ShardRow,
-    /// The index in the shard's Raft log at which the group had the replicas listed in `row`.
+    /// The index in the shard's Raft log of the configuration that `row` reflects. Used to ignore delayed reports of
+    /// older configurations.
     reported_index: LogIndex,
     plan: Option<Plan>,
 }
 
-/// After a recovery, node ids continue from the next multiple of this value. The jump is small because people type node
-/// ids, and a lost node that the cluster no longer knows can't rejoin under a reused id anyway.
+/// After a recovery from quorum loss, new node ids continue from the next multiple of this value. The jump is kept
+/// small because operators have to type node ids. Reusing an id would be harmless, since a lost node that the cluster
+/// no longer knows can't rejoin.
 const RECOVERY_NODE_ID_BUMP: u64 = 1_000;
 
 /// The records that a cluster command changed. A value of `None` means that the record was deleted.
@@ -197,8 +199,8 @@ impl ClusterState {
         self.member_states.get(&node).copied().unwrap_or_default()
     }
 
-    /// Initializes the rows from the bootstrap shard map, when the cluster's feature level is raised for the first
-    /// time. Returns the nodes that don't have a description yet.
+    /// Initializes the shard rows from `map`, the shard map that the cluster was bootstrapped with. Takes effect when
+    /// the cluster's feature level is first raised. Returns the nodes in `map` that are not in `nodes` yet.
     pub(super) fn bootstrap(
         &mut self,
         map: &ShardMap,

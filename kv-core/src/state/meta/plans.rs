@@ -116,8 +116,8 @@ impl ClusterState {
         }
     }
 
-    /// Cancels the plans that would remove a replica from `node`, by replanning each affected shard on its current
-    /// nodes. If other nodes still need to be vacated, the planner creates new plans for that.
+    /// Cancels the planned moves that would take a replica off `node`, by resetting each affected shard's plan to its
+    /// current placement. If replicas still have to leave other nodes, the planner schedules new moves for them.
     pub(super) fn withdraw_plans(
         &mut self,
         node: NodeId,

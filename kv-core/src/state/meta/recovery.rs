@@ -12,8 +12,8 @@ use crate::model::{
 };
 
 impl ClusterState {
-    /// Replaces the cluster's nodes and replicas with those in `map`, which survived a recovery from quorum loss. All
-    /// other nodes are marked as removed. Returns the nodes that don't have a description yet.
+    /// Replaces the cluster's nodes and replicas with those in `map`, the survivors of a recovery from quorum loss. All
+    /// other nodes are marked as removed. Returns the nodes in `map` that are not in `nodes` yet.
     pub(in crate::state) fn recover(
         &mut self,
         map: &ShardMap,

@@ -97,7 +97,8 @@ impl ClusterState {
         }
     }
 
-    /// Divides the parent's row and adds a row for `child`, once the parent's Raft group has applied the split.
+    /// Updates the shard map once the parent's Raft group has applied a split: shrinks the parent's hash range, and
+    /// adds a row for `child` that covers the rest.
     pub(super) fn divide(
         &mut self,
         shard: ShardId,
@@ -123,7 +124,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Completes a split, once the child shard is running independently.
+    /// Marks a shard split as complete, once the child shard is running independently.
     pub(super) fn settle(&mut self, shard: ShardId, child: ShardId, changes: &mut Changes) {
         // The split must be kept until `divide` has created the child's row from it.
         let is_known = self.splits.get(&shard).is_some_and(|split| split.child == child);

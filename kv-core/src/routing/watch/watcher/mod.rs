@@ -22,22 +22,23 @@ use crate::model::{
     types::{ClusterId, META_SHARD, NodeId, ShardId, Time},
 };
 
-/// How long the requests for one hash ring arc may keep failing before the watch fails with an error, in microseconds.
+/// How long a watch's requests for one hash range may keep failing before the whole watch returns an error, in
+/// microseconds.
 pub const FAILING_MICROS_MAX: u64 = 10_000_000;
-/// Minimum number of times that a watch must have tried every replica before it fails. Elapsed time is not enough,
-/// because it also passes while the application isn't reading from the watch.
+/// Minimum number of times that a watch must try every replica before it gives up. A timeout alone is not enough,
+/// because no requests are sent while the application isn't reading from the watch.
 const FAILING_ROUNDS: u32 = 2;
 /// Initial backoff after all replicas of a shard were tried without success, in microseconds. It doubles with each
 /// round, up to eight times this value.
 const BACKOFF_MICROS: u64 = 50_000;
-/// How long a watch keeps trying the other replicas after one reports that it no longer has the history, in
-/// microseconds.
+/// How long a watch keeps trying a shard's other replicas after one replica reports that it has discarded the changes
+/// that the watch needs, in microseconds.
 const HISTORY_LOST_TIMEOUT_MICROS: u64 = 30_000_000;
-/// Maximum number of hash ring arcs whose initial listing is in progress at the same time. The other arcs send no
-/// requests until their turn, since they can't miss any changes before they are listed.
+/// Maximum number of hash ranges for which a watch lists the existing entries concurrently. The other ranges send no
+/// requests while they wait. They can't miss any changes, because their listing will reflect them.
 const LISTING_MAX: usize = 4;
-/// Number of retry rounds for which a watch waits for an unknown shard to appear in the shard map. After that, it
-/// queries the shard that the map assigns to the arc.
+/// Number of retry rounds for which a watch waits for an unknown shard to appear in the shard map. After that, the
+/// watch queries whichever shard owns the hash range according to the map.
 const UNKNOWN_ROUNDS: u32 = 8;
 
 /// Where a watch starts.
@@ -57,8 +58,8 @@ pub enum Start {
 pub enum News {
     /// The watch is established, and will deliver every change from now on. This is always the first notification.
     Started,
-    /// A batch of events, which is empty if only the token has advanced. Use [`WatchToken::pass`] to derive the token
-    /// after each event.
+    /// A batch of events, which is empty if the notification only delivers a newer resume token. Use
+    /// [`WatchToken::pass`] to derive the token after each event.
     Events(Vec<Event>),
     /// No replica still has the changes after the watch's position. A listing of all existing entries follows.
     HistoryLost,
@@ -92,7 +93,7 @@ pub struct Watcher {
     range: KeyRange,
     keys_only: bool,
     token: WatchToken,
-    /// The retry state for each of the token's per-arc positions, in the same order.
+    /// The retry state for each hash range in the watch token, in the same order as `token.positions`.
     retries: Vec<RetryState>,
     last_id: u64,
     is_started: bool,
@@ -116,8 +117,8 @@ struct RetryState {
     rounds: u32,
     failing_since: Option<Time>,
     answered_at: Option<Time>,
-    /// Whether the last response redirected the arc to another shard. That shard is then known to exist, even if it is
-    /// not in the shard map yet.
+    /// Whether the last response said to query a different shard for this hash range. If so, that shard is known to
+    /// exist, even if it is not in the shard map yet.
     is_referred: bool,
 }
 
@@ -161,8 +162,8 @@ impl Watcher {
         })
     }
 
-    /// Returns the requests to send now. Each goes to the replica that responded last. Initially, a replica on node
-    /// `near` is preferred, followed by one in that node's zone.
+    /// Returns the watch requests to send now. Each goes to the replica of its shard that responded most recently.
+    /// Before any replica has responded, one on node `near` is preferred, and then one in the same zone as `near`.
     #[must_use]
     pub fn next_calls(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
         debug_assert_eq!(self.retries.len(), self.token.positions.len(), "each place has its tries");
@@ -228,8 +229,9 @@ impl Watcher {
         now < self.notified_at || now.micros_since(self.notified_at) >= PROGRESS_MICROS / 2
     }
 
-    /// Returns [`News::Started`] once, as soon as every arc has a starting position, and `News::Synced` when a listing
-    /// completes. Must be called before the first [`Self::next_calls`].
+    /// Returns the watch's pending lifecycle notifications: [`News::Started`] once every hash range has a starting
+    /// revision, and `News::Synced` once a listing of existing entries completes. Neither is repeated by later calls.
+    /// Must be called before the first [`Self::next_calls`].
     #[must_use]
     pub fn started(&mut self) -> Vec<(News, WatchToken)> {
         let mut notifications = Vec::new();
@@ -442,8 +444,9 @@ fn initial_positions(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Ve
     range.arcs(map.map()).into_iter().map(place).collect()
 }
 
-/// Returns the shard map row of the shard to query for `place`. A shard that is missing from the map was either just
-/// created by a split or removed by a recovery.
+/// Returns the shard map row of the shard to query for the watch position `place`. If that shard is missing from the
+/// map, it was either just created by a split or removed by a recovery from quorum loss. After enough retries, the
+/// range's current owner is returned instead.
 fn row_of<'a>(place: &ArcPosition, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);

@@ -29,14 +29,15 @@ impl Fixture {
         self.state.rows[&shard].row.clone()
     }
 
-    /// Returns the shard's nodes, rotated so that it has a different preferred leader.
+    /// Returns the shard's node list rotated by one, which makes a different node the preferred leader.
     fn reordered(&self, shard: ShardId) -> Vec<NodeId> {
         let mut nodes = self.row(shard).nodes();
         nodes.rotate_left(1);
         nodes
     }
 
-    /// Returns the shard's nodes, with the last replica moved to the node that has none.
+    /// Returns the shard's node list with the last node replaced by the cluster's only node that has no replica of the
+    /// shard.
     fn moved(&self, shard: ShardId) -> Vec<NodeId> {
         let mut nodes = self.row(shard).nodes();
         let free = (1..=4).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
