@@ -21,21 +21,22 @@ use crate::{
     turn::{Context, io::Answer},
 };
 
-/// How long a leader suspends its own checkpoint marks after each backup step, in microseconds. Applies before and
-/// after the write hold.
+/// How long a leader postpones its regular checkpoints after each backup step, in microseconds. This applies to the
+/// steps both before and after the backup pauses writes.
 const PAUSE_MICROS: u64 = 30_000_000;
-/// If the node needs checkpoints in order to accept writes, a backup that suspends them is aborted once its current
-/// stage has lasted this many microseconds.
+/// Maximum duration of one backup stage while the node's memtables or Raft logs are full, in microseconds. The backup
+/// is then aborted, because it postpones the checkpoints that writes are waiting for.
 const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 
 /// A shard leader's state for the backup that it is taking part in.
 pub(super) struct LeaderBackup {
     id: CutId,
     term: Term,
-    /// Whether the meta shard's leader coordinates the backup cut, rather than the client.
+    /// Whether the meta shard's leader coordinates the backup's point in time across shards. If not, the backup client
+    /// does.
     is_coordinated: bool,
     stage: Stage,
-    /// When the current stage began, on the steady clock.
+    /// When the backup's current stage began, on the node's steady (monotonic) clock.
     since: Time,
     /// The deadline at which the leader abandons the backup.
     until: Time,
@@ -43,17 +44,18 @@ pub(super) struct LeaderBackup {
     waiting: Option<(RequestId, Time)>,
     /// The log index of the backup's checkpoint mark, once it has been proposed.
     mark: Option<LogIndex>,
-    /// The shard's state at the backup's checkpoint mark, once the mark has been applied.
+    /// The shard's state as of the log entry that triggers the backup's checkpoint, once that entry has been applied.
     marked: Option<AppliedState>,
-    /// The leadership confirmation which shows that no other replica became leader before the write hold ended.
+    /// The id of the ReadIndex check which confirms that no other replica became leader while the backup was pausing
+    /// writes.
     confirmation: Option<ConfirmationId>,
 }
 
-/// The most recent backup step that the client requested.
+/// The stage that a backup has reached on a shard leader, named after the last step that the client requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// The write hold step, with the log index that must be applied before responding.
+    /// The client asked the leader to pause writes. The leader responds once it has applied the given log index.
     Hold(LogIndex),
     Mark,
     Confirm,
@@ -81,7 +83,8 @@ impl LeaderBackup {
         self.until = now.plus_micros(micros);
     }
 
-    /// Returns whether a client-driven backup is currently keeping the leader from proposing writes.
+    /// Returns whether the leader must not propose writes, because a backup that the client coordinates has paused
+    /// them.
     pub(super) fn holds_writes(&self) -> bool {
         !self.is_coordinated && matches!(self.stage, Stage::Hold(_) | Stage::Mark)
     }
@@ -94,7 +97,8 @@ impl LeaderBackup {
 }
 
 impl Replica {
-    /// Handles one of the four backup steps that a shard leader performs: `Prepare`, `Hold`, `Mark` or `Prove`.
+    /// Handles one of the four backup steps that a shard leader performs: `Prepare` postpones regular checkpoints,
+    /// `Hold` pauses writes, `Mark` triggers the backup's checkpoint, and `Prove` confirms leadership.
     pub(crate) fn backup_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
         // The backup may have timed out, or the replica may have lost leadership, since the last turn. It must not take
         // another step in that case.
@@ -160,21 +164,22 @@ impl Replica {
         self.backup.as_deref_mut().ok_or_else(has_expired)
     }
 
-    /// Returns whether this leader has prepared backup `id` and is waiting for a coordinated cut to append its
-    /// checkpoint mark.
+    /// Returns whether this leader has prepared for backup `id`, and is waiting for the meta shard's leader to trigger
+    /// the backup's checkpoint.
     pub(crate) fn awaits_cut_of(&self, id: CutId) -> bool {
         self.backup.as_ref().is_some_and(|backup| backup.id == id && backup.is_coordinated && backup.mark.is_none())
     }
 
-    /// Appends the backup's checkpoint mark to the Raft log, ahead of all queued commands. Returns `false` if the mark
-    /// can't be proposed right now.
+    /// Appends the entry that triggers the backup's checkpoint (its *mark*) to the Raft log, ahead of all queued
+    /// commands. Returns `false` if the entry can't be proposed right now.
     pub(super) fn append_mark(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(backup) = &mut self.backup else { return false };
         backup.mark = self.requests.propose_mark(&mut self.consensus, &self.machine, cx);
         backup.mark.is_some()
     }
 
-    /// Requests a leadership confirmation for backup `id`, once its write hold is no longer needed.
+    /// Starts a ReadIndex check to confirm that this replica is still the leader for backup `id`. Called once the
+    /// backup no longer needs writes to be paused.
     pub(super) fn confirm_backup_leadership(&mut self, id: CutId) {
         if let Some(backup) = self.backup.as_mut().filter(|backup| backup.id == id) {
             backup.confirmation = Some(self.requests.request_confirmation());
@@ -225,8 +230,8 @@ impl Replica {
         }
     }
 
-    /// Handles a checkpoint mark that was just applied. If it is the backup's mark, records the shard's state at that
-    /// point.
+    /// Handles a newly applied checkpoint mark, the log entry that makes all replicas take a checkpoint. If the mark
+    /// belongs to the current backup, records the shard's state at that point.
     pub(super) fn mark_applied(&mut self, cx: &mut Context<'_>) {
         if let (Some(state), Some(backup)) = (self.applied_state(cx), &mut self.backup)
             && (backup.mark, backup.term) == (Some(state.index), state.term)
@@ -238,8 +243,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether this leader has suspended its checkpoint marks for backup `id` without holding back writes for
-    /// it.
+    /// Returns whether this leader is postponing its regular checkpoints for backup `id`, without also pausing writes
+    /// for it.
     pub(crate) fn pauses_for(&self, id: CutId) -> bool {
         self.backup.as_ref().is_some_and(|backup| backup.id == id && !backup.holds_writes())
     }
@@ -266,8 +271,8 @@ impl Replica {
         backup.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
     }
 
-    /// Returns whether the checkpoint at log index `mark` is this replica's confirmed checkpoint, or can still become
-    /// it.
+    /// Returns whether this replica's checkpoint at log index `mark` is the latest one confirmed by a quorum, or could
+    /// still become that.
     pub(crate) fn may_confirm(&self, mark: LogIndex) -> bool {
         let may_write = |applied| applied < mark || self.machine.is_checkpoint_in_progress();
         self.confirmed_index() <= Some(mark)

@@ -32,8 +32,8 @@ fn header(cluster: &Cluster, node: NodeId) -> StateHeader {
     cluster.nodes[&node].replicas.get(ShardId(1)).unwrap().state().unwrap().header().clone()
 }
 
-/// Builds a snapshot offer from the leader for the log position `index` and `term`, carried in a Raft message with term
-/// `of`.
+/// Builds the message with which the leader offers a Raft snapshot to the node `to`. The snapshot is at the log
+/// position given by `index` and `term`, and the message itself has the term `of`.
 fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, index: LogIndex, term: Term, of: Term) -> Input {
     let (from, to) = (status(cluster, leader).replica, status(cluster, to).replica);
     let configuration = header(cluster, leader).configurations.last().unwrap().1.clone();
@@ -77,8 +77,8 @@ fn stages(outputs: &[Output]) -> bool {
         .any(|output| matches!(output, Output::Checkpoint(job) if matches!(**job, CheckpointJob::Stage { .. })))
 }
 
-/// Returns whether `outputs` notify the sender that its snapshot stream ended, successfully if `is_complete` is set and
-/// unsuccessfully otherwise.
+/// Returns whether `outputs` notify a snapshot's sender that the transfer ended with the expected result: success if
+/// `well` is set, and failure otherwise.
 fn ends_stream(outputs: &[Output], is_complete: bool) -> bool {
     outputs.iter().any(|output| {
         let Output::Send { message: PeerMessage::SnapshotEnd { complete, .. }, .. } = output else { return false };

@@ -7,10 +7,11 @@ use super::*;
 use crate::turn::message::{Ping, Pong, SlowReason};
 
 const LIAR: NodeId = NodeId(3);
-/// Number of ticks needed for the false values to replace every sample behind a median.
+/// Number of ticks for which a node must send false ping data to replace all the samples from which its peers compute
+/// median latencies.
 const LYING_TICKS: u64 = 120;
 
-/// Runs one tick in which every ping and ping response from the `LIAR` node is replaced with `ping` and `pong`.
+/// Runs one tick in which the `LIAR` node's pings are replaced with `ping`, and its ping responses with `pong`.
 fn tick_with_lies(cluster: &mut Cluster, ping: Ping, pong: Pong) {
     cluster.run_ticks(1);
 

@@ -17,12 +17,12 @@ impl Random {
     }
 }
 
-/// A randomized cluster run in which nodes are occasionally isolated, receive a few requests, and get their event loop
-/// turns and ticks at irregular times.
+/// A randomized test run of a cluster. Nodes are occasionally isolated, receive a few requests, and are scheduled and
+/// ticked at irregular times.
 struct Run {
     cluster: Cluster,
     random: Random,
-    /// Whether all replicas are woken before each event loop turn.
+    /// Whether to wake all replicas before each event loop turn, which disables quiescence.
     wakes: bool,
     output_log: Vec<String>,
     /// Number of quiescent replicas at the end of each event loop turn, summed over all turns.

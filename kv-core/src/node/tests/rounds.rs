@@ -45,8 +45,8 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
     outputs.iter().filter_map(refusal).collect()
 }
 
-/// Starts a five-node cluster and a linearizable read of key `a`, and runs the leader until it has sent its leadership
-/// confirmation requests.
+/// Starts a five-node cluster and issues a linearizable read of key `a`. Runs the leader until it has sent the
+/// ReadIndex requests that confirm its leadership.
 fn begin() -> (Cluster, ShardId, NodeId, RequestId, Vec<SentRound>) {
     let mut cluster = Cluster::start(5, 4, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));

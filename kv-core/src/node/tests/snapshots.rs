@@ -17,8 +17,8 @@ use crate::{
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
 const TICKS_IN_A_SECOND: u64 = 20;
-/// A small memtable budget. A put of 1% of this size still counts as a small write, so it may use the last of the
-/// budget.
+/// A small memtable budget, in bytes. A put of 1% of this size is small enough not to be throttled as a bulk write, so
+/// such puts can fill the budget completely.
 const BUDGET_BYTES: usize = 800_000;
 
 /// A three-node cluster with a test key that has the value "old", and whose shard leader isn't the snapshot
@@ -61,8 +61,8 @@ impl Fixture {
         Self::with(&Settings { tables_bytes_max: BUDGET_BYTES, ..Settings::default() })
     }
 
-    /// Writes `percent` percent of `BUDGET_BYTES` to the test key's shard, with one put per percent. Returns the number
-    /// of puts that succeeded.
+    /// Fills the test key's shard with `percent` puts, each 1% of `BUDGET_BYTES` in size. Returns the number of puts
+    /// that succeeded.
     fn fill(&mut self, prefix: &str, percent: usize) -> usize {
         let succeeds = |number: &usize| {
             let write = write(&format!("{prefix}{{{}}}{number}", self.name), &"v".repeat(BUDGET_BYTES / 100));
@@ -100,7 +100,8 @@ impl Fixture {
         Ok(table)
     }
 
-    /// Starts a snapshot cut and holds back its `Release` messages, so that writes stay held.
+    /// Starts opening a cross-shard snapshot and delays the `Release` messages that would resume writes, so that writes
+    /// stay paused.
     fn hold(&mut self) {
         let is_release = |step: &CutStep| matches!(step, CutStep::Release(_));
         self.cluster.delay(move |_, message| matches!(message, PeerMessage::Cut(cut) if is_release(&cut.step)));

@@ -59,8 +59,9 @@ fn two_followers_that_time_out_together_produce_one_candidate() {
     }
 }
 
-/// Starts a cluster in which the leader is isolated and all other messages are delayed. Returns the cluster with the
-/// leader, the follower at index `position`, whose node is marked as slow, and the other follower.
+/// Starts a three-node cluster whose leader is isolated, and in which all other messages are delayed. The follower at
+/// index `position` is marked as slow. Returns the cluster and its nodes in the order leader, slow follower, other
+/// follower.
 fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let leader = cluster.leader(SHARD);

@@ -76,8 +76,8 @@ impl Fixture {
         self.ask(Operation::AwaitMessages(Box::new(wait)))
     }
 
-    /// Starts a subscriber's long poll and returns the number of messages in its immediate response, or `None` if the
-    /// subscriber must read them itself.
+    /// Starts a subscriber's long poll, and returns the number of messages included in the immediate response. Returns
+    /// `None` if the response only signals that messages are available.
     fn inline_message_count(&mut self, topic_id: u64, offset: u64) -> Option<usize> {
         let wait = self.follow(topic_id, offset);
         match &self.cluster.hooks.replies[&wait] {

@@ -14,28 +14,31 @@ use crate::{
     turn::message::{MAIN_LANE_BYTES_MAX, RaftMessage, RaftMessageKind},
 };
 
-/// Number of entries after a large append that also use the bulk connection. Otherwise a shard with both large and
-/// small appends would switch connections constantly, and each switch to the bulk connection risks reordering.
+/// Number of entries after a large append that are also sent over the peer's separate connection for bulk data. Without
+/// this, a shard with both large and small appends would switch connections constantly, and each switch to the bulk
+/// connection risks reordering.
 const TRAILING_ENTRIES: u64 = 16;
-/// How long after a large append the trailing entries keep using the bulk connection, in microseconds. The limit keeps
-/// a mostly idle shard from queueing behind other shards' large appends.
+/// Maximum time for which the appends after a large one keep using the peer's connection for bulk data, in
+/// microseconds. The limit keeps a mostly idle shard from queueing behind other shards' large appends.
 const TRAIL_MICROS: u64 = 1_000_000;
 
-/// Tracks a follower whose appends are currently sent over the bulk connection.
+/// Tracks a follower whose appends are currently sent over the separate connection for bulk data, so that they can't
+/// overtake a large append.
 #[derive(Debug)]
 pub(super) struct BulkFollower {
     replica: ReplicaId,
     term: Term,
-    /// The highest log index sent over the bulk connection.
+    /// The highest log index that was sent to the follower over the connection for bulk data.
     sent: LogIndex,
-    /// The log index of the last of the [`TRAILING_ENTRIES`] that follow the large append.
+    /// The log index up to which appends stay on the connection for bulk data, which is [`TRAILING_ENTRIES`] past the
+    /// last large append.
     trail: LogIndex,
     trail_ends: Time,
 }
 
 impl Consensus {
-    /// Tracks an outgoing Raft message, and flags it for the bulk connection if it is an append that must not overtake
-    /// a large one.
+    /// Keeps the appends to each follower in order, given that large appends use a separate connection. Flags `message`
+    /// for that connection too if it is an append that could otherwise overtake a large one.
     pub(super) fn keep_append_order(&mut self, message: &mut RaftMessage, steady: Time) {
         if message.kind != RaftMessageKind::Append {
             return;

@@ -39,8 +39,8 @@ use crate::{
     turn::{Context, message::RaftMessage},
 };
 
-/// Number of ticks for which the preferred leader of a new or newly loaded shard campaigns on every second tick, unless
-/// a leader is known. The retries are needed because a node that is still bootstrapping or starting misses the first
+/// Number of ticks during which the preferred leader of a new or newly loaded shard keeps campaigning. It campaigns on
+/// every second tick until a leader is known, because nodes that are still bootstrapping or starting miss the first
 /// campaign.
 const EAGER_TICKS: u64 = 20;
 
@@ -56,20 +56,23 @@ pub(super) struct Campaigns {
     fast_election: Option<FastElection>,
 }
 
-/// The state of a fast election, which a follower starts as soon as it loses its leader.
+/// The state of a fast election, in which a follower campaigns as soon as it detects its leader's failure instead of
+/// waiting for the election timeout.
 #[derive(Clone, Copy, Debug)]
 struct FastElection {
-    /// The lost leader's term. The fast election ends when the term changes.
+    /// The term of the failed leader. The early election to replace it ends when the term changes.
     term: Term,
     ticks_left: u64,
-    /// Whether this replica has withdrawn in favour of a higher-ranked candidate.
+    /// Whether this replica has withdrawn from the election in favour of a higher-ranked candidate.
     has_yielded: bool,
-    /// Whether this node is slow, in which case the replica leaves the election to the others if they can win it.
+    /// Whether this node is marked as slow. If so, its replica only campaigns when the other replicas can't win the
+    /// election without it.
     is_slow: bool,
 }
 
 impl Campaigns {
-    /// Returns whether no early campaign is pending, so that a tick wouldn't start one.
+    /// Returns whether the replica has no pending reason to campaign before its election timeout, so that a tick
+    /// wouldn't start an election.
     pub(super) fn is_quiescent(&self) -> bool {
         self.eager_ticks == 0 && self.fast_election.is_none()
     }
@@ -85,9 +88,11 @@ impl Consensus {
         }
     }
 
-    /// Campaigns immediately after the replica's state is verified, if it is the preferred leader and knows of no
-    /// leader. After a restart of all nodes, this saves waiting for an election timeout. If a quorum is in contact with
-    /// a leader, the pre-votes have no effect.
+    /// Campaigns immediately if this replica is the preferred leader and knows of no leader. Called once the replica's
+    /// state has been loaded and verified.
+    ///
+    /// After a restart of all nodes, this saves waiting for an election timeout. If a quorum is in contact with a
+    /// leader, the pre-votes have no effect.
     pub(crate) fn campaign_when_verified(&mut self, cx: &Context<'_>) {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
         if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead() {
@@ -115,9 +120,9 @@ impl Consensus {
         }
     }
 
-    /// Returns whether the replica may campaign before its election timeout expires. An early campaign must not disrupt
-    /// an existing candidacy: neither the replica's own, which Raft would restart and so lose the votes in flight, nor
-    /// one that it just voted for.
+    /// Returns whether the replica may campaign before its election timeout expires. It may not if it is already a
+    /// candidate, because Raft would restart the election and lose the votes in flight. Nor may it disrupt a candidate
+    /// that it just voted for.
     fn may_campaign_early(&self, steady: Time) -> bool {
         let raft = &self.raft.raft;
         // During a fast election, the recorded vote belongs to an earlier election, which the lost leader won.
@@ -136,9 +141,10 @@ impl Consensus {
     }
 }
 
-/// Fast elections after the loss of the leader.
+/// Fast elections, which replace a failed leader without waiting for the election timeout.
 impl Consensus {
-    /// Clears the current leader after its node was lost, and starts a fast election if this replica is able to lead.
+    /// Clears the current leader after its node failed. If this replica is able to lead, it starts an election without
+    /// waiting for the election timeout.
     pub(crate) fn lose_leader(&mut self, has_state: bool, cx: &Context<'_>) {
         // A leader can get here if its own node counts as lost, which happens if a faulty peer ever sent a message
         // under that node's id.
@@ -161,14 +167,15 @@ impl Consensus {
         }
     }
 
-    /// Returns the fast election in progress, or `None` if there is none or it ended because of a new leader or term.
+    /// Returns the fast election that this replica started when its leader failed, or `None` if there is none or a new
+    /// leader or term has ended it.
     fn active_fast_election(&self) -> Option<FastElection> {
         self.campaigns
             .fast_election
             .filter(|fast_election| fast_election.term == self.term() && self.raft.raft.leader_id == 0)
     }
 
-    /// Requests pre-votes again on each tick of a fast election, until Raft's own timeouts take over.
+    /// Requests pre-votes again on each tick after the leader's failure, until Raft's own election timeouts take over.
     pub(super) fn tick_fast_election(&mut self, cx: &Context<'_>) {
         let fast_election = self.active_fast_election().filter(|fast_election| fast_election.ticks_left > 0);
         self.campaigns.fast_election = fast_election
@@ -190,8 +197,9 @@ impl Consensus {
         }
     }
 
-    /// Returns whether a pre-vote request should be passed on to Raft. During a fast election, requests from
-    /// lower-ranked replicas are dropped, and this replica withdraws in favour of higher-ranked ones.
+    /// Returns whether a pre-vote request should be passed on to Raft. After a leader failure, all followers campaign
+    /// at once, and use a ranking to avoid splitting the vote: this replica drops requests from lower-ranked replicas,
+    /// and withdraws in favour of higher-ranked ones.
     pub(super) fn should_step_pre_vote(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
         // Raft rejects a request for an old term, and informs the sender of the current term.
         if request.term <= self.term() {
@@ -230,8 +238,8 @@ impl Consensus {
         true
     }
 
-    /// Steps back from pre-candidate to follower, so that pre-votes still in flight don't make this replica a second
-    /// candidate. The election timer keeps running in case the other candidate fails.
+    /// Reverts from pre-candidate to follower when yielding to another candidate, so that pre-votes still in flight
+    /// can't make this replica a rival. The election timer keeps running in case the other candidate fails.
     fn end_pre_candidacy(&mut self) {
         let raft = &mut self.raft.raft;
         if raft.state == StateRole::PreCandidate {
@@ -241,8 +249,9 @@ impl Consensus {
         }
     }
 
-    /// Returns a replica's rank in a fast election. Every replica must compute the same rank, so it can't depend on the
-    /// local shard map. The hash spreads a lost node's leaderships across the remaining nodes.
+    /// Returns a replica's rank among the followers that compete to replace a failed leader. Ties between equal logs
+    /// are broken by a hash, which spreads the failed node's leaderships across the remaining nodes. Every replica must
+    /// compute the same rank, so it can't depend on the local shard map.
     fn rank(&self, last_term: Term, last_index: LogIndex, replica: ReplicaId) -> (Term, LogIndex, u64) {
         (last_term, last_index, xxh3_64_with_seed(&self.shard.0.to_le_bytes(), replica.0))
     }

@@ -19,14 +19,15 @@ use crate::model::types::LogIndex;
 pub(super) struct CatchUp {
     /// Whether the replica started with an empty log.
     is_new: bool,
-    /// Whether the replica has applied everything that was committed when it rejoined.
+    /// Whether the replica has applied everything that was committed when it rejoined its Raft group, for example after
+    /// a restart.
     has_initially_caught_up: bool,
     /// The highest commit index received in an append from a leader.
     leader_commit: LogIndex,
-    /// The commit index that the replica must apply to count as caught up. It was received from a leader before the
-    /// last tick.
+    /// The commit index that the replica must apply in order to count as caught up. It is a sample of the leader's
+    /// commit index from an earlier tick.
     target_commit: LogIndex,
-    /// Number of ticks for which the replica has failed to reach `target_commit`.
+    /// Number of ticks for which the replica's applied index has been below `target_commit`.
     behind_ticks: u64,
 }
 
@@ -46,8 +47,8 @@ impl CatchUp {
         self.leader_commit = self.leader_commit.max(commit);
     }
 
-    /// Updates the catch-up state on each tick. `is_current` is whether the state was confirmed to be up to date,
-    /// either by a ReadIndex request or by the replica's own leadership.
+    /// Updates whether the replica has caught up. Called on every tick. `is_current` is whether the replica's state was
+    /// confirmed to be up to date, either by a ReadIndex request or because the replica is the leader.
     pub(super) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool) {
         // A new replica sends no ReadIndex request. It has caught up once it has applied the commit index that it
         // received with its entries.
@@ -65,7 +66,7 @@ impl CatchUp {
     }
 
     /// Returns whether the replica must send its leader a ReadIndex request to find out if it has caught up. The
-    /// request is sent once its state is verified.
+    /// request is only sent once the replica has loaded and verified its state.
     pub(super) fn needs_current_index(&self) -> bool {
         !self.has_initially_caught_up && !self.is_new
     }

@@ -27,11 +27,11 @@ pub(super) struct ElectionClock {
 pub(super) enum CampaignReadiness {
     /// The replica campaigns after 1 to 2 election timeouts.
     Ready,
-    /// The replica campaigns after 2 to 4 election timeouts, which gives the others the first chance. Used when its
-    /// state isn't verified yet, or its node is slow or declines leadership.
+    /// The replica campaigns after 2 to 4 election timeouts, so that other replicas get the first chance. This applies
+    /// if its loaded state isn't verified yet, or if its node is slow or is declining leadership.
     Unverified,
-    /// The replica must not campaign at all, because it is installing a snapshot, is bound by a lease promise, has just
-    /// stepped down, or its node is shutting down.
+    /// The replica must not campaign at all. It is installing a snapshot, has promised not to for the sake of the
+    /// leader's read lease, has just stepped down, or is on a node that is shutting down.
     Never,
 }
 
@@ -46,12 +46,13 @@ impl ElectionClock {
         self.seen = None;
     }
 
-    /// Returns whether a timeout was already generated for the given role and term.
+    /// Returns whether a randomized election timeout was already generated for the given role and term.
     pub(super) fn has_timeout_for(&self, role: StateRole, term: u64) -> bool {
         self.seen == Some((role, term))
     }
 
-    /// Returns the most recently generated election timeout in ticks, as it applies to a replica that is ready to lead.
+    /// Returns the most recently generated election timeout in ticks, without the extension for replicas that aren't
+    /// ready to lead.
     pub(super) fn randomized_ticks(&self) -> u64 {
         self.randomized_ticks as u64
     }

@@ -45,13 +45,13 @@ pub(super) struct Followers {
 }
 
 impl Followers {
-    /// Returns whether nothing is recorded, as is the case on a replica that isn't the leader.
+    /// Returns whether no ticks or follower contacts are recorded, as is the case on a replica that isn't the leader.
     pub(super) fn is_empty(&self) -> bool {
         self.ticks == 0 && self.last_contact.is_empty()
     }
 
-    /// Records contact with a follower at an offset of `ticks` into the ticks that [`Self::advance_ticks`] is about to
-    /// add.
+    /// Records that a follower was in contact `ticks` ticks after the current tick count. Used to replay a quiescent
+    /// period, just before [`Self::advance_ticks`] adds that period's ticks.
     pub(super) fn record_contact_at(&mut self, replica: ReplicaId, ticks: u64) {
         self.last_contact.insert(replica, self.ticks + ticks);
     }

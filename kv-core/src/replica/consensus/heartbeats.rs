@@ -29,7 +29,8 @@ use crate::{
 /// Maximum number of other replicas that a Raft group can have for its leader to become quiescent.
 const OTHERS_MAX: usize = 4;
 
-/// Handles ticks and heartbeats on behalf of a quiescent replica.
+/// Handles ticks and heartbeats on behalf of a quiescent (idle) replica, so that the replica's much larger state
+/// doesn't have to be touched.
 #[derive(Clone, Debug)]
 pub(crate) struct HeartbeatProxy {
     leads: bool,
@@ -42,7 +43,8 @@ pub(crate) struct HeartbeatProxy {
     ticks: u64,
     /// Number of ticks since a follower's last heartbeat from its leader, or since a leader's last quorum check.
     elapsed_ticks: u64,
-    /// The value of `elapsed_ticks` at which the replica must be woken.
+    /// The value of `elapsed_ticks` at which the quiescent replica must be woken, for its election timeout or its
+    /// quorum check.
     elapsed_ticks_max: u64,
     /// Number of ticks since the leader last sent heartbeats.
     since_heartbeat_ticks: u64,
@@ -55,8 +57,8 @@ pub(crate) struct HeartbeatProxy {
 struct HeartbeatPeer {
     replica: ReplicaId,
     node: NodeId,
-    /// The proxy's missed tick count when this follower last responded, and the highest commit index that it reported.
-    /// `None` if it hasn't responded since the leader became quiescent.
+    /// When this follower last responded, in ticks since the leader became quiescent, and the highest commit index that
+    /// it reported. `None` if it hasn't responded in that time.
     last_contact: Option<(u64, LogIndex)>,
 }
 
@@ -125,7 +127,7 @@ impl HeartbeatProxy {
         self.unsent > 0
     }
 
-    /// Sends the pending heartbeats or heartbeat responses that Raft would have produced.
+    /// Sends the heartbeats or heartbeat responses that Raft would have produced if the replica weren't quiescent.
     pub(crate) fn send(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
         let Self { leads, own: from, term, commit, .. } = *self;
         for _ in 0..std::mem::take(&mut self.unsent) {
@@ -239,8 +241,8 @@ impl HeartbeatProxy {
     }
 }
 
-/// Returns whether a leader has nothing to send except heartbeats and has no reason to transfer leadership. The
-/// preferred leader doesn't change while the replica is quiescent.
+/// Returns whether a leader can become quiescent, because it has nothing to send except heartbeats and no reason to
+/// transfer leadership. This stays valid because the preferred leader doesn't change while the replica is quiescent.
 fn leads_quiescent_followers(consensus: &Consensus, cx: &Context<'_>) -> bool {
     let raft = &consensus.raft.raft;
     // Raft sends an append when a lagging follower responds to a heartbeat, which the proxy can't do. Every follower

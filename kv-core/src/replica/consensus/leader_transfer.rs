@@ -28,65 +28,74 @@ use crate::{
     turn::Context,
 };
 
-/// Number of election timeouts for which an ineligible leader keeps its leadership before transferring it.
+/// Number of election timeouts for which a leader waits, if it is ineligible to lead (for example because its disk is
+/// full), before transferring leadership.
 const INELIGIBLE_TIMEOUTS: u64 = 2;
-/// Maximum number of times that an ineligible leader's transfer delay is doubled. The delay doubles whenever leadership
-/// returns to a replica that is still ineligible. If no replica is eligible, recovery needs a stable leader, above all
-/// to finish sending a snapshot to a lagging follower.
+/// Maximum number of times that a leader which is ineligible to lead doubles its delay before transferring leadership.
+/// The delay doubles whenever leadership returns to a replica that is still ineligible.
+///
+/// The backoff exists because a group with no eligible replica needs a stable leader in order to recover, above all to
+/// finish sending a snapshot to a lagging follower.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
-/// An ineligible leader waits longer before each successive leadership transfer. That backoff resets after this many
-/// backoff periods as a follower.
+/// A replica that keeps being elected while ineligible to lead waits longer before each leadership transfer. That delay
+/// resets once the replica has been a follower for this many times the delay.
 const BACKOFF_RESET_FACTOR: u64 = 16;
 
 /// Number of ticks beyond an election timeout after which a leadership transfer attempt counts as failed.
 const OFFER_TICKS: u64 = 2;
 
-/// Number of election timeouts for which a leader that declines leadership backs off after finding no successor. Each
-/// transfer attempt delays writes, and the cause often affects all nodes at once, as when their certificates expire
-/// together.
+/// Number of election timeouts that a leader waits before trying again, if its node is declining leadership but no
+/// other voter would take over. Each transfer attempt delays writes, and the reason for declining often affects all
+/// nodes at once, for example when their certificates expire together.
 const DECLINE_BACKOFF_TIMEOUTS: u64 = 20;
 
 /// The timers and counters that a leader uses to decide when to transfer leadership.
 #[derive(Debug, Default)]
 pub(super) struct LeaderTransferState {
-    /// How long the preferred leader has been eligible to lead.
+    /// How long the shard's preferred leader has been continuously eligible to take over leadership.
     preferred: EligibleStreak,
-    /// How long a substitute leader has been available while the preferred leader was ineligible.
+    /// How long a more suitable replica than this one has been available to lead in place of the ineligible preferred
+    /// leader.
     substitute: EligibleStreak,
-    /// When a leadership transfer to a substitute was last started, on the steady clock.
+    /// When this leader last started transferring leadership to a stand-in for the preferred leader, on the node's
+    /// steady (monotonic) clock.
     substituted_at: Option<Time>,
-    /// The commit index at the last two ticks during which this replica was the leader, older first.
+    /// The commit index at each of this replica's last two ticks as leader, older first.
     commits: [LogIndex; 2],
     /// Number of ticks for which this replica has been the leader, excluding ticks during a leadership transfer.
     leading_ticks: u64,
-    /// Number of ticks that this replica has spent as leader since its last transfer to the preferred leader, or since
-    /// its last transfer attempt while its node was slow or declined leadership. Saturates instead of overflowing.
+    /// Number of ticks that this replica has spent as leader since it last started a leadership transfer. Only
+    /// transfers to the preferred leader count, and those made because the node was slow or was declining leadership.
+    /// The count saturates instead of overflowing.
     since_transfer_ticks: u64,
     has_transferred: bool,
     /// Whether a leadership transfer is in progress.
     is_transferring: bool,
-    /// Number of transfers that this leader has attempted during its current leadership because it is ineligible.
+    /// Number of leadership transfers that this leader has attempted since its election, because it is ineligible to
+    /// lead.
     offers: u64,
     /// Number of ticks for which this replica has been the leader since its node was asked to shut down.
     stopping_ticks: u64,
-    /// Whether leadership was offered to all other voters since the shutdown request, and none took over.
+    /// Whether this leader offered leadership to every other voter after its node was asked to shut down, and none took
+    /// over.
     are_offers_exhausted: bool,
-    /// Number of times that this replica transferred leadership away for being ineligible. It may have got leadership
-    /// back from replicas that are ineligible too, so this count drives the backoff.
+    /// Number of times that this replica gave up leadership because it was ineligible to lead. Other ineligible
+    /// replicas may keep handing leadership back, so each transfer increases the backoff before the next.
     ineligible_transfers: u32,
     /// Number of ticks since this replica was last the leader.
     since_led_ticks: u64,
-    /// The shard's time to write to the log before a leadership transfer, as of the last tick, along with the leader's
-    /// term at that point.
+    /// The value of the shard's clock at the last tick, along with the leader's term at that point. The leader writes
+    /// this time to the Raft log before it transfers leadership.
     time_at_transfer: Option<(Term, LogTime)>,
     successor: Option<Successor>,
 }
 
-/// The target of a leadership transfer during its first phase, before Raft is notified.
+/// The target of a leadership transfer that raft-rs doesn't know about yet, because the leader is first finishing its
+/// pending proposals.
 #[derive(Clone, Copy, Debug)]
 struct Successor {
     replica: ReplicaId,
-    /// The term in which the leader chose this successor.
+    /// The term in which the leader chose this replica as the target of a leadership transfer.
     term: Term,
     waited_ticks: u64,
 }
@@ -101,16 +110,17 @@ struct Suitability {
     is_in_leader_zone: bool,
 }
 
-/// Tracks for how many ticks a potential successor has been continuously eligible to lead.
+/// Tracks how many consecutive ticks a replica has been eligible as the target of a leadership transfer.
 #[derive(Debug, Default)]
 struct EligibleStreak {
     eligible_ticks: u64,
-    /// Number of consecutive ticks for which the successor has been ineligible.
+    /// Number of consecutive ticks for which the replica has been ineligible to take over leadership.
     ineligible_ticks: u64,
 }
 
 impl EligibleStreak {
-    /// Records whether the successor was eligible in this tick. Returns whether that ended its streak.
+    /// Records whether the replica was eligible to take over leadership in this tick. Returns `true` if it has now been
+    /// ineligible for long enough to reset its count of eligible ticks.
     fn tick(&mut self, is_eligible: bool, heartbeat_ticks: u64) -> bool {
         if is_eligible {
             self.ineligible_ticks = 0;
@@ -126,8 +136,8 @@ impl EligibleStreak {
 }
 
 impl LeaderTransferState {
-    /// Returns the number of ticks for which this replica stays leader while ineligible before transferring leadership,
-    /// including backoff.
+    /// Returns the number of ticks that a leader which is ineligible to lead waits before transferring leadership,
+    /// including any backoff.
     fn ineligible_ticks_max(&self, election_ticks: u64) -> u64 {
         (INELIGIBLE_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(BACKOFF_DOUBLINGS_MAX)
     }
@@ -137,8 +147,8 @@ impl LeaderTransferState {
         !self.is_transferring
     }
 
-    /// Accounts for ticks missed while the replica was quiescent. The replica was eligible throughout and, if it was
-    /// the leader, no other replica was the preferred leader.
+    /// Accounts for the ticks that the replica missed while it was quiescent (idle). This assumes that the replica was
+    /// eligible to lead throughout and, if it was the leader, that no other replica was the preferred leader.
     pub(super) fn advance_ticks(&mut self, ticks: u64, leads: bool) {
         if ticks == 0 {
             return;
@@ -153,8 +163,8 @@ impl LeaderTransferState {
         }
     }
 
-    /// Resets the transfer backoff if the replica is eligible or hasn't been the leader for a long time. Called on
-    /// every tick.
+    /// Resets the backoff between leadership transfers if the replica is eligible to lead, or hasn't been the leader
+    /// for a long time. Called on every tick.
     pub(super) fn record_eligibility(&mut self, is_eligible: bool, leads: bool, election_ticks: u64) {
         self.since_led_ticks = if leads { 0 } else { self.since_led_ticks.saturating_add(1) };
         if is_eligible || self.since_led_ticks > BACKOFF_RESET_FACTOR * self.ineligible_ticks_max(election_ticks) {
@@ -173,14 +183,15 @@ impl LeaderTransferState {
         self.offers = 0;
     }
 
-    /// Resets the count of attempted transfers, so that all voters are offered leadership again.
+    /// Resets the count of attempted leadership transfers, so that every voter is offered leadership again.
     pub(super) fn reset_offers(&mut self) {
         self.offers = 0;
     }
 }
 
 impl Consensus {
-    /// Returns whether this replica is the leader and may still find another replica to take over leadership.
+    /// Returns whether this replica is the leader, and hasn't yet given up on transferring leadership before its node
+    /// shuts down.
     pub(crate) fn needs_leader_transfer(&self) -> bool {
         self.leads() && !self.transfers.are_offers_exhausted
     }
@@ -199,8 +210,9 @@ impl Consensus {
         cx.map.row(self.shard).and_then(ShardRow::preferred_leader).and_then(|node| self.replica_on(node))
     }
 
-    /// Starts a leadership transfer if this leader is ineligible, or if the preferred leader or a substitute is ready
-    /// to take over. Called on every tick on the leader.
+    /// Starts a leadership transfer if this replica is ineligible to lead, or if the preferred leader is ready to take
+    /// over. While the preferred leader is ineligible, a replica on a more suitable node can take over instead. Called
+    /// on every tick on the leader.
     pub(super) fn maybe_transfer_leadership(&mut self, has_state: bool, cx: &Context<'_>) {
         self.tick_successor(cx.settings.election_ticks);
 
@@ -268,8 +280,9 @@ impl Consensus {
         self.transfer_leadership(preferred);
     }
 
-    /// Transfers leadership to the most suitable voter that has replicated the log up to `index`, if it is more
-    /// suitable than this replica and the transfer is due.
+    /// Transfers leadership to a stand-in for the ineligible preferred leader, once such a transfer is due. Picks the
+    /// voter on the most suitable node among those that have replicated the log up to `index`, but only if that node is
+    /// more suitable than this one.
     fn transfer_to_substitute(&mut self, index: LogIndex, cx: &Context<'_>) {
         let own = self.suitability(self.id, cx);
         let voters = self.configuration.voters.iter().copied();
@@ -295,7 +308,8 @@ impl Consensus {
         self.transfer_leadership(substitute);
     }
 
-    /// Returns whether a successor has been eligible for long enough, and nothing else delays the leadership transfer.
+    /// Returns whether a leadership transfer should start now: its target has been eligible for long enough, and there
+    /// is no other reason to wait, such as a replica move.
     fn is_transfer_due(&self, successor: &EligibleStreak, has_paused: bool, cx: &Context<'_>) -> bool {
         // An operator is waiting for a node that is draining or leaving, so its transfers skip the usual delays.
         let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas();
@@ -319,11 +333,11 @@ impl Consensus {
         }
     }
 
-    /// Transfers leadership from an ineligible leader to another voter.
+    /// Transfers leadership to another voter, because this replica is ineligible to lead.
     ///
     /// The leader can't be sure that any other replica is in better shape. It therefore waits a while after being
-    /// elected, backs off further each time that leadership returns, and picks a different replica in each term, so
-    /// that leadership eventually settles on an eligible replica.
+    /// elected, backs off further each time that leadership returns, and picks a different replica in each term. This
+    /// way, leadership eventually settles on an eligible replica.
     fn transfer_to_any(&mut self, has_state: bool, cx: &Context<'_>) {
         let declines_leadership = cx.pressure.declines_leadership() || cx.pressure.is_slow();
         // A node that is shutting down or whose WAL is stalled can't wait. A node that is slow or declines leadership
@@ -359,8 +373,8 @@ impl Consensus {
         self.transfer_leadership(other);
     }
 
-    /// Returns whether a leader that is slow or declines leadership should delay its next transfer attempt, because all
-    /// other voters recently declined one.
+    /// Returns whether a leader should delay its next attempt to transfer leadership, because it recently tried every
+    /// other voter without success. Applies when the leader's node is slow or is declining leadership.
     fn is_offer_backing_off(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
         let transfers = &self.transfers;
@@ -372,8 +386,9 @@ impl Consensus {
         self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
     }
 
-    /// Sets the shard time to write to the log before a leadership transfer, or `None` if no keys have an expiry time.
-    /// The next leader may have just restarted, and would only know the last time recorded in the log.
+    /// Sets the value of the shard's clock to write to the Raft log before a leadership transfer. `time` is `None` if
+    /// no keys have an expiry time. The write is needed because the next leader may have just restarted, and would only
+    /// know the last time recorded in the log.
     pub(crate) fn set_time_at_transfer(&mut self, time: Option<LogTime>) {
         self.transfers.time_at_transfer = time.map(|time| (self.term(), time));
     }
@@ -406,14 +421,15 @@ impl Consensus {
         self.transfers.successor.filter(|successor| self.leads() && successor.term == self.term())
     }
 
-    /// Returns whether a leadership transfer is in its first phase, waiting for [`Self::start_raft_transfer`].
+    /// Returns whether this leader has chosen the target of a leadership transfer, but hasn't yet called
+    /// [`Self::start_raft_transfer`] to begin the transfer in Raft.
     #[inline]
     pub(crate) fn has_successor(&self) -> bool {
         self.successor().is_some()
     }
 
-    /// Ends the first phase of a leadership transfer after half an election timeout, because a stalled disk may never
-    /// finish applying the pending entries.
+    /// Starts a pending leadership transfer in Raft once it has waited half an election timeout for the leader's
+    /// entries to be applied. The wait is bounded because a stalled disk may never finish them.
     fn tick_successor(&mut self, election_ticks: u64) {
         let Some(successor) = &mut self.transfers.successor else { return };
         successor.waited_ticks += 1;
@@ -449,8 +465,8 @@ impl Consensus {
         self.transfers.offers >= others || self.transfers.stopping_ticks > others * (election_ticks + OFFER_TICKS)
     }
 
-    /// Picks another voter that has all committed entries as the target of a leadership transfer. The choice rotates
-    /// with each term and each failed attempt, and the most suitable nodes come first.
+    /// Picks the target of a leadership transfer from the other voters that have all committed entries. Voters on the
+    /// most suitable nodes are tried first, and the choice rotates with each term and each failed attempt.
     fn pick_successor(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));

@@ -18,11 +18,11 @@ use crate::{
     },
 };
 
-/// Tracks the replica's last reported role, and whether it is still allowed to campaign.
+/// Tracks the Raft role that was last reported to the rest of the replica, and whether the replica may still campaign.
 #[derive(Debug, Default)]
 pub(super) struct Leadership {
     seen: SeenRole,
-    /// The raft-rs id of the last reported leader.
+    /// The raft-rs id of the leader as of the last reported role change.
     seen_leader: u64,
     /// Whether the node is shutting down, in which case the replica no longer campaigns.
     pub(super) is_stopping: bool,
@@ -45,8 +45,8 @@ pub(crate) struct RoleChange {
 }
 
 impl Consensus {
-    /// Handles the loss of the replica's state. Cancels early campaigns, so that replicas with a state go first, and
-    /// stops offering the checkpoint to followers.
+    /// Handles the replica losing its state machine's data. Cancels any campaign ahead of the election timeout, so that
+    /// replicas that have their data go first. Also stops offering the checkpoint to followers as a snapshot.
     pub(crate) fn lose_state(&mut self) {
         self.campaigns = Campaigns::default();
         self.raft.mut_store().clear_checkpoint();
@@ -65,8 +65,8 @@ impl Consensus {
         self.transfers.reset_offers();
     }
 
-    /// Advances Raft's logical clock by one tick. `applied` is the last applied index, or `None` if the replica has no
-    /// verified state. `is_current` is whether the state was ever confirmed to be up to date.
+    /// Advances Raft's logical clock by one tick. `applied` is the last applied index, or `None` if the replica hasn't
+    /// loaded and verified its state. `is_current` is whether that state was ever confirmed to be up to date.
     pub(crate) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_>) {
         let role = self.raft.raft.state;
         let term = self.raft.raft.term;

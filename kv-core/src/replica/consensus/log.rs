@@ -37,7 +37,8 @@ pub(crate) struct LogStore {
     appended_bytes: u64,
     /// The newest confirmed checkpoint, which is sent as a snapshot to followers that are too far behind.
     checkpoint: Option<Boundary>,
-    /// Raft's initial group configuration, as of the index from which it starts returning committed entries.
+    /// The group configuration that raft-rs is initialized with. It is the one in effect at the log index from which
+    /// raft-rs starts returning committed entries.
     start: Configuration,
     /// Whether Raft requested a snapshot when no suitable checkpoint was available.
     snapshot_wanted: Cell<bool>,
@@ -217,8 +218,8 @@ impl LogStore {
         self.entry(index).map(|entry| Term(entry.term))
     }
 
-    /// Returns the lowest index such that the entries after it take at most `bytes_max` bytes. The search stops at
-    /// index `at_most`.
+    /// Returns the index up to which the log must be truncated for the remaining entries to fit in `bytes_max` bytes.
+    /// The search doesn't go beyond index `at_most`.
     pub(crate) fn index_with_bytes_above(&self, bytes_max: usize, at_most: LogIndex) -> LogIndex {
         let mut bytes = self.bytes;
         let mut index = self.boundary.index;

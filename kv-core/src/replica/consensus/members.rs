@@ -42,7 +42,8 @@ use crate::{
 /// Number of ticks between the leader's checks for the next membership change step.
 const STEP_TICKS: u64 = 2;
 
-/// A replica counts as caught up if it has everything that was committed this many ticks ago, or slightly earlier.
+/// During a membership change, a replica counts as caught up if it has all entries that were committed this many ticks
+/// ago (or slightly longer ago).
 const CAUGHT_UP_TICKS: u64 = 10;
 
 /// Maximum number of ticks that a leader leaving the group waits for lagging new voters.
@@ -52,11 +53,11 @@ const LEAVE_WAIT_TICKS_MAX: u64 = 200;
 #[derive(Debug, Default)]
 pub(super) struct PlanProgress {
     ticks: u64,
-    /// Two earlier samples of the leader's commit index, older first. A replica that has reached the older one counts
-    /// as caught up.
+    /// Two past samples of the leader's commit index, older first. A replica counts as caught up for a membership
+    /// change once its log reaches the older sample.
     commits: Option<[LogIndex; 2]>,
-    /// For a leader that is leaving the group, the tick at which it started waiting for the new voters, and its commit
-    /// index at the previous step.
+    /// Set while a leader that is leaving the Raft group waits for the new voters to catch up. Holds the tick at which
+    /// the wait began, and the leader's commit index at the last check.
     leave_wait: Option<(u64, LogIndex)>,
 }
 
@@ -67,7 +68,7 @@ pub(crate) enum NextStep {
     Nothing,
     /// Propose this configuration change.
     Propose(ConfigurationStep),
-    /// Transfer leadership to one of these replicas first.
+    /// Transfer leadership to one of these replicas before continuing the membership change.
     TransferLeadership(Vec<ReplicaId>),
     /// Wait for these replicas to become responsive or to catch up.
     Wait(Vec<ReplicaId>),
@@ -150,13 +151,14 @@ impl Consensus {
         self.replica_on(node).is_some() || map.replicas_of(self.shard).any(|place| place.node == node)
     }
 
-    /// Returns the group's configuration if it needs to be reported to the meta shard.
+    /// Returns the Raft group's configuration if this leader must report it to the meta shard, for example because it
+    /// differs from the shard map.
     pub(crate) fn unreported_configuration(&self, map: &CheckedMap) -> Option<Configuration> {
         self.needs_reporting(&self.configuration, map).then(|| self.configuration.clone())
     }
 
     /// Returns whether this leader must report `configuration` to the meta shard, because it differs from the shard map
-    /// or completes the shard's plan.
+    /// or completes the shard's planned membership change.
     fn needs_reporting(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
         let Some(plan) = map.map().members.plans.get(&self.shard) else { return false };
         // The shard map never records a joint configuration, and a plan older than the group's comes from a stale map.
@@ -194,9 +196,11 @@ impl Consensus {
         }
     }
 
-    /// Takes the next step of the shard's membership change plan, and requests that nodes create missing replicas.
-    /// Called on every tick, but only acts on the leader. `is_suspect` returns whether a voter's state may be wrong.
-    /// Returns whether the step is blocked until that doubt is resolved.
+    /// Takes the next step of the shard's planned membership change, and asks nodes to create any missing replicas.
+    /// Called on every tick, but does nothing on a follower.
+    ///
+    /// The `doubts` callback tells whether a voter's state may be corrupt. Returns `true` if the next step is blocked
+    /// because of such a voter.
     pub(crate) fn advance_plan(
         &mut self,
         has_state: bool,
@@ -274,11 +278,11 @@ impl Consensus {
         false
     }
 
-    /// Returns whether a leader that is leaving the group should stay for another step, because a new voter is missing
-    /// entries that were committed at the previous step.
+    /// Returns whether a leader that is leaving the group should stay a little longer, because a new voter is still
+    /// missing entries that were committed at the last check.
     ///
-    /// A learner may still lag by a second when it is promoted. Only the current leader retains entries and files for
-    /// it. The next leader may have neither, and would have to resend the whole shard.
+    /// A learner may still lag by a second when it is promoted, and only the current leader retains the entries and
+    /// files that it needs. The next leader may have neither, and would have to resend the whole shard.
     fn waits_for_new_voters(&mut self) -> bool {
         let now = self.plan_progress.ticks;
         let commit = self.commit();
@@ -312,8 +316,9 @@ impl Consensus {
             self.raft.propose_conf_change(change.encode().to_vec(), change_to_raft(&change.step, &self.configuration));
     }
 
-    /// Requests that nodes create the group's replicas that have no entries and haven't responded recently. A replica
-    /// that responded earlier may be gone again, if its node stopped before syncing the record of its creation.
+    /// Sends a creation request for each replica in the group that has no log entries and hasn't responded recently.
+    /// This includes replicas that responded earlier, since a node loses a new replica if it stops before syncing the
+    /// creation record.
     fn request_replicas(&self, cx: &mut Context<'_>) {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         let is_new = |place: &ReplicaPlace| {
@@ -338,9 +343,10 @@ pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<Confi
 /// Returns the index of the second-to-last configuration change in `entries`. That change is known to be committed,
 /// because a leader only proposes a change after applying the previous ones.
 ///
-/// A restarting replica needs this even if its commit index was lost, which can happen because a large batch of entries
-/// spans several WAL blocks and only the last block has the commit index. A quorum of the voters from two changes ago
-/// need not overlap with a quorum of the current voters, so each could elect a leader.
+/// A restarting replica must apply that change even if it lost its commit index. Otherwise it would use the voters from
+/// two changes ago, whose quorum need not overlap with a quorum of the current voters, so each set could elect a
+/// leader. The commit index can be lost when a large batch of entries spans several WAL blocks, since only the last
+/// block records it.
 pub(super) fn committed_change(entries: &[LogEntry]) -> Option<LogIndex> {
     let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
     changes.rev().nth(1).map(|entry| entry.index)
@@ -497,8 +503,8 @@ mod tests {
     }
 
     proptest! {
-        /// Checks that raft-rs arrives at the same membership as `Configuration` for any sequence of valid steps.
-        /// `apply_conf_changes` relies on this.
+        /// Checks that raft-rs and `Configuration` arrive at the same membership after any sequence of valid
+        /// configuration changes. `apply_conf_changes` relies on this.
         #[test]
         fn raft_and_configuration_agree_on_membership(steps in prop::collection::vec(steps(), 1..30)) {
             let logger = slog::Logger::root(slog::Discard, slog::o!());

@@ -113,7 +113,8 @@ impl Consensus {
     /// Opens a replica's Raft state from its recovered log and its newest readable checkpoint.
     ///
     /// # Errors
-    /// Fails if the log has lost entries that it once had, in which case the replica must not serve anything from it.
+    /// Fails if the log is missing entries that were synced earlier. The replica must not serve requests from such a
+    /// log.
     pub(crate) fn open(
         shard: ShardId,
         recovered: RecoveredShard,
@@ -348,7 +349,8 @@ impl Consensus {
         self.raft.ping();
     }
 
-    /// Returns a counter that increases whenever [`Self::broadcast_commit`] would advance any follower's commit index.
+    /// Returns a counter for deciding whether to call [`Self::broadcast_commit`]. It increases whenever a broadcast
+    /// would advance some follower's commit index.
     pub(crate) fn commit_broadcast_version(&self) -> u64 {
         let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
         // The commit index in a heartbeat is capped at what that follower has acknowledged.
@@ -395,8 +397,8 @@ impl Consensus {
         self.promise.extend_to(until);
     }
 
-    /// Returns whether this leader can rely on the voters' promises not to elect another leader, which is the case
-    /// unless it started a leadership transfer in this term.
+    /// Returns whether this leader can rely on its read lease, that is, on the voters' promises not to elect another
+    /// leader. It can unless it started a leadership transfer in this term.
     pub(crate) fn may_trust_promises(&self) -> bool {
         let has_revoked = self.promise.has_revoked_leases(self.term());
         assert!(has_revoked || !self.is_transferring_leadership(), "a leader gives up its leases before it hands over");

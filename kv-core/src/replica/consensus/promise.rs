@@ -30,8 +30,8 @@ pub(super) struct Promise {
 }
 
 impl Promise {
-    /// Creates the state for a replica at startup, bound as if it had just made a promise. This relies on the steady
-    /// clock starting at zero whenever the node starts.
+    /// Creates a replica's read lease state at startup. Promises not to vote aren't persisted, so the replica acts as
+    /// if it had just made one. This relies on the node's steady (monotonic) clock restarting at zero.
     pub(super) fn at_start(settings: &Settings) -> Self {
         Self { until: Time(settings.promise_micros()), transfer_term: None }
     }
@@ -41,13 +41,14 @@ impl Promise {
         self.until = self.until.max(until);
     }
 
-    /// Returns whether the promise not to help elect a leader is still in effect at steady clock time `steady`.
+    /// Returns whether the replica's promise not to help elect a new leader, which backs the current leader's read
+    /// lease, is still in effect at the time `steady`.
     pub(super) fn is_in_effect(&self, steady: Time) -> bool {
         steady < self.until
     }
 
-    /// Returns whether `message` must be dropped because passing it to Raft could break the promise not to help elect a
-    /// leader.
+    /// Returns whether `message` must be dropped to protect the leader's read lease. That is the case if it could help
+    /// elect a new leader while this replica has promised not to.
     pub(super) fn forbids(&self, message: &RaftMessage, steady: Time) -> bool {
         let helps_to_elect = match message.kind {
             // In a leadership transfer, the leader itself requested the election and has already revoked its leases.
