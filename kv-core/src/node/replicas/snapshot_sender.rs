@@ -349,8 +349,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Removes a snapshot stream and releases its checkpoint files. If the stream carried a Raft snapshot, the leader
-    /// keeps retaining the files that it already sent, on behalf of the receiver.
+    /// Removes a snapshot stream and releases its checkpoint files. If the stream carried a Raft snapshot, the files
+    /// that it already sent are first protected from compaction, so that they stay available.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
         if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.reason, stream.sent_index) {

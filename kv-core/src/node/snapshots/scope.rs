@@ -22,8 +22,8 @@ use crate::{
 /// Minimum interval in microseconds between two cross-shard snapshot or backup attempts by one coordinator. It also
 /// applies between two single-shard snapshots of one replica.
 pub(super) const INTERVAL_MICROS: u64 = 100_000;
-/// After delaying writes for a snapshot, a node accepts no new snapshots for this many times the length of the delay.
-/// Snapshots can therefore delay writes for at most 5% of the time.
+/// After delaying writes for a snapshot, a node holds off further snapshots for this many times the length of the
+/// delay. Snapshots can therefore delay writes for at most 5% of the time.
 pub(super) const COOLDOWN_FACTOR: u64 = 19;
 
 /// Queue of the snapshot and backup protocol messages that a node sends to itself. Each event loop turn handles them
