@@ -196,7 +196,7 @@ impl Verified {
     }
 
     /// Scans `shards` of the backup to find the topics and blobs within `keys` that can be restored in full. If
-    /// `gives_others` is set, the ordinary entries within `keys`, which belong to no topic or blob, are passed to
+    /// `yields_others` is set, the ordinary entries within `keys`, which belong to no topic or blob, are passed to
     /// `work` in batches.
     pub(super) async fn catalog<F: Future<Output = Result<()>>>(
         &self,

@@ -74,7 +74,7 @@ impl Pacing {
 #[derive(Default)]
 struct Gate {
     /// Keeps the write batches that are waiting to be sent in FIFO order. The first batch in line holds this mutex, so
-    /// only that batch waits on `left`, which is notified whenever an in-flight batch finishes.
+    /// only that batch waits on `permit_released`, which is notified whenever an in-flight batch finishes.
     queue: tokio::sync::Mutex<()>,
     permit_released: Notify,
     state: Mutex<State>,

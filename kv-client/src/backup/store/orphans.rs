@@ -84,7 +84,8 @@ impl Store {
     }
 
     /// Reads the store's lists of orphaned files (backup files whose manifests went missing). `now` is the time on the
-    /// store's clock, and determines which lists have expired. If `ends_all` is set, all lists are treated as expired.
+    /// store's clock, and determines which lists have expired. If `expires_all` is set, all lists are treated as
+    /// expired.
     pub(super) async fn orphans(&self, now: SystemTime, expires_all: bool) -> Result<Orphans> {
         let mut orphans = Orphans::default();
         for (name, list) in self.objects_in(ORPHANS).await? {
