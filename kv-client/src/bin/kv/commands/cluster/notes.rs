@@ -59,8 +59,8 @@ pub(crate) fn nodes_with_verb(nodes: impl Iterator<Item = NodeId>, one: &str, se
     })
 }
 
-/// Formats the subject and verb of a sentence about the shards that match the predicate `is_such`, for example "shard 7
-/// has" or "12 shards and the meta shard have". Returns `None` if no shard matches.
+/// Formats the subject and verb of a sentence about the shards that match `predicate`, for example "shard 7 has" or "12
+/// shards and the meta shard have". Returns `None` if no shard matches.
 pub(crate) fn shards_have(layout: &Layout, predicate: impl Fn(&Shard) -> bool) -> Option<String> {
     let matching: Vec<_> = layout.shards.iter().filter(|shard| predicate(shard)).map(|shard| shard.shard).collect();
     Some(match matching.as_slice() {
