@@ -57,13 +57,14 @@ const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
 
 /// State of the [`enforce_origin_policy`] middleware.
 pub(super) struct OriginPolicy {
-    /// The host names and origins that the port serves data to, or `None` if it serves no data.
+    /// The `Host` and `Origin` values that the HTTP port accepts, or `None` if the port serves neither the key-value
+    /// API nor the web UI.
     pub(super) sites: Option<Sites>,
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// Middleware that checks the host and origin of requests for data or for web UI events, and adds security and CORS
-/// headers. It runs before the `access` guard, because a preflight request carries no credentials.
+/// Middleware that checks the host and origin of requests to the key-value API and the web UI's event stream, and adds
+/// security and CORS headers. It runs before authorization, because a CORS preflight request carries no credentials.
 pub(super) async fn enforce_origin_policy(
     State(rules): State<Arc<OriginPolicy>>,
     request: Request,
@@ -95,7 +96,8 @@ pub(super) async fn enforce_origin_policy(
     response
 }
 
-/// Checks a request's host and origin. Returns the origin if it is a configured one, and so needs CORS headers.
+/// Rejects a request whose host or origin is not allowed. Returns the `Origin` header if it is listed in
+/// `--http-origins`, in which case the response needs CORS headers.
 fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error> {
     let headers = request.headers();
     // A host in the request target takes precedence over the `Host` header, as in HTTP/2 and in proxy requests.

@@ -74,7 +74,8 @@ impl Condition {
     }
 
     /// Returns the revision that the key must have for a write to succeed, or `None` if the write is unconditional.
-    /// Rejects `NotAt`, and also `Present`, which the PUT and PATCH handlers check themselves.
+    /// Fails for `NotAt` and `Present`, which can't be expressed as one revision. The PUT and PATCH handlers handle
+    /// `Present` before they call this.
     pub(super) fn for_write(self) -> Result<Option<u64>, Error> {
         match self {
             Self::Always => Ok(None),
@@ -90,10 +91,11 @@ impl Condition {
     }
 }
 
-/// Checks the precondition of a request for a resource that has no ETag, such as a topic or a listing.
+/// Validates the `If-Match` and `If-None-Match` headers of a request for a resource that has no ETag, such as a topic
+/// or a key listing. Only conditions that can't change the outcome are accepted.
 ///
-/// If `needs_absence` is set, the request creates its target and fails if it exists, so `If-None-Match: *` is redundant
-/// and accepted. All other requests need an existing target, so `If-Match: *` is accepted instead.
+/// Set `needs_absence` if the request creates the resource and fails when it already exists. `If-None-Match: *` is then
+/// accepted. All other requests need an existing resource, so they accept `If-Match: *` instead.
 pub(super) fn check_untagged(headers: &HeaderMap, needs_absence: bool) -> Result<(), Error> {
     let is_any = |name| headers.get_all(name).iter().map(|line| line.as_bytes().trim_ascii() == b"*");
     if !is_any(header::IF_MATCH).all(|is_any| is_any && !needs_absence) {

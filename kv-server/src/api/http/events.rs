@@ -45,9 +45,11 @@ use crate::{access::Caller, api::gateway::charge, shared::Shared, support::stop:
 
 /// Target size in bytes of a chunk of the event stream. A chunk ends with the event that reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Maximum length of an event id, unless the client requests `ids=full`. nginx rejects header lines of 8 KiB.
+/// Maximum length of a server-sent event's id, unless the client requests `ids=full`. A client that reconnects sends
+/// the id back in a header, and nginx rejects header lines of 8 KiB.
 const ID_CHARS_MAX: usize = 8_000;
-/// The event id sent instead of a watch token that is too long. No real token is this short.
+/// The server-sent event id that replaces a watch token (resume position) that is too long for a header. It can't be
+/// mistaken for a real token, since no token is this short.
 const RELIST: &str = "relist";
 /// Response headers of an event stream. `x-accel-buffering` stops nginx from buffering the events.
 pub(super) const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
@@ -69,7 +71,7 @@ impl WatchFeed {
         Ok((feed, started))
     }
 
-    /// Returns the watch's next response. A watch never finishes except with an error.
+    /// Returns the watch's next response. A watch has no normal end: it continues until this returns an error.
     pub(super) async fn next(&mut self) -> Result<v1::WatchResponse, Error> {
         self.0.next().await.unwrap_or_else(|| Err(stopping()))
     }
@@ -156,22 +158,25 @@ struct EventWriter {
     caller: Caller,
     keys_only: bool,
     id_chars_max: usize,
-    /// Bytes of event ids that were written but not yet charged to the user. The watch itself charges for the token of
-    /// each response.
+    /// Bytes of server-sent event ids that were written but not yet counted against the user's rate limit. The one
+    /// watch token in each watch response is counted separately, by the watch.
     id_bytes: usize,
-    /// The watch token of the most recent response.
+    /// The resume position (watch token) of the most recent watch response.
     token: Bytes,
-    /// The events of the current response that haven't been written yet.
+    /// The events of the current watch response that haven't been written to the HTTP stream yet.
     events: VecDeque<v1::Event>,
-    /// The previous response's watch token, advanced past the events written so far. `None` if the current response has
-    /// at most one event, and so needs no intermediate ids.
+    /// The resume position (watch token) after the events written so far, used as the event id partway through a watch
+    /// response. `None` if the response has at most one event, and so needs no intermediate ids.
     written_token: Option<WatchToken>,
-    /// The unwritten remainder of a large value, and the text that completes its event.
+    /// The unwritten remainder of a large value that is being sent in chunks, and the closing text of the server-sent
+    /// event that contains the value.
     rest: Option<(Bytes, String)>,
 }
 
 impl EventWriter {
-    /// Returns the stream's first chunk. `is_lost` means that the client reconnected with the id [`RELIST`].
+    /// Returns the first chunk of the event stream, which announces that the watch started. If `is_lost` is set, the
+    /// client reconnected with the id [`RELIST`] instead of a resume position, and the chunk also reports that its
+    /// history is lost.
     fn first_chunk(&self, is_lost: bool) -> String {
         let id = self.id(&self.token);
         if !is_lost {

@@ -50,8 +50,8 @@ pub(super) fn split_at_value(entry: Entry<'_>) -> (String, String) {
     (before, behind)
 }
 
-/// Removes up to `bytes_max` bytes of whole characters from the front of `text`, and returns them JSON-escaped.
-/// Escaping expands a control character sixfold.
+/// Removes up to `bytes_max` bytes from the front of `text`, without splitting a character, and returns them
+/// JSON-escaped. The result can be six times as long, because a control character's escape takes up to six bytes.
 pub(super) fn take_escaped(text: &mut Bytes, bytes_max: usize) -> String {
     let first = text[..text.len().min(bytes_max)].utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let quoted = line(&first);

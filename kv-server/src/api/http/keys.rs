@@ -76,8 +76,8 @@ async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetRespon
     }
 }
 
-/// Reads a key together with its remaining TTL. Plain reads don't use this operation, because its response doesn't
-/// include the data's age, and release 0.1.0 rejects it.
+/// Reads a key together with its remaining TTL. Reads that don't need the TTL use a plain get instead, because the
+/// `GetTtl` response doesn't say how stale the data is, and nodes running release 0.1.0 reject the operation.
 async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::GetTtlResponse, Error> {
     match call.gateway.call(&call.caller, call.timeout()?, Operation::GetTtl(request)).await? {
         Answered::GetTtl(response) => Ok(response),
@@ -85,10 +85,10 @@ async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::G
     }
 }
 
-/// Waits until the key satisfies `condition`, and returns its first such state, or its current state once `end` is
-/// reached.
+/// Waits until the key satisfies `condition`, and returns the first version of the key that does. If the deadline `end`
+/// passes first, returns the key's current version.
 ///
-/// The watch starts before the read, so every change is seen by one of the two.
+/// This starts a watch before it reads the key, so that no change can be missed in between.
 async fn read_when_condition_holds(
     call: &Call<'_>,
     request: &v1::GetRequest,
@@ -163,8 +163,8 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
     Ok((etag(written.revision), json::response(&written)).into_response())
 }
 
-/// Writes a key only if it exists. The store can only compare revisions, so this retries a compare-and-swap until it
-/// succeeds, the key is deleted or the request times out.
+/// Writes a key only if it exists. The store has no "if present" condition, so this retries a compare-and-swap on the
+/// key's revision until the write succeeds, the key is deleted or the request times out.
 async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Operation) -> Result<WriteResult, Error> {
     let end = Instant::now() + call.timeout()?;
     let request = v1::GetRequest {
@@ -214,8 +214,8 @@ pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem>
     }
 }
 
-/// Handles a POST request with the `increment` parameter. Increments don't use PUT, because proxies and libraries retry
-/// it automatically, which would count twice.
+/// Increments a counter, for a POST request with the `increment` parameter. Increments don't use PUT, because proxies
+/// and libraries retry PUT requests automatically, which could apply an increment twice.
 pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<Response, Problem> {
     call.query.allow("an increment", &["key", "increment", "ttl", "timeout"])?;
     if !body.is_empty() {

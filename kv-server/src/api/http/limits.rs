@@ -42,12 +42,13 @@ use crate::net::limits::{
     memory::{PortMemory, SMALL_VALUE_BYTES, no_memory_for_request},
 };
 
-/// Maximum number of connections reserved for health checks, which get an eighth of the port's connections up to this
-/// limit. Another eighth, up to `SHORT_REQUEST_SLOTS_MAX`, is reserved for short requests.
+/// Maximum number of HTTP connections reserved for health checks. The port reserves an eighth of its connections for
+/// them, capped at this number. It reserves another eighth for short requests, capped at `SHORT_REQUEST_SLOTS_MAX`.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 const SHORT_REQUEST_SLOTS_MAX: usize = 128;
-/// Request bodies are read immediately as long as requests use less than the client memory limit divided by this
-/// number. Beyond that, large bodies queue for a second budget of the same size.
+/// The memory limit for clients is divided by this number to get the budget for HTTP request bodies. While requests use
+/// less than that budget, bodies are read immediately. Beyond it, large bodies wait for space in a second budget of the
+/// same size.
 const BODIES_DIVISOR: usize = 3;
 /// How long a request body may wait for memory before the request is rejected.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,7 +65,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Slots {
     connections_max: usize,
     free: Arc<Semaphore>,
-    /// Number of free slots below which slots count as scarce.
+    /// When fewer connection slots than this are free, the remaining ones are kept for short requests.
     free_min: usize,
     /// Permits for long-running requests, such as long polls and event streams.
     waits: Arc<Semaphore>,
@@ -75,7 +76,7 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Creates the slots for a port that accepts at most `port_connections_max` connections.
+    /// Creates the admission control for an HTTP port that accepts at most `port_connections_max` connections.
     pub(super) fn new(port_connections_max: usize, memory: &PortMemory) -> Self {
         let eighth = port_connections_max.div_ceil(8);
         let connections_max = port_connections_max - eighth.min(PROBE_CONNECTIONS_MAX);
@@ -90,8 +91,8 @@ impl Slots {
         }
     }
 
-    /// Admits a request and registers it as an open call. A connection takes a slot with its first request, and keeps
-    /// it until the connection closes.
+    /// Admits an HTTP request and registers it as in flight on its connection. A connection's first request takes one
+    /// of the port's limited connection slots, and fails if none is free. The slot is held until the connection closes.
     pub(super) fn take(&self, connection: &Arc<ConnectionState>, head: &Parts) -> Result<Slot, Error> {
         if !connection.has_called() {
             let permit = Arc::clone(&self.free).try_acquire_owned();
@@ -111,13 +112,13 @@ impl Slots {
         Ok(Slot { request: Arc::new(request), body_memory, reserved: None, body_bytes: 0, is_received: false })
     }
 
-    /// Returns whether so few slots are free that they must be kept for short requests.
+    /// Returns whether the HTTP port has so few free connection slots that they must be kept for short requests.
     pub(super) fn are_scarce(&self) -> bool {
         self.free.available_permits() < self.free_min
     }
 
-    /// Allows a request to hold its slot for a long time, as a long poll or an event stream does. Fails if too many
-    /// requests already do so.
+    /// Admits a request as long-running, such as a long poll or an event stream. Fails if the port already has its
+    /// maximum number of long-running requests.
     pub(super) fn allow_wait(&self, slot: &Slot) -> Result<(), Error> {
         let permit = Arc::clone(&self.waits).try_acquire_owned();
         let permit =
@@ -165,7 +166,7 @@ struct OpenRequest {
     _open: Arc<()>,
 }
 
-/// An admitted HTTP request, which accounts for the memory of its request and response bodies.
+/// A handle to an admitted HTTP request. It tracks the memory used by the request and response bodies.
 pub(super) struct Slot {
     request: Arc<OpenRequest>,
     body_memory: Arc<Semaphore>,
@@ -230,8 +231,9 @@ impl Slot {
         if bytes > VALUE_BYTES_MAX { Err(too_long()) } else { Ok(value.into_boxed_slice().into()) }
     }
 
-    /// Waits for memory to buffer the rest of a body of at most `length` bytes. Returns false on timeout. Without this,
-    /// bodies that arrive concurrently could exceed the memory limit and get their connections closed.
+    /// Waits until there is memory to buffer the rest of a request body of at most `length` bytes. Returns `false` on
+    /// timeout. Without this wait, concurrent uploads could exceed the memory limit, and the node would close their
+    /// connections.
     async fn reserve_body_memory(&mut self, length: usize) -> bool {
         let memory = self.request.call.connection().port_memory();
         if self.reserved.is_some() || memory.request_bytes() < memory.bytes_max() / BODIES_DIVISOR {
@@ -252,8 +254,8 @@ impl Slot {
         self.is_received && !self.request.call.connection().is_closing()
     }
 
-    /// Wraps a response body so that the call stays open, and the body's memory is accounted for, until it has been
-    /// written.
+    /// Wraps a response body so that, until the body is fully written, the request counts as in flight and the unsent
+    /// bytes count towards the memory limit.
     pub(super) fn send(self, body: Body) -> Body {
         Body::new(ResponseBody { body, request: Arc::clone(&self.request) })
     }
@@ -265,7 +267,8 @@ impl Drop for Slot {
     }
 }
 
-/// A response body that keeps its request open, and tracks each chunk until it is written.
+/// An HTTP response body that keeps its request registered as in flight, and tracks each chunk until the chunk is
+/// written.
 struct ResponseBody {
     body: Body,
     request: Arc<OpenRequest>,

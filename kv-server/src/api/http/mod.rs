@@ -66,8 +66,8 @@ use crate::{
 /// idle timeout, so that a client doesn't send a request just as the node closes the connection.
 const KEEP_ALIVE: &str = "timeout=5";
 
-/// Serves the HTTP port until the node shuts down. Drops `serves_data` once shutdown has begun and all data requests
-/// have completed.
+/// Serves the HTTP port until the node shuts down. During shutdown, drops the `serves_data` guard to signal that all
+/// key-value API requests have completed.
 pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
     let slots = Slots::new(listener.connections_max(), &shared.clients.memory);
     let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
@@ -106,9 +106,9 @@ async fn close_unless_keep_alive(mut response: Response) -> Response {
     response
 }
 
-/// Middleware that turns a retryable error from a watch or subscription into a 200 stream with one `failed` event, if
-/// the client accepts only event streams. A browser's `EventSource` reconnects when a stream ends, but never after a
-/// status other than 200.
+/// Middleware that keeps a browser's `EventSource` reconnecting after a retryable error from a watch or subscription.
+/// `EventSource` reconnects when a stream ends, but gives up after any status other than 200. So if the client accepts
+/// only event streams, the error is sent as a 200 stream with one `failed` event.
 async fn keep_event_source_retrying(request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let is_event_source = request.method() == Method::GET

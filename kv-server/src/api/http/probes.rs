@@ -56,7 +56,8 @@ struct ProbeState {
 /// The cached metrics text, and the state of the rate limit on rendering it.
 struct RenderedMetrics {
     text: Bytes,
-    /// When the event loop report behind `text` was requested. `None` until the first rendering.
+    /// When the data for the cached metrics `text` was requested from the event loop. `None` until the metrics are
+    /// first rendered.
     as_of: Option<Instant>,
     /// Start of the one-second window in which `render_count` is counted.
     window_start: Instant,
@@ -114,8 +115,9 @@ async fn metrics(State(pages): State<Arc<ProbeState>>) -> impl IntoResponse {
     }
 }
 
-/// Returns the metrics text for a request that arrived at `arrived`. The cached text is reused if it is newer than the
-/// request or the rate limit is exceeded. Otherwise this runs `report` and `render`.
+/// Returns the metrics text for a scrape that arrived at `arrived`. Reuses the cached text if its data is newer than
+/// the scrape, or if the rate limit on rendering is exceeded. In all other cases, awaits `report` and passes the result
+/// to `render`.
 async fn scrape<R: Send + 'static>(
     last: &Arc<Mutex<RenderedMetrics>>,
     arrived: Instant,

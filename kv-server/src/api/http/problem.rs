@@ -23,8 +23,8 @@ use crate::{
     convert::{error_from_status, error_to_wire},
 };
 
-/// The status for a write whose outcome is unknown. HTTP has no status for this, but clients treat 424 as an error
-/// without giving it a special meaning.
+/// The HTTP status (424) for a write that may or may not have taken effect. HTTP has no status with that meaning, so
+/// this uses one that clients treat as a plain error and don't retry automatically.
 const UNKNOWN_OUTCOME: StatusCode = StatusCode::FAILED_DEPENDENCY;
 
 /// An error and the HTTP status to return it with.
@@ -62,7 +62,7 @@ impl Problem {
         Error::invalid(message).into()
     }
 
-    /// Creates an error for an invalid request, with a status more specific than 400.
+    /// Creates an error for an invalid request, with the HTTP status `status` instead of the usual 400.
     pub(super) fn refused(status: StatusCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self::invalid(message).with_status(status)
     }
@@ -73,8 +73,8 @@ impl Problem {
         Self { header: Some(Box::new((header::ALLOW, HeaderValue::from_static(allowed)))), ..problem }
     }
 
-    /// Converts the error of a read. Reads have no effect, so the outcome is always "not applied", and the request can
-    /// be retried.
+    /// Converts a failed read's error into an HTTP error. Reads have no side effects, so the outcome is always reported
+    /// as "not applied", and the request can be retried.
     pub(super) fn of_read(error: Error) -> Self {
         error.with_outcome(Outcome::NotApplied).into()
     }
@@ -89,8 +89,8 @@ impl Problem {
         Self { key: Some(key.into()), ..self }
     }
 
-    /// Replaces the plain-text body of a rejection from the `access` guard with a JSON problem. Other responses are
-    /// returned unchanged.
+    /// Replaces the plain-text body of a rejection by the authorization middleware with an RFC 9457 JSON error. Other
+    /// responses are returned unchanged.
     pub(super) fn replace_denial_body(mut page: Response) -> Response {
         let Some(refusal) = page.extensions_mut().remove::<Status>() else { return page };
         let error = match refusal.code() {

@@ -77,7 +77,8 @@ impl Query {
         value.map_err(|cause| Error::invalid(format!("the parameter `{name}` is invalid: {cause}")))
     }
 
-    /// Parses a boolean parameter. A parameter without a value is true, and an absent one is false.
+    /// Parses a boolean query parameter. Returns `true` if the parameter is given without a value, and `false` if it is
+    /// absent.
     pub(super) fn switch(&self, name: &str) -> Result<bool, Error> {
         let value = self.read(name, |text| match text.to_ascii_lowercase().as_str() {
             "" | "true" | "1" => Ok(true),
@@ -146,8 +147,8 @@ impl Query {
         v1::KeyRange { prefix, from, to }
     }
 
-    /// Rewrites an invalid range error to say which of the parameters in `names` is too long. The store can't, because
-    /// it only sees the resulting range.
+    /// Rewrites an "invalid range" error to say which of the query parameters in `names` is too long. The original
+    /// error can't name the parameter, because the store only sees the resulting key range.
     pub(super) fn explain_oversized_bound(&self, names: &[&str], error: Error) -> Error {
         let long = names.iter().find(|name| self.bytes(name).is_some_and(|bound| bound.len() > KEY_BYTES_MAX));
         match long {

@@ -162,10 +162,10 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
     Ok(response(&answer))
 }
 
-/// Returns a publish's deduplication id, from the `id` parameter or the `Idempotency-Key` header.
+/// Returns the deduplication id of a publish request, from the `id` parameter or else the `Idempotency-Key` header.
 ///
-/// Libraries send the header automatically, and release 0.1.2 ignores it, so it must never make a publish fail. It is
-/// therefore used only from cluster level 4 on, and is replaced by its hash if it is too long for an id.
+/// Libraries send that header automatically, and release 0.1.2 ignores it, so the header must never make a publish
+/// fail. It is therefore ignored below cluster feature level 4, and a value that is too long for an id is hashed.
 fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     call.query.bytes("id").or_else(|| {
         let header = call.head.headers.get("idempotency-key")?.as_bytes();
@@ -177,7 +177,8 @@ fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     })
 }
 
-/// Serves a topic subscription as server-sent events. Each event's id is the position to resume from after it.
+/// Serves a topic subscription as server-sent events. A client can use an event's id to resume the subscription after
+/// that event.
 async fn subscribe(call: &Call<'_>, topic: &str) -> Answer {
     call.query.allow("a subscription", &["from", "timeout"])?;
     // A browser reconnects to the same URL, so the header is more recent than the query parameter.
@@ -245,8 +246,8 @@ fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
     delivery_ids(&ids).map_err(|error| Problem::invalid(format!("the body is invalid: {}", error.message())))
 }
 
-/// Converts a topic message to JSON. A key or value is base64-encoded if it isn't UTF-8 or contains non-whitespace
-/// control characters, which JSON escaping would expand sixfold.
+/// Converts a topic message to JSON. A key or value is base64-encoded if it isn't UTF-8, or if it contains control
+/// characters other than whitespace, since JSON needs up to six bytes to escape each of those.
 fn as_json(message: &Message) -> Value {
     let mut object =
         json!({ "partition": message.partition, "offset": message.offset, "time_ms": time_ms(message.time) });

@@ -59,8 +59,9 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Rejects a writing transaction that has an `Idempotency-Key` header but no requirement. Libraries retry requests with
-/// that header, and only a requirement prevents the transaction from being applied twice.
+/// Rejects a transaction that writes and has an `Idempotency-Key` header, but no precondition (`require` list).
+/// Libraries retry requests with that header, and only a precondition can keep the transaction from being applied
+/// twice.
 fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result<(), Problem> {
     let has = |list: &str| fields.get(list).and_then(Value::as_array).is_some_and(|steps| !steps.is_empty());
     let writes = ["put", "delete", "increment", "publish"].into_iter().any(has);
@@ -73,9 +74,9 @@ fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result
     Ok(())
 }
 
-/// Converts numbers in `revision` and `by` to the decimal strings that the socket protocol expects. Numbers are
-/// accepted because the other HTTP routes return integers. A float keeps its point or exponent, so it is rejected later
-/// instead of being rounded.
+/// Converts JSON numbers in a transaction's `revision` and `by` fields to decimal strings, which the parser shared with
+/// the WebSocket API expects. Numbers are accepted here because the other HTTP routes return integers. A float keeps
+/// its decimal point or exponent, so that the parser rejects it instead of rounding it.
 fn quote_numbers(fields: &mut Map<String, Value>) {
     for (list, name) in [("require", "revision"), ("increment", "by")] {
         let steps = fields.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();

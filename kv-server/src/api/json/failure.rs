@@ -25,12 +25,13 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
     pub(crate) message: String,
-    /// Whether the error came from the client library that talks to the cluster, as opposed to this server itself.
+    /// Whether the error came from a call to the cluster, rather than from the WebSocket server itself.
     pub(crate) is_from_cluster: bool,
     code: i32,
     pub(crate) outcome: Outcome,
     retry_after: Option<Duration>,
-    /// The key's actual revision if a condition failed. In a transaction, `key` identifies that key.
+    /// If a precondition on a key's revision failed, the revision that the key actually has. For a transaction, the
+    /// `key` field says which key that is.
     current: Option<u64>,
     key: Option<Box<[u8]>>,
 }

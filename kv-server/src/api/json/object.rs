@@ -31,9 +31,9 @@ impl Object {
         self.with(name, number.to_string())
     }
 
-    /// Adds bytes as a string if they are plain text, and otherwise as base64 in a field whose name has the suffix
-    /// `64`. Control characters don't count as plain text (except for whitespace), because escaping would expand them
-    /// sixfold.
+    /// Adds a field for `bytes`, if given. Plain text is stored as a string under `name`, and anything else as base64
+    /// under `name` with the suffix `64`. Text with control characters other than whitespace doesn't count as plain,
+    /// since JSON needs up to six bytes to escape each of those.
     pub(crate) fn bytes(self, name: &str, bytes: Option<&[u8]>) -> Self {
         let Some(bytes) = bytes else { return self };
         let is_plain = bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());

@@ -14,11 +14,11 @@ use super::{
     params::{Params, missing, mutually_exclusive},
 };
 
-/// A function that parses one step and adds it to a transaction.
+/// A function that parses one operation of a JSON transaction, such as a put, and adds it to the transaction.
 type AddStep<'a> = &'a dyn Fn(Transaction, &mut Params) -> Result<Transaction>;
 
-/// Parses a transaction from its lists of steps. `topic` resolves the topic of a publish step, and a message without a
-/// key gets `default_key`.
+/// Parses a JSON transaction, which has one list per kind of operation (`require`, `get`, `put` and so on). For each
+/// publish, `topic` looks up the topic, and `default_key` is used if the message has no key.
 pub(crate) fn read(
     params: &mut Params,
     topic: &dyn Fn(&mut Params) -> Result<Topic>,
@@ -54,8 +54,8 @@ pub(crate) fn read(
     Ok(transaction)
 }
 
-/// Takes and validates a step's `key`. The client library also validates keys, but its error can't say which step is
-/// wrong.
+/// Takes and validates the `key` parameter of one operation in a transaction. The client library also validates keys,
+/// but its error can't say which operation is wrong.
 fn key(step: &mut Params) -> Result<Bytes> {
     let key = step.required_bytes("key")?;
     Key::new(key.clone()).map_err(|error| Failure::invalid(format!("`key` is not valid: {}", error.message())))?;

@@ -91,7 +91,7 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
 /// A handle for changing the process's log filter at runtime.
 #[derive(Clone)]
 pub(crate) struct Logger {
-    /// The filter from `--log-level`, which applies while the cluster setting is unset.
+    /// The log filter from `--log-level`. It applies while the cluster-wide `log-level` setting is unset.
     flag_filter: String,
     handle: reload::Handle<EnvFilter, Registry>,
 }

@@ -32,7 +32,8 @@ use crate::tokens;
 
 /// Maximum number of bytes queued for stdout or stderr. Log lines that don't fit are dropped.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
-/// Extra queue capacity in bytes for lines that aren't log lines, most importantly the process's final message.
+/// Extra capacity of the stdout and stderr queues, in bytes, that log lines can't use. It is reserved for other output,
+/// most importantly the process's final message.
 const PRINTED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum time that the process waits on exit for its queued output to be written.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
@@ -43,8 +44,8 @@ static STDOUT: OutputQueue = OutputQueue::new();
 static STDERR: OutputQueue = OutputQueue::new();
 
 thread_local! {
-    /// Collects the lines that this module itself logs on a writer thread, so that they are written at the current
-    /// position instead of at the end of the queue.
+    /// Collects the warnings about dropped lines that an output writer thread logs. They bypass the output queue, so
+    /// that each appears at the point where the lines are missing.
     static OWN_LINES: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 
     /// Collects the lines that this thread prints inside [`captured`].
@@ -76,9 +77,11 @@ pub(crate) fn init() -> io::Result<FlushOnExit> {
     Ok(FlushOnExit)
 }
 
-/// Blocks the signals through which a write could stop or kill the process, on this thread and the threads that it
-/// spawns. SIGTTOU is sent when a background process writes to a terminal with `stty tostop`, and SIGXFSZ when a file
-/// reaches the `ulimit -f` limit. With these signals blocked, such writes succeed or fail like any other.
+/// Blocks the signals that writing output could raise to stop or kill the process. This applies to the current thread
+/// and the threads that it spawns.
+///
+/// SIGTTOU is sent when a background process writes to a terminal with `stty tostop`, and SIGXFSZ when a file reaches
+/// the `ulimit -f` limit. With these signals blocked, such writes succeed or fail like any other.
 fn block_output_signals() -> io::Result<()> {
     #[cfg(unix)]
     {
@@ -216,8 +219,8 @@ impl OutputQueue {
         self.line_queued.notify_one();
     }
 
-    /// Blocks until there is a line to write. If there are only dropped lines to report, returns an empty line with
-    /// their count.
+    /// Blocks until the output queue has a line to write, and returns it. If the queue is empty but lines were dropped,
+    /// returns an empty line that carries the number of dropped lines.
     fn next(&self) -> Line {
         let mut waiting = self.lock();
         waiting.is_writing = false;
@@ -240,7 +243,7 @@ struct Writer<W> {
     queue: &'static OutputQueue,
     name: &'static str,
     stream: W,
-    /// Whether the last line was only partly written.
+    /// Whether a failed write left an incomplete line in the output.
     is_torn: bool,
     /// Number of dropped lines that haven't been reported in the log yet.
     unreported_lost: u64,
@@ -275,7 +278,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// Renders the log warning that reports how many lines were dropped at this point.
+    /// Renders the log warning that says how many output lines were dropped since the last successful write.
     fn own_lines(&self) -> Vec<u8> {
         OWN_LINES.set(Some(Vec::new()));
         tracing::warn!(

@@ -4,8 +4,8 @@ use std::{f64::consts::TAU, ops::RangeInclusive};
 
 use kv_core::types::{NodeId, ShardId};
 
-/// Maximum number of shards that the ring diagram draws individually. With more shards it shows no leaders, and colours
-/// each degree by the worst shard in it.
+/// Maximum number of shards that the web UI's hash ring diagram draws individually. With more shards, the diagram omits
+/// the leaders, and colours each degree of the circle by the least healthy shard in that degree.
 const ARCS_MAX: usize = 96;
 const DEGREES: usize = 360;
 /// Maximum number of data points in a line chart.
@@ -39,7 +39,8 @@ pub(super) struct RingSegment {
     /// The segment's start and end angles, as fractions of a full circle, clockwise from the top.
     turns: (f64, f64),
     pub(super) state: State,
-    /// The segment's shard and that shard's leader. `None` if there are too many shards to draw individually.
+    /// The shard that this segment of the hash ring diagram represents, and the shard's leader. `None` if there are too
+    /// many shards to draw individually.
     pub(super) shard: Option<(ShardId, Option<NodeId>)>,
 }
 

@@ -17,7 +17,7 @@ use crate::{
     support::{clock, locks::lock},
 };
 
-/// Maximum number of events in the journal. When it is full, a new event evicts the oldest.
+/// Maximum number of recent cluster events kept for the web UI. At the limit, a new event evicts the oldest.
 const EVENTS_MAX: usize = 12;
 
 /// Recent cluster events with their Unix timestamps in seconds, newest first.
@@ -67,8 +67,8 @@ impl Journal {
     }
 }
 
-/// Describes the membership changes and shard splits between two shard maps. Replica moves are left out, because they
-/// would crowd out all other events.
+/// Describes the membership changes and shard splits between two shard maps, for the web UI's list of recent events.
+/// Replica moves are omitted, because they would push all other events off that list.
 fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
     let joined = now.nodes.iter().filter(|node| before.node(node.node).is_none());
     let mut events: Vec<_> = joined.map(|node| format!("node {} joined", node.node)).collect();

@@ -50,8 +50,8 @@ use crate::{
     shared::Shared,
 };
 
-/// Maximum time between two events on the web UI's stream. The keepalives let the script distinguish a lost node from a
-/// quiet cluster.
+/// Maximum time between two events on the web UI's event stream. Keepalive events let the browser distinguish an
+/// unreachable node from a cluster in which nothing is changing.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 const SECURITY_HEADERS: [(&str, &str); 4] = [
@@ -65,7 +65,8 @@ const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
-/// The content type and contents of each of the [`PAGE_FILES`] except the first, which is rendered from a template.
+/// The content type and contents of the web UI's static files, in the order of [`PAGE_FILES`]. The first of those, the
+/// HTML page, is left out because it is rendered from a template.
 const FILES: [(&str, &str); PAGE_FILES.len() - 1] = [
     ("text/css", include_str!("../../../../templates/page.css")),
     ("text/javascript", include_str!("../../../../templates/page.js")),

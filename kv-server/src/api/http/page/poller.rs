@@ -35,20 +35,21 @@ use super::{
 };
 use crate::{admin::status, convert::id_to_wire, net::dial::PingFrequency, shared::Shared};
 
-/// Minimum interval between two status polls. In a large cluster, the interval is `PERIOD_PER_REPLICA` times the number
-/// of replicas.
+/// Minimum interval at which the web UI polls the nodes for their status. In a large cluster, the interval grows to
+/// `PERIOD_PER_REPLICA` times the number of replicas.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 const PERIOD_PER_REPLICA: Duration = Duration::from_micros(600);
-/// Number of polls at the minimum interval after a peer connects or disconnects. Any elections are over by the last of
-/// them.
+/// Number of status polls that run at the minimum interval after a peer connects or disconnects. This is enough for any
+/// resulting elections to finish.
 const QUICK_POLLS: u32 = 4;
 /// Timeout for one node's status response, so that a hung node doesn't hide the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
-/// How long connections and chart history are kept after the last viewer disconnects. Switching screens closes the
-/// stream and opens a new one.
+/// How long the web UI's connections to other nodes and its chart history are kept after the last viewer disconnects. A
+/// viewer also disconnects briefly whenever they switch screens.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// A connection to a node, shared across status polls because opening it may take longer than one poll.
+/// A connection to a node, possibly still being opened. Successive status polls share it, because connecting may take
+/// longer than one poll.
 type Connection = future::Shared<BoxFuture<'static, Result<Channel, String>>>;
 
 #[derive(Default)]
@@ -58,7 +59,8 @@ pub(super) struct StatusPoller {
 }
 
 impl StatusPoller {
-    /// Subscribes to cluster views, starting with the latest one, and starts polling if it was idle.
+    /// Subscribes to updates of the cluster's status, starting with the latest one. Starts polling the nodes if the
+    /// poller was idle.
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<View>>> {
         let mut views = self.views.subscribe();
         if views.borrow().is_some() {

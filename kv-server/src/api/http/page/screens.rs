@@ -26,7 +26,7 @@ use super::{
 };
 use crate::api::http::query::Query;
 
-/// Maximum number of rows in the shard table. `ROWS_MAX` applies to the other long lists.
+/// Maximum number of rows in the web UI's shard table. Its other long lists are limited to `ROWS_MAX` rows.
 const SHARDS_MAX: usize = 100;
 const ROWS_MAX: usize = 15;
 /// Number of node colour classes (`n0`, `n1` and so on) in the stylesheet.
@@ -62,10 +62,11 @@ impl ScreenRequest {
 pub(super) struct Viewer<'a> {
     /// The user's name, which is empty if authentication is off.
     pub(super) name: String,
-    /// Whether the HTTP port serves keys (`--http-data`).
+    /// Whether the HTTP port serves the key-value API (`--http-data`).
     pub(super) has_keys: bool,
     pub(super) may_read: &'a dyn Fn(&[u8]) -> bool,
-    /// The topics that the user can read. Set only on the topics screen, and only if the HTTP port serves keys.
+    /// The topics that the user can read. Set only on the web UI's topics screen, and only if the HTTP port serves the
+    /// key-value API.
     pub(super) topics: Option<&'a Topics>,
 }
 
@@ -104,7 +105,7 @@ impl Screen<'_> {
         }
     }
 
-    /// Returns the cluster's hosts, least healthy first.
+    /// Returns the cluster's hosts (server processes), least healthy first. Each host is represented by one `Node`.
     fn nodes(&self) -> Vec<&Node> {
         let mut nodes = Vec::from_iter(&self.view.hosts);
         nodes.sort_by_key(|node| Reverse(condition(node).0));
@@ -115,15 +116,16 @@ impl Screen<'_> {
         self.view.layout().members_of(host.node)
     }
 
-    /// Returns the number of data shards that a host leads. The meta shard isn't counted, since it owns no part of the
-    /// hash ring.
+    /// Returns the number of data shards led by the nodes of a host (server process). The meta shard isn't counted,
+    /// since it owns no part of the hash ring.
     fn led_by(&self, node: &Node) -> usize {
         let layout = self.view.layout();
         let leaders = layout.shards.iter().filter(|shard| shard.arc.is_some()).filter_map(|shard| shard.leader);
         leaders.filter(|leader| layout.host_of(*leader) == node.node).count()
     }
 
-    /// Returns a host's request statistics, and the highest p99 fsync latency among its members.
+    /// Returns the request statistics of a host (server process), and the highest p99 fsync latency among the nodes
+    /// that it runs.
     fn traffic_of(&self, node: &Node) -> Option<(Traffic, Option<f64>)> {
         let members = self.view.layout().members_of(node.node);
         let all: Vec<_> = members.iter().filter_map(|member| self.view.vitals.get(member)).collect();
@@ -131,7 +133,7 @@ impl Screen<'_> {
         (!all.is_empty()).then(|| (Traffic::of(all), syncs))
     }
 
-    /// Returns the CSS colour class of a node. All members of a host share the host's colour.
+    /// Returns the CSS colour class of a node. Nodes that run in the same server process share a colour.
     fn colour(&self, node: &NodeId) -> String {
         format!("n{}", self.view.layout().host_of(*node).0 % COLOURS)
     }

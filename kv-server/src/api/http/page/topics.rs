@@ -15,8 +15,8 @@ use crate::{access::Caller, api::gateway::Gateway};
 
 /// Maximum number of topics shown in the web UI. The first ones by name are shown.
 const TOPICS_MAX: usize = 100;
-/// Minimum delay between two refreshes of the topic list, each of which queries all shards. The delay is also at least
-/// `POLL_INTERVAL_FACTOR` times the duration of the last refresh.
+/// Minimum delay between two refreshes of the web UI's topic list. Since a refresh queries all shards, the delay is
+/// also at least `POLL_INTERVAL_FACTOR` times the duration of the last refresh.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(3);
 const POLL_INTERVAL_FACTOR: u32 = 10;
 
@@ -24,7 +24,8 @@ const POLL_INTERVAL_FACTOR: u32 = 10;
 #[derive(Default)]
 pub(super) struct Topics {
     pub(super) rows: Vec<TopicStatus>,
-    /// Messages that explain what is missing from `rows`, for example because of errors.
+    /// Messages shown to the user that explain why topics are missing from `rows`, for example because reading them
+    /// failed.
     pub(super) notes: Vec<String>,
 }
 
@@ -70,8 +71,8 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
     topics
 }
 
-/// Converts a key prefix to the name prefix of the topics that it covers. Returns `None` if it lies outside the topics'
-/// key range.
+/// Converts a key prefix to the name prefix of the topics whose keys start with it. Returns `None` if the key prefix
+/// lies outside the key range in which topics are stored.
 fn topic_name_prefix(prefix: &[u8]) -> Option<String> {
     let prefix = str::from_utf8(prefix).ok()?;
     if TOPICS.starts_with(prefix) { Some(String::new()) } else { prefix.strip_prefix(TOPICS).map(str::to_owned) }

@@ -20,17 +20,18 @@ use kv_proto::v1;
 use super::charts::{self, POINTS_MAX, RingSegment, State};
 use crate::support::clock;
 
-/// The error recorded for an older node with TLS, which reports its status only to clients and not to peers.
+/// The error shown in place of the status of a node that runs an older release with TLS. Such a node reports its status
+/// only to clients, so its peers can't poll it.
 pub(super) const TOO_OLD: &str = "its version is too old";
 
 pub(super) struct View {
-    /// The node that polled the cluster. `seconds` is the Unix time of the poll.
+    /// The node that polled the cluster for this status. The `seconds` field holds the Unix time of that poll.
     pub(super) node: NodeId,
     pub(super) seconds: u64,
     pub(super) checkup: Checkup,
     pub(super) hosts: Vec<Node>,
     pub(super) vitals: BTreeMap<NodeId, v1::Vitals>,
-    /// The health of each shard, in the layout's order, with the meta shard first.
+    /// The health of each shard, in the same order as the cluster layout's shard list. The meta shard comes first.
     pub(super) states: Vec<State>,
     pub(super) ring: Vec<RingSegment>,
     /// Request statistics from this poll and the previous ones, newest first.
@@ -129,13 +130,14 @@ impl View {
         self.shards() - self.shards_in(&State::Unserved)
     }
 
-    /// Returns whether some running nodes are too old to report their status. Their shards would otherwise appear to be
-    /// lost.
+    /// Returns whether the cluster status is incomplete because some nodes run a release that is too old to report
+    /// their status. Without this check, their shards would appear to be lost.
     pub(super) fn is_partial(&self) -> bool {
         self.layout().nodes.iter().any(|node| node.report.as_ref().is_err_and(|reason| reason == TOO_OLD))
     }
 
-    /// Returns the CSS class for the cluster's overall health, based on the most severe finding.
+    /// Returns the CSS class for the cluster's overall health, based on the most severe problem that the health checks
+    /// found.
     pub(super) fn class(&self) -> &'static str {
         if self.is_partial() {
             "busy"

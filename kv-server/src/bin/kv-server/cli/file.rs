@@ -38,8 +38,8 @@ pub(super) fn parse(text: &str) -> Result<Keys, String> {
     toml::from_str(text).map_err(|error| describe(text, &error))
 }
 
-/// Formats a TOML error with its source line. Adds a hint if the line has a character that only looks like a space or a
-/// quote, which is easy to miss, or a size that needs quotes.
+/// Formats a TOML error together with its source line. Adds a hint for two common mistakes: a character that only looks
+/// like a space or a quote, and an unquoted size with a unit.
 fn describe(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let begin = before.rfind('\n').map_or(0, |end| end + 1);

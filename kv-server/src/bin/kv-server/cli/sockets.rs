@@ -36,8 +36,8 @@ pub(crate) struct Sockets {
     /// Allow other machines, such as a proxy in a trusted network, to connect without TLS.
     #[arg(long, env = "KV_SOCKETS_INSECURE", value_parser = flag_values::switch)]
     insecure: bool,
-    /// After SIGTERM, ask all clients to disconnect within this time. The last socket may close up to 80 s later
-    /// [default: 20s].
+    /// After SIGTERM, spread the requests for clients to disconnect over this period. Finishing their in-flight calls
+    /// can take up to 80 s longer [default: 20s].
     #[arg(long, env = "KV_SOCKETS_DRAIN", value_name = "TIME", value_parser = duration)]
     drain: Option<Duration>,
     /// The log level: error, warn, info, debug, or a filter.
@@ -47,14 +47,15 @@ pub(crate) struct Sockets {
     /// Maximum number of sockets, capped at the open file limit minus 1000 [default: 50000].
     #[arg(long, env = "KV_SOCKETS_SOCKETS", value_name = "COUNT", value_parser = count)]
     sockets: Option<usize>,
-    /// Maximum number of sockets that haven't presented a ticket yet. At the limit, the oldest is closed
+    /// Maximum number of WebSockets that haven't authenticated with a ticket yet. At the limit, the oldest is closed
     /// [default: 1024].
     #[arg(long, env = "KV_SOCKETS_ANONYMOUS_SOCKETS", value_name = "COUNT", value_parser = count)]
     anonymous_sockets: Option<usize>,
-    /// Maximum request size. Doesn't apply to tickets with all permissions [default: 64KiB].
+    /// Maximum request size. Doesn't apply to clients whose authentication ticket grants all permissions
+    /// [default: 64KiB].
     #[arg(long, env = "KV_SOCKETS_REQUEST_BYTES", value_name = "SIZE", value_parser = size)]
     request_bytes: Option<usize>,
-    /// Maximum number of sockets per ticket user [default: 16].
+    /// Maximum number of WebSockets for each user, as named in the authentication ticket [default: 16].
     #[arg(long, env = "KV_SOCKETS_USER_SOCKETS", value_name = "COUNT", value_parser = count)]
     user_sockets: Option<usize>,
     /// Maximum number of calls per second for each user [default: 50].
@@ -66,10 +67,10 @@ pub(crate) struct Sockets {
     /// Maximum number of single-partition topics with active subscriptions [default: 20000].
     #[arg(long, env = "KV_SOCKETS_FEEDS", value_name = "COUNT", value_parser = count)]
     feeds: Option<usize>,
-    /// Maximum total number of watches and of subscriptions to multi-partition topics [default: 2048].
+    /// Maximum number of watches and multi-partition topic subscriptions, counted together [default: 2048].
     #[arg(long, env = "KV_SOCKETS_UNSHARED_STREAMS", value_name = "COUNT", value_parser = count)]
     unshared_streams: Option<usize>,
-    /// Memory budget for messages, calls and unsent frames [default: 1GiB].
+    /// The WebSocket server's memory budget for messages, in-flight calls and unsent frames [default: 1GiB].
     #[arg(long, env = "KV_SOCKETS_MEMORY", value_name = "SIZE", value_parser = size)]
     memory: Option<usize>,
 }

@@ -163,8 +163,9 @@ fn an_explicit_value_that_equals_the_default_is_honored() {
     assert!(config("watch_history_bytes = '64MiB'").sets_watch_history);
 }
 
-/// Fuzzes the configuration file parser, and checks its memory use. The bound has to be loose, because a one-byte key
-/// becomes a map entry, and an error message contains the offending line.
+/// Fuzzes the configuration file parser, and checks that its memory use is bounded by a multiple of the input size. The
+/// multiple has to be large, because even a one-byte key becomes a map entry, and an error message copies the offending
+/// line.
 #[test]
 fn a_configuration_file() {
     let full = "join = \"f:1,g:2\"\npeer = \"h:3\"\nnode = 2\ncluster = \"1=a:1,2=b:2\"\npeer_listen = 'x:1'\nclient = \"c:1\"\nclient_address = \"d:2\"\n\

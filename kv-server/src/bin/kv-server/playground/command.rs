@@ -149,8 +149,8 @@ fn without_ttl(text: &str) -> Result<(&str, Option<Duration>), String> {
     Ok((value, Some(console::ttl(time).map_err(|why| format!("--ttl: {why}"))?)))
 }
 
-/// Splits `text` at `option` into the value before it and the text after it. Returns `None` if the option is absent. An
-/// option inside quotes is part of the value.
+/// Splits `text` at the flag `option`, such as `--ttl`, and returns the text before and after the flag. Returns `None`
+/// if the flag is absent, or only appears inside a quoted value.
 fn option_in<'a>(text: &'a str, option: &str) -> Result<Option<(&'a str, &'a str)>, String> {
     let quoted = if text.starts_with(['"', '\'']) { text.len() - split_first_word(text)?.1.len() } else { 0 };
     let is_option = |at: &usize| {

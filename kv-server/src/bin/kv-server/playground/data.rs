@@ -235,8 +235,8 @@ impl SessionState {
         }
     }
 
-    /// Releases all held locks, which matters if the data is kept after exit. A lock that can't be released in time
-    /// expires with its TTL.
+    /// Releases all locks acquired at the playground's prompt, so that they aren't still held when it restarts with the
+    /// same data. A lock that can't be released in time expires when its TTL runs out.
     pub(super) async fn close(&mut self) {
         let until = Instant::now() + EVENTS_TIME_MAX;
         for guard in std::mem::take(&mut self.locks).into_values() {

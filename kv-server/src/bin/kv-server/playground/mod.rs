@@ -177,8 +177,8 @@ async fn show_next_event(session: &mut Session, above: &mpsc::Sender<String>) {
     }
 }
 
-/// Spawns a thread that prints lines above the line being edited, which may block until the next prompt. If there is no
-/// terminal, the returned channel is closed.
+/// Spawns a thread that prints each line sent to the returned channel above the prompt. It needs its own thread because
+/// printing may block until the next prompt. If there is no terminal, the returned channel is closed.
 fn spawn_printer(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
     let (above, mut lines) = mpsc::channel::<String>(1);
     if let Ok(mut printer) = editor.create_external_printer() {

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::output::{print_error, print_line};
 
-/// How long a membership change may go without progress before the prompt returns. The change may be blocked until the
-/// user enters another command.
+/// How long the playground waits for a stalled membership change before it shows the prompt again. It must not wait
+/// forever, because the change may need another command from the user to proceed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A playground session: the in-process cluster, a client connected to it, and the prompt's state.

@@ -14,8 +14,8 @@ use super::run::Session;
 use crate::{output::print_error, serve::system_error};
 
 const RIGHTS: &str = r#"{"user":"playground","all":true}"#;
-/// TTL of the playground's WebSocket ticket. Every start issues a new ticket, and with `--data` they must not
-/// accumulate.
+/// TTL of the playground's WebSocket authentication ticket. Every start issues a new ticket, so without a TTL, old
+/// tickets would accumulate in a `--data` directory.
 const TICKET_TTL: Duration = Duration::from_secs(7 * 24 * 3_600);
 const TICKET_WAIT: Duration = Duration::from_secs(60);
 /// Maximum number of WebSocket connections in the playground. The nodes need the rest of the process's file

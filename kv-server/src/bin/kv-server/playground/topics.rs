@@ -72,7 +72,8 @@ pub(super) enum TopicAdminCommand {
 }
 
 impl Topics {
-    /// Runs the command and returns its status. A subscription adds its lines to `news`.
+    /// Runs a playground topic command and returns its exit status. A `subscribe` command adds its stream of output
+    /// lines to `news`.
     pub(super) async fn run(
         self,
         client: &Client,

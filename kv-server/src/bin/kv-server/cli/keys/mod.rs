@@ -12,8 +12,8 @@ use serde::Deserialize;
 
 use super::{flag_values, toml_values};
 
-/// All settings of a node. None is required by clap, so that a missing setting can be reported with a message that says
-/// what to do.
+/// All settings of a node. They are all optional for clap, so that kv itself can report a missing setting with a
+/// message that says what to do.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
     /// This node's id, as listed in --cluster.
@@ -22,8 +22,8 @@ pub(crate) struct Keys {
     node: Option<u64>,
     /// The ids and peer addresses of all members: 1=host:port,2=host:port.
     ///
-    /// Empty nodes wait up to 1.5 s before they bootstrap a cluster, and don't bootstrap if members of an existing
-    /// cluster contact them.
+    /// A node with an empty data directory waits up to 1.5 s before it bootstraps a cluster, and doesn't bootstrap if
+    /// members of an existing cluster contact it.
     #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
@@ -36,8 +36,8 @@ pub(crate) struct Keys {
     join: Option<String>,
     /// Peer addresses of the initial nodes, the same on every node: HOST:PORT,HOST:PORT. Requires --peer and --data.
     ///
-    /// The listed nodes bootstrap the cluster, and other nodes join it. An empty node replaces the unresponsive member
-    /// that had its address.
+    /// The listed nodes bootstrap the cluster, and other nodes join it. A node that starts with an empty data directory
+    /// at the address of an unresponsive member replaces that member.
     #[arg(long, env = "KV_PEERS", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     peers: Option<String>,
@@ -102,8 +102,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_REPLICATION", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     replication: Option<u32>,
-    /// Default durability of writes, which decides when they are acknowledged: sync or async [default: sync]. Must be
-    /// the same on all nodes and can't be changed later.
+    /// When writes are acknowledged by default: sync (once a majority has them on disk) or async (once the leader has
+    /// them in memory) [default: sync]. Must be the same on all nodes and can't be changed later.
     #[arg(long, env = "KV_DURABILITY", value_name = "MODE")]
     durability: Option<String>,
     /// The node's failure domain, used for replica placement. If omitted, the node keeps its previous zone.
@@ -174,8 +174,8 @@ pub(crate) struct Keys {
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     election_ticks: Option<u64>,
     /// Serve linearizable reads under a leader lease, without contacting the followers each time. Reads can then be
-    /// stale if one node's clock runs 1.5 times as fast as another's, or pauses with its virtual machine. Set it on all
-    /// nodes.
+    /// stale if one node's clock runs 1.5 times as fast as another's, or stops while its virtual machine is paused. Set
+    /// this option on all nodes.
     #[arg(long, env = "KV_READ_LEASE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -188,8 +188,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
-    /// In addition to the disk reserve, keep enough free space to compact the largest shard, so that deletes can free
-    /// up a full disk [default: true, unless the reserve is below 256MiB].
+    /// In addition to the disk reserve (--disk-reserve-bytes), keep enough free space to compact the largest shard, so
+    /// that deletes can free up a full disk [default: true, unless the reserve is below 256MiB].
     #[arg(long, env = "KV_MERGE_ROOM", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -199,9 +199,9 @@ pub(crate) struct Keys {
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     no_compression: Option<bool>,
-    /// Maximum bytes per second that this node sends to new replicas; 0 for no limit [default: 32MiB]. Unless you lower
-    /// it, lost replicas are replaced at 128MiB per second or more. A new replica verifies its files at four times this
-    /// rate. For a shard that is receiving writes, the limit is raised by twice its write rate.
+    /// Maximum bytes per second that this node sends to new replicas; 0 for no limit [default: 32MiB]. A new replica
+    /// verifies its files at four times this rate. If a shard is receiving writes, twice its write rate is added to the
+    /// limit. Lost replicas are rebuilt at 128MiB per second or more, unless you set the limit below its default.
     #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,
@@ -215,7 +215,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_SHARDS_PER_NODE", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards_per_node: Option<usize>,
-    /// Has no effect: sled, redb and files all select the same storage engine [default: sled].
+    /// Has no effect: the values sled, redb and files all select the same storage engine [default: sled].
     #[arg(long, env = "KV_ENGINE", hide = true)]
     engine: Option<String>,
     /// Number of nodes to run in this process, from 1 to 64. Raise it only if a node's event loop saturates one core
@@ -260,7 +260,8 @@ pub(crate) struct Keys {
     http_connections_max: Option<usize>,
 }
 
-/// Merges two `Keys`, taking each listed field from the first one that sets it.
+/// Merges two sets of node settings (`Keys`). Each listed field is taken from the first set if it has a value there,
+/// and otherwise from the second.
 macro_rules! first_of {
     ($one:ident, $other:ident; $($key:ident),*) => {
         Keys { $($key: $one.$key.or($other.$key)),* }
@@ -316,7 +317,7 @@ impl Keys {
         self.log_level.as_deref().unwrap_or("info")
     }
 
-    /// Returns the minimum number of cluster members to run in this process.
+    /// Returns the minimum number of nodes to run in this process (`--members`), which defaults to 1.
     pub(crate) fn members(&self) -> u16 {
         self.members.unwrap_or(1)
     }
