@@ -13,7 +13,7 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// A member of a host that has its configuration and bound ports, and is ready to start.
+/// One of the nodes that this server process runs, with its configuration and bound ports, ready to start.
 pub(crate) struct BoundMember {
     /// The member's number within its host, starting at 1.
     pub(crate) number: u16,
@@ -33,8 +33,8 @@ impl BoundMember {
     }
 }
 
-/// Binds the ports of the host's first `count` members, and of any other member that has a data directory, since it may
-/// hold replicas.
+/// Binds the ports of the nodes that this server process runs. These are nodes 1 to `count` of the process, plus any
+/// higher-numbered node whose data directory exists, since that node may still hold replicas.
 pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>, Failure> {
     host.check()?;
     if !(1..=HOST_MEMBERS_MAX).contains(&count) {
@@ -103,8 +103,8 @@ fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
     })
 }
 
-/// Returns `address` with its port replaced by the one that the OS assigned to `listener`, or `None` if `listen` did
-/// not request port 0.
+/// Returns the address to advertise if the `listen` address has port 0 (any free port): `address` with the port that
+/// the OS assigned to `listener`. Returns `None` for any other port.
 fn advertised_address(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
     let chosen = listen?.ends_with(":0").then(|| listener.local_addr().ok())??;
     Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))

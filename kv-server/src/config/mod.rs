@@ -42,7 +42,8 @@ use crate::{
     telemetry::audit::AuditLog,
 };
 
-/// Maximum election timeout, in ticks. Raft itself accepts almost a million, which is too long to be useful.
+/// Maximum configurable election timeout, in ticks. The Raft implementation would accept almost a million ticks, but
+/// such a timeout is too long to be useful.
 const ELECTION_TICKS_MAX: u64 = 10_000;
 
 /// Configuration of a server.
@@ -54,17 +55,18 @@ pub struct Config {
     /// The cluster's initial members, each with the `host:port` address at which its peers reach it. Empty for a
     /// joining node. After bootstrap, these addresses are only used as hints for finding other nodes.
     pub members: BTreeMap<NodeId, String>,
-    /// Peer addresses of some existing members, for a node that joins a cluster. They are tried in turn. After joining,
-    /// the node contacts them only while it is missing some of its peers.
+    /// For a node that joins a cluster, the peer addresses of some existing members, which are tried in order. After
+    /// joining, the node uses these addresses only while it can't reach some of its peers.
     pub join: Vec<String>,
-    /// A list of peer addresses that is the same on every node, as an alternative to `node`, `members` and `join`. The
-    /// listed nodes bootstrap the cluster, and all other nodes join it. A node with an empty data directory replaces an
-    /// unresponsive member that has the same address.
+    /// Peer addresses of the initial nodes, as an alternative to setting `node`, `members` and `join`. Every node gets
+    /// the same list. The listed nodes bootstrap the cluster, and all other nodes join it. A node that starts with an
+    /// empty data directory at the address of an unresponsive member replaces that member.
     pub peers: Vec<String>,
     /// The id of the only cluster that this node may belong to. If set, the node never bootstraps a new cluster.
     pub cluster_id: Option<ClusterId>,
-    /// Whether a node with `members` and an empty data directory waits up to 1.5 s before it bootstraps a cluster, and
-    /// fails if members of an existing cluster connect to it. Set this if other nodes may join the cluster.
+    /// Whether a node configured with `members` checks for an existing cluster before it bootstraps one from an empty
+    /// data directory. The node then waits up to 1.5 s, and fails if members of an existing cluster connect to it. Set
+    /// this if other nodes may join the cluster.
     pub listens_before_founding: bool,
     /// Whether to keep the cluster's feature level from rising until an administrator finishes the upgrade.
     pub hold_level: bool,
@@ -103,16 +105,17 @@ pub struct Config {
     pub zone: String,
     /// This node's share of the cluster's load, relative to the weights of the other nodes.
     pub weight: u32,
-    /// Whether a `weight` of 1 (the default) overrides a different weight that the cluster has on record for this node.
-    /// Any other `weight` always does.
+    /// Whether `weight` was set explicitly. This only matters if `weight` is 1, the default: unless this flag is set,
+    /// the node then keeps the weight that the cluster has on record for it.
     pub sets_weight: bool,
-    /// Whether puts must leave enough free disk space to compact (merge) the largest replica, in addition to the disk
-    /// reserve. `None` enables this headroom unless `settings.disk_reserve_bytes` is below its default.
+    /// Whether puts must leave enough free disk space to compact the largest replica, on top of
+    /// `settings.disk_reserve_bytes`. If `None`, this is enabled unless that reserve is set below its default.
     pub merge_room: Option<bool>,
-    /// Whether to disable the compaction headroom when `merge_room` is `None`. Prefer setting `merge_room`.
+    /// If `merge_room` is `None`, setting this stops the node from reserving disk space for compactions. Prefer setting
+    /// `merge_room` directly.
     pub sets_disk_reserve: bool,
-    /// Whether `settings.watch_history_bytes` is used as is even if it equals the default. Otherwise the default value
-    /// is scaled down with the memory budget.
+    /// Whether `settings.watch_history_bytes` was set explicitly, and so must be used as is. Without this flag, a value
+    /// equal to the default is scaled down to fit a small memory budget.
     pub sets_watch_history: bool,
     /// Whether new checkpoint files are compressed. The node can read compressed files regardless of this setting.
     pub compression: bool,
@@ -146,7 +149,7 @@ pub struct Config {
     pub loops: usize,
     /// Timeouts, intervals and limits for the node's core.
     pub settings: Settings,
-    /// Controls which network links to peers are allowed.
+    /// Controls which nodes can communicate with each other, for simulating network partitions.
     pub links: Links,
     /// Faults to inject into the node, for testing.
     pub faults: Faults,
@@ -246,8 +249,8 @@ impl Config {
         contacts
     }
 
-    /// Returns whether puts must leave enough free disk space for a compaction. This is off by default if the operator
-    /// lowered the disk reserve, since the point of doing so is to use more of a small disk.
+    /// Returns whether puts must leave enough free disk space for a compaction. This defaults to false if the operator
+    /// lowered `disk_reserve_bytes`, since they evidently want to use more of a small disk.
     pub(crate) fn reserves_compaction_headroom(&self) -> bool {
         let is_lowered = self.settings.disk_reserve_bytes < Settings::default().disk_reserve_bytes;
         self.merge_room.unwrap_or(!is_lowered && !self.sets_disk_reserve)
@@ -467,8 +470,8 @@ impl Listeners {
     }
 }
 
-/// Checks whether `address` has a host name that other machines may use, but was bound to the loopback address `local`.
-/// For example, Debian maps a machine's own name to 127.0.1.1.
+/// Checks whether binding `address` produced a loopback address (`local`), even though `address` has a host name that
+/// other machines may use. This happens on Debian, for example, which maps a machine's own name to 127.0.1.1.
 fn is_unexpected_loopback(address: &str, local: SocketAddr) -> bool {
     local.ip().is_loopback() && has_machine_name(address)
 }

@@ -30,8 +30,8 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
     BootstrapSettings { members, ..config.bootstrap_settings() }.check().or_else(|error| config_error(error.message()))
 }
 
-/// Translates `peers` into the other membership settings. Sets `node` and `members` if this node is in the list and may
-/// still bootstrap the cluster, and `join` otherwise.
+/// Translates `config.peers` into the other membership settings. If this node is in the list and `may_bootstrap` is
+/// true, sets `node` and `members` so that it bootstraps the cluster. Otherwise sets `join`.
 pub(crate) fn resolve_peers(config: &mut Config, may_bootstrap: bool) {
     let members = initial_members(config);
     let place = members.iter().find(|(_, address)| config.peer_address.as_ref() == Some(address));

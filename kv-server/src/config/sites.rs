@@ -5,11 +5,12 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::Config;
 
-/// The features enabled on the HTTP port, and its allowed host names and origins, normalized for comparison with the
-/// headers that browsers send.
+/// The HTTP port's enabled features, allowed host names and allowed origins. The names and origins are normalized for
+/// comparison with the headers that browsers send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sites {
-    /// Whether `--http-data` is set. Likewise, `has_page` corresponds to `--ui` and `has_editor` to `--ui-write`.
+    /// Whether the HTTP port serves the key-value API (`--http-data`). The next two fields likewise reflect `--ui`
+    /// (`has_page`) and `--ui-write` (`has_editor`).
     pub(crate) has_keys: bool,
     pub(crate) has_page: bool,
     pub(crate) has_editor: bool,

@@ -17,14 +17,14 @@ use kv_proto::{
 };
 use tonic::{Code, Status};
 
-/// Maximum size of the current value included in a conflict status, in bytes. Larger values are omitted. Base64
-/// encoding adds a third to this size.
+/// Maximum size of a key's current value, in bytes, that is included in the gRPC status of a failed conditional write.
+/// Larger values are omitted. The status is base64-encoded, which makes the value a third larger.
 const STATUS_VALUE_BYTES_MAX: usize = 2 * 1024;
-/// Maximum length of a gRPC status message, in bytes. The message is sent twice, and one copy can take up to three
-/// bytes per input byte.
+/// Maximum length of a gRPC status message, in bytes. The limit is low because the message is sent in two headers, and
+/// the encoding of one of them can triple its size.
 const STATUS_MESSAGE_BYTES_MAX: usize = 400;
-/// Maximum length of the message in a status's error detail, in bytes. This is the message that kv's own clients
-/// display.
+/// Maximum length of the message inside the `ErrorDetail` attached to a gRPC status, in bytes. kv's own clients display
+/// this message.
 const DETAIL_MESSAGE_BYTES_MAX: usize = 1_400;
 
 /// Encodes an error as the gRPC status of a single call, with the error detail in `grpc-status-details-bin`.

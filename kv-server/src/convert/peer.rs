@@ -167,7 +167,7 @@ pub(crate) fn message_count(batch: &v1::PeerBatch) -> usize {
 }
 
 /// Decodes a batch of peer messages and passes each result to `take`, in order. Coalesced heartbeats are expanded into
-/// separate messages, and are also limited to [`MESSAGES_MAX`] per batch.
+/// separate messages. A batch may contain at most [`MESSAGES_MAX`] such heartbeats.
 pub(crate) fn batch_from_wire(batch: v1::PeerBatch, mut take: impl FnMut(Result<FromPeer, Error>)) {
     let mut rows_left = MESSAGES_MAX;
     for message in batch.messages {

@@ -13,7 +13,8 @@ use kv_proto::{
     v1::{self, snapshot_request::Action},
 };
 
-/// Decodes a snapshot request. The user is not known yet, so it is set to `UserId::NOBODY`.
+/// Decodes a request to open, read, renew or close a read snapshot. The calling user is not known at this point, so the
+/// user id is set to `UserId::NOBODY`.
 pub(super) fn snapshot_request_from_wire(request: v1::SnapshotRequest) -> Result<SnapshotRequest, Error> {
     let v1::SnapshotRequest { id, action } = request;
     match action {

@@ -20,8 +20,8 @@ pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> 
     Ok(Rights { read, write, monitor: rights.monitor, admin: rights.admin, backup: rights.backup })
 }
 
-/// Encodes a user for the admin API. `seconds` is the current Unix time, which determines whether an old token is still
-/// valid.
+/// Encodes a user for the admin API. `seconds` is the current Unix time, which determines whether a token that was
+/// replaced by a rotation is still valid.
 pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
     let prefixes =
         |all: &[Bytes]| if all.iter().any(Bytes::is_empty) { (Vec::new(), true) } else { (all.to_vec(), false) };

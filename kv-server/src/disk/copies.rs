@@ -13,9 +13,9 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::{DataPath, Probe, Stat};
 
-/// File extension of a copy that is still being written.
+/// File extension of the temporary file that is written when a file is replaced with a copy.
 pub(super) const TEMP_EXTENSION: &str = "back.new";
-/// Describes the failed operation in error messages when [`unshare`] fails.
+/// The description of the operation that error messages use when [`unshare`] fails.
 pub(super) const UNSHARE: &str = "make a private copy of the hard-linked file";
 /// Size of the buffer used to copy a file, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;

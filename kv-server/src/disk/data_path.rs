@@ -24,8 +24,8 @@ use rustix::{
 
 use super::{disk_error, if_present, retry_open};
 
-/// A path relative to an open ("held") directory handle. A `DataPath` converted from a plain path has no handle and is
-/// resolved normally.
+/// A path relative to an open directory handle, so that it stays valid if the directory is moved. A `DataPath`
+/// converted from a plain path has no handle, and is resolved like any other path.
 #[derive(Clone, Debug)]
 pub(crate) struct DataPath {
     held: Option<Arc<HeldDirectory>>,
@@ -55,7 +55,7 @@ pub(crate) enum Probe {
     Changed,
     /// Nothing exists at the path.
     Absent,
-    /// The path refers to a different file.
+    /// The path refers to a file other than the one that the node expects there.
     Foreign,
 }
 
@@ -141,8 +141,8 @@ impl DataPath {
         path
     }
 
-    /// Returns a plain path through `/proc/self/fd` for sled and sockets, which don't accept directory handles. The
-    /// path is valid for as long as `self` exists.
+    /// Returns an equivalent plain path that goes through `/proc/self/fd`. This is for APIs that don't accept directory
+    /// handles, such as sled and sockets. The path is valid for as long as `self` exists.
     ///
     /// *Limitation*: without `/proc`, this falls back to the configured path, which may now point somewhere else.
     pub(crate) fn proc_fd_path(&self) -> PathBuf {

@@ -101,7 +101,8 @@ pub(super) fn check_link(path: &Path) -> Result<(), DiskError> {
 pub struct DataDirectory {
     path: PathBuf,
     root: DataPath,
-    /// The guarded files through which the identity is written. Set once a node is running in this directory.
+    /// The file accessor used to write the identity file, which protects it against deletion or replacement by other
+    /// programs. Set once a node is running in this directory.
     guarded: Option<GuardedFiles>,
     identity: Option<IdentityFile>,
     /// The full identity of a node that joins an existing cluster, or `None` for an initial member.
@@ -166,11 +167,11 @@ impl DataDirectory {
         Self::open_as(path, node, |_| false)
     }
 
-    /// Opens and locks the data directory for a node that is about to run. `joins` says whether the node joins a
-    /// cluster or bootstraps one.
+    /// Opens and locks the data directory for a node that is about to run. `joins` is true if the node joins an
+    /// existing cluster, and false if it bootstraps one.
     ///
-    /// A node that was rejected while its disk was empty leaves an identity file behind. If that identity doesn't match
-    /// how the node is started now, the directory is treated as empty.
+    /// If a node starts with an empty disk and its peers reject it, it still leaves an identity file behind. Such a
+    /// directory is treated as empty if the node is now started with another id, or as a joining node.
     pub(crate) fn open_to_serve(path: &Path, node: NodeId, joins: bool) -> Result<Self, DirectoryError> {
         Self::open_as(path, node, |file| (joins || file.node != node) && is_uncommitted_to_bootstrap(file))
     }
@@ -257,16 +258,16 @@ impl DataDirectory {
         self.lock.clone()
     }
 
-    /// Treats the directory as empty if its node requested to join a cluster but was never admitted. This is safe
-    /// because such a node has not made any commitments yet.
+    /// Treats the data directory as empty if its node asked to join a cluster but was never admitted. This is safe
+    /// because such a node has not taken part in the cluster yet.
     pub(crate) fn forget_unanswered_join(&mut self) {
         if self.joiner.take_if(|joiner| joiner.admittance.is_none()).is_some() {
             self.identity = None;
         }
     }
 
-    /// Returns a second handle to this data directory, sharing its lock, for a component that takes over from the
-    /// current owner.
+    /// Returns a second handle to this data directory that shares its lock. Used when a node switches from
+    /// bootstrapping a cluster to joining one.
     pub(crate) fn clone_handle(&self) -> Self {
         Self {
             path: self.path.clone(),
@@ -283,12 +284,14 @@ impl DataDirectory {
         &self.root
     }
 
-    /// Returns direct access to the data directory's files, bypassing the file guard.
+    /// Returns direct access to the data directory's files, without the protection against tampering by other programs
+    /// that `GuardedFiles` provides.
     pub(crate) fn files(&self) -> RealFiles {
         RealFiles::at(self.root.clone())
     }
 
-    /// Makes all later writes of the identity file go through the given guarded files.
+    /// Routes all later writes of the identity file through `files`, which protects the file against deletion or
+    /// replacement by other programs.
     pub(crate) fn guard_with(&mut self, files: GuardedFiles) {
         self.guarded = Some(files);
     }
@@ -333,13 +336,17 @@ impl DataDirectory {
     }
 }
 
-/// Checks whether it is certain that no bootstrap record refers to this identity. A record only includes members that
-/// are bound to the lowest-id member, and that member persists the record before sending it to anyone.
+/// Returns `true` if this identity can't be part of any cluster's bootstrap record (its list of initial members).
+///
+/// The member with the lowest id creates that record, includes only nodes that have bound themselves to it, and
+/// persists the record before sending it. So a node without a stored record is uncommitted if it is unbound, or is that
+/// member itself.
 fn is_uncommitted_to_bootstrap(file: &IdentityFile) -> bool {
     file.record.is_none() && file.lowest.is_none_or(|lowest| lowest == file.incarnation)
 }
 
-/// Extracts the fields of a joining node's identity that it has in common with initial members.
+/// Converts a joining node's identity to the `IdentityFile` form that a cluster's initial members use, keeping only the
+/// fields that both have.
 fn identity_of(joiner: &JoinerFile) -> IdentityFile {
     let admittance = joiner.admittance.as_ref();
     IdentityFile {
@@ -352,9 +359,10 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
 
 /// Creates a directory and its parents, and fsyncs their directory entries.
 ///
-/// Existing directories are synced too, because an earlier start may have been interrupted before the fsync, and a
-/// power loss would then remove them. Syncing stops at the first ancestor that this process has no permission to open,
-/// since the process can't have created it. Directories on file systems that don't support fsync are skipped.
+/// Directories that already exist are synced too, because an earlier start may have created them and exited before the
+/// fsync, in which case a power loss could still remove them. Syncing stops at the first ancestor that this process has
+/// no permission to open, since the process can't have created that ancestor. Directories on file systems that don't
+/// support fsync are skipped.
 pub(super) fn create_synced(path: &Path) -> Result<(), DiskError> {
     // Make a new directory accessible only to the node's user. An existing directory keeps its mode.
     let created = path.parent().map_or(Ok(()), fs::create_dir_all);
@@ -396,8 +404,8 @@ pub(super) fn lock(directory: &DataPath) -> Result<File, DirectoryError> {
     }
 }
 
-/// Fails if the node must not start from this directory, because a recovery of it is unfinished or because it is marked
-/// as an outdated copy.
+/// Fails if the node must not start from this data directory: either `kv-server recover` did not finish modifying it,
+/// or it is marked as an outdated copy.
 fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), DirectoryError> {
     let path = shown_path(path);
     if starts.is_recovering() {
@@ -421,7 +429,7 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
     }
 }
 
-/// Converts a failure to read or write the `starts` file into a `DirectoryError`.
+/// Converts a failure to read or write the `starts` file, which records the node's starts, into a `DirectoryError`.
 pub(crate) fn starts_error(path: &Path, error: IdentityError) -> DirectoryError {
     match error {
         IdentityError::Disk(error) => DirectoryError::Disk(error),

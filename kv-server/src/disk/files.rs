@@ -21,7 +21,8 @@ use rustix::fs::OFlags;
 
 use super::{DataPath, copies, removal};
 
-/// Size of the largest page cache unit on common machines. The kernel can only evict such a unit as a whole.
+/// Size of the largest group of pages that the page cache manages as one unit on common machines, in bytes. The kernel
+/// can only evict such a group as a whole.
 const CACHE_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Provides access to the files under a root directory on the real file system.
@@ -87,8 +88,9 @@ impl RealFiles {
     }
 }
 
-/// Returns the paths that are equal to or under `path`, given a sorted iterator that starts at `path`. They all come
-/// first because paths are ordered by component: `1/a` sorts before `1.tmp`, although it would not bytewise.
+/// Returns the paths that are equal to or under `path`, given a sorted iterator that starts at `path`. The matching
+/// paths all come first, because paths are compared by component. For example, `1/a` sorts before `1.tmp`, although
+/// bytewise it would sort after.
 fn at_or_below<'a>(path: &Path, ascending: impl Iterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
     ascending.take_while(|other| other.starts_with(path)).cloned().collect()
 }
@@ -118,16 +120,18 @@ pub(super) fn read_at(file: &File, offset: u64, bytes_max: usize) -> io::Result<
     Ok(bytes.into())
 }
 
-/// Returns the offset and total length of the page cache windows (`CACHE_WINDOW_BYTES` each) that a sequential reader
-/// enters when it reads the given range, or `None` if it enters no new window.
+/// Returns the offset and length of the aligned `CACHE_WINDOW_BYTES` blocks of a file that begin within the given byte
+/// range, or `None` if there are none. These are the blocks that a sequential reader touches for the first time.
 pub(super) fn cache_windows(offset: u64, bytes: u64) -> Option<(u64, NonZeroU64)> {
     let [from, to] = [offset, offset + bytes].map(|at| at.next_multiple_of(CACHE_WINDOW_BYTES));
     Some((from, NonZeroU64::new(to - from)?))
 }
 
-/// Advises the kernel to evict a file's synced pages from the page cache, for `bytes` bytes starting at `offset`, or to
-/// the end of the file if `bytes` is `None`. Pages that extend beyond the range stay cached. If some pages stay, the
-/// only effect is that rereading the file verifies less of what is on disk.
+/// Advises the kernel to evict a byte range of a file from the page cache. The range starts at `offset`, and extends to
+/// the end of the file if `bytes` is `None`.
+///
+/// Unsynced pages, and pages that extend beyond the range, stay cached. This is harmless, except that rereading those
+/// pages doesn't verify what is on disk.
 pub(super) fn drop_page_cache(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
     let _ = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);

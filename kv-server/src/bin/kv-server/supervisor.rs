@@ -7,11 +7,11 @@ use kv_server::Server;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-/// Notifies systemd that startup is complete, then keeps resetting its watchdog for as long as this thread and the
-/// event loops of `nodes` are responsive.
+/// Notifies systemd that startup is complete, then keeps resetting the systemd watchdog for as long as this thread and
+/// the event loops of `nodes` are responsive.
 ///
-/// Startup counts as complete once the ports are open. Waiting until the node is ready could deadlock: readiness
-/// depends on other nodes, whose systemd units may be waiting for this one.
+/// Startup counts as complete once the ports are open. Waiting until the node is ready could deadlock, because
+/// readiness depends on other nodes, whose systemd units may be waiting for this node's unit.
 pub(crate) async fn report_running(nodes: Vec<&Server>) -> Infallible {
     notify(NotifyState::Ready);
     let Some(timeout) = sd_notify::watchdog_enabled() else { return pending().await };

@@ -52,23 +52,26 @@ const MIB: usize = 1024 * 1024;
 pub(crate) const MEMORY_BYTES_MIN: usize = 128 * MIB;
 /// Memory used by an empty node and not covered by any limit: threads, and WAL and checkpoint buffers.
 const BASE_BYTES: usize = 64 * MIB;
-/// A memory budget that is large enough for all default limits. Beyond it, the memtable and Raft log limits grow.
+/// The memory budget at which all default limits fit. A larger budget raises the memtable and Raft log limits.
 const FULL_BUDGET_BYTES: usize = 2_048 * MIB;
-/// Percentage of the memory budget above [`BASE_BYTES`] that goes to the key indexes when the budget is too small for
-/// the default limits.
+/// The key indexes' share of memory when the budget is too small for the default limits. It is a percentage of the
+/// budget that remains after subtracting [`BASE_BYTES`].
 const INDEX_PERCENT: usize = 30;
-/// The memtable and Raft log limits each grow by the budget's surplus over `FULL_BUDGET_BYTES`, divided by this number.
+/// Controls how a large memory budget raises the memtable and Raft log limits. Each limit grows by
+/// `(budget - FULL_BUDGET_BYTES) / GROWTH_DIVISOR`.
 const GROWTH_DIVISOR: usize = 16;
-/// Maximum amount by which a large budget raises each of the memtable and Raft log limits. Checkpoints are triggered at
-/// half of the memtable limit, and always at 512 MiB of log.
+/// Maximum number of bytes that a large memory budget adds to the memtable limit, and likewise to the Raft log limit.
+/// Checkpoints are triggered when the memtables reach half of their limit, and in any case when the log reaches 512
+/// MiB.
 const GROWTH_BYTES_MAX: usize = 768 * MIB;
 /// With a large memory budget, one shard's memtable limit is the node-wide limit divided by this number.
 const SHARD_DIVISOR: usize = 16;
-/// Upper bound on the memtable limit of one shard. At this size, twelve shards checkpoint just before the size of the
-/// WAL would force them to.
+/// Upper bound on the memtable limit of one shard. With twelve shards (the default), memtables of this size fill up
+/// just before the WAL's size would force a checkpoint anyway.
 const MEMTABLE_BYTES_MAX: usize = 48 * MIB;
 
-/// The default memory limits in bytes, each paired with its actual memory cost as a percentage of the limit.
+/// The default memory limits in bytes. Each is paired with an overhead factor: the memory actually used at that limit,
+/// as a percentage of the limit.
 const PARTS: [(usize, usize); 8] = [
     (256 * MIB, 150), // memtables
     (256 * MIB, 120), // Raft log entries kept for followers
@@ -85,22 +88,23 @@ const PARTS: [(usize, usize); 8] = [
 pub(crate) struct MemoryBudget {
     /// The node's total memory budget, from which the other limits are derived.
     pub(crate) budget_bytes: usize,
-    /// Memory limit for the indexes of checkpoint files, including their Bloom filters. The row and section caches
-    /// borrow from the unused part.
+    /// Memory limit for the indexes of checkpoint files, including their Bloom filters. Memory that the indexes don't
+    /// use is lent to the row cache and the section (file block) cache.
     pub(crate) index_bytes: usize,
     /// Maximum total size of the responses that clients have not read yet.
     pub(crate) unread_bytes_max: usize,
     /// Limits on the requests and peer messages queued for the event loop.
     pub(crate) inbox: Limits,
-    /// Scale factor for the peer queue and watch limits, in thousandths of their defaults.
+    /// Factor by which the limits on peer send queues and on watches are scaled from their defaults, in thousandths.
     pub(crate) scale_permille: usize,
     /// The core's settings, with their memory limits adjusted to the budget.
     pub(crate) settings: Settings,
 }
 
 impl MemoryBudget {
-    /// Derives the memory limits from `memory_bytes`, or from the default budget if it is `None`. Limits that were set
-    /// explicitly in `settings` keep their values, as does `unread_bytes_max` unless it is 0.
+    /// Derives the memory limits from the budget `memory_bytes`, or from the default budget if none is given. Limits
+    /// that were set explicitly in `settings` keep their values. `unread_bytes_max` is used as given, or derived from
+    /// the budget if it is 0.
     pub(crate) fn new(memory_bytes: Option<usize>, unread_bytes_max: usize, settings: &Settings) -> Self {
         let budget_bytes = memory_bytes.unwrap_or_else(|| budget_bytes(1));
         let thousandths = scale_permille(budget_bytes);
@@ -206,8 +210,8 @@ impl MemoryBudget {
     }
 }
 
-/// Returns the default memory budget per node for a process that runs `nodes` nodes. Together they get half of the
-/// memory available to the process. The rest is left for the page cache, kernel buffers and other programs.
+/// Returns the default memory budget per node for a process that runs `nodes` nodes. The nodes share half of the memory
+/// available to the process. The other half is left for the page cache, kernel buffers and other programs.
 pub(crate) fn budget_bytes(nodes: usize) -> usize {
     #[cfg(target_os = "linux")]
     let usable = system_limit::usable_bytes();
@@ -224,7 +228,7 @@ fn scale_permille(budget_bytes: usize) -> usize {
     (free.saturating_sub(index_bytes) / (parts_bytes() / 1_000)).min(1_000)
 }
 
-/// Returns the total memory cost of the default limits, including overhead.
+/// Returns the memory that a node uses when all its default memory limits are reached, including their overhead.
 fn parts_bytes() -> usize {
     PARTS.iter().map(|(bytes, percent)| bytes / 100 * percent).sum()
 }

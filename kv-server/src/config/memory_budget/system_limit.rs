@@ -60,8 +60,9 @@ fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Parses the memory limit in a cgroup file. The limit is either a plain number or a line of cgroup v1's `memory.stat`,
-/// which also accounts for ancestors that are not visible.
+/// Parses the memory limit from the contents of a cgroup file: either a plain number, or the
+/// `hierarchical_memory_limit` line of cgroup v1's `memory.stat`. That line also reflects the limits of ancestor
+/// cgroups that this process can't see.
 fn limit_of(text: &str) -> Option<u64> {
     let stated = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     stated.unwrap_or(text).trim().parse().ok().filter(|bytes| *bytes > 0)

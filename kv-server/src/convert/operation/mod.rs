@@ -29,7 +29,8 @@ use kv_proto::{
 
 use super::{read::consistency_from_wire, snapshot::snapshot_request_from_wire};
 
-/// A phrase that every release includes in its error message when it rejects an operation added by a later release.
+/// A phrase that appears in the error message for an unknown operation, in every release. It lets a node recognize that
+/// a peer runs a release too old for the operation.
 pub(crate) const UNKNOWN_OPERATION: &str = "this version knows";
 
 /// Decodes an operation received on a batch stream.
@@ -103,8 +104,8 @@ fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, E
     }
 }
 
-/// Decodes a TTL that is required unless the request sets the flag named `flag`, in which case the TTL must be 0 and
-/// `None` is returned.
+/// Decodes a request's TTL. If the request sets a flag that replaces the TTL, such as `keep_ttl`, then `millis` must be
+/// 0 and the result is `None`. `flag` is that flag's name, for error messages, and `is_set` is its value.
 fn ttl_unless(flag: &str, is_set: bool, millis: u64) -> Result<Option<Ttl>, Error> {
     match (is_set, millis) {
         (false, _) => Ttl::from_millis(millis).map(Some),
@@ -228,8 +229,8 @@ pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
     }
 }
 
-/// Returns the hash ring position by which a single call is routed. A call without a key gets the default position, and
-/// is rejected later by decoding.
+/// Returns the hash ring position that determines which shard a unary (non-batch) call is routed to. A call without a
+/// key gets the default position, and is rejected later when it is decoded.
 pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
     use op::Operation as Call;
     let key = match call {

@@ -39,14 +39,15 @@ use crate::{
 const SPARE_BYTES: u64 = 64 * 1024;
 /// Maximum bytes of memory that decoding a peer frame may use per input byte.
 ///
-/// A message takes at least 2 bytes in a frame and about 220 in memory, or three times that while its list is growing.
-/// The generated code does the allocation, so list items are counted before decoding: whatever a frame contains, it
-/// creates at most 16,385 messages and 262,144 entries.
+/// A message takes at least 2 bytes in the frame and about 220 in memory, or three times that while the vector of
+/// messages is growing. The generated protobuf code makes these allocations, so the messages and entries are counted
+/// before it runs. That way, no frame can create more than 16,385 messages and 262,144 entries.
 const PEER_MEMORY_FACTOR: u64 = 340;
 /// Maximum bytes of memory that decoding a client request may use per input byte.
 ///
-/// An operation takes at least 2 bytes in a frame and about 300 in memory, or three times that while its list is
-/// growing. Operations are counted before decoding, so a frame creates at most 16,384 of them, which take about 16 MiB.
+/// An operation takes at least 2 bytes in the frame and about 300 in memory, or three times that while the vector of
+/// operations is growing. Operations are counted before decoding, so a frame creates at most 16,384 of them, which take
+/// about 16 MiB.
 pub(super) const REQUEST_MEMORY_FACTOR: u64 = 480;
 
 /// Runs `decode` and asserts that its peak memory use is at most `times` bytes per input byte, plus 64 KiB.
@@ -124,8 +125,8 @@ fn a_peers_frame() {
     });
 }
 
-/// Checks a peer handshake and returns a label for the outcome. Asserts that a peer is accepted as a member only with
-/// the right cluster, node id and incarnation, and that every rejection has a reason that can be counted.
+/// Validates a peer handshake and returns a label for the outcome. Asserts that a peer is accepted as a member only if
+/// its cluster id, node id and incarnation (data directory id) are right, and that every rejection has a reason code.
 fn handshake_outcome(hello: &v1::PeerHello) -> String {
     let (own, record) = &*BOOTSTRAPPED;
     match check_handshake(LocalNodeState::Bootstrapped { own: *own, record }, hello) {

@@ -4,8 +4,8 @@ use super::{IndexUsage, SharedIndexState};
 use crate::support::locks::lock;
 
 impl SharedIndexState {
-    /// Resizes the section and row caches to fit the memory that the indexes leave unused. Both caches are within their
-    /// new limits when this returns.
+    /// Resizes the row cache and the section (file block) cache to fit in the memory that the file indexes leave
+    /// unused. Both caches are within their new limits when this returns.
     pub(super) fn resize_caches(&self, used: IndexUsage) {
         let (section_bytes, row_bytes) = divide(self.limits.memory_bytes_max, used);
         self.sections.set_extra_bytes(section_bytes);
@@ -31,8 +31,8 @@ impl SharedIndexState {
     }
 }
 
-/// Splits unused index memory between the two caches. Returns the sizes of the section cache and the row cache, in
-/// bytes.
+/// Divides the memory that the file indexes leave unused between the section (file block) cache and the row cache.
+/// Returns their sizes in bytes, in that order.
 fn divide(memory_bytes_max: u64, used: IndexUsage) -> (u64, u64) {
     // The other half is reserved for the indexes of files that are being written, and for the hash cache.
     let lent_bytes = memory_bytes_max.saturating_sub(used.memory_bytes) / 2;

@@ -43,11 +43,11 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The key index may keep open as many files as the process's open file limit divided by this number. Network
-/// connections use up to three quarters of the limit.
+/// The process's open file limit is divided by this number to get the number of checkpoint files that the key index may
+/// keep open. Network connections use up to three quarters of the open file limit.
 const FILES_DIVISOR: u64 = 8;
-/// Index memory per MiB of checkpoint files below which the node logs a warning. With less, files of small records get
-/// poor Bloom filters or none.
+/// The node logs a warning if it has less index memory than this per MiB of checkpoint files. Below this ratio, files
+/// that contain small records get poor Bloom filters or none.
 const LOW_MEMORY_BYTES_PER_MIB: u64 = 10 * 1024;
 
 /// A node's key index, with one tree of checkpoint files per replica. Clones share the same trees.
@@ -63,7 +63,8 @@ pub(crate) struct KeyIndex {
 
 /// The memory and file descriptor limits of a [`KeyIndex`].
 struct FileLimits {
-    /// Maximum total memory of all file indexes. Every file gets a minimal index even if that exceeds the limit.
+    /// Maximum total memory for the indexes of all checkpoint files, in bytes. Every file gets at least a minimal
+    /// index, even if the total then exceeds this limit.
     memory_bytes_max: u64,
     /// Maximum number of checkpoint files to keep open.
     open_max: u64,
@@ -71,8 +72,8 @@ struct FileLimits {
 
 struct SharedIndexState {
     limits: FileLimits,
-    /// Total size of the checkpoint files when the key index was opened, minus the files that were dropped from trees
-    /// since.
+    /// Total size of the checkpoint files that existed when the key index was opened, minus the size of all files that
+    /// were removed from the index since.
     file_bytes_at_start: Mutex<u64>,
     /// Hash seed for the Bloom filters and the row cache. It is randomized at each start, so that nobody can craft keys
     /// that cause false positives.
@@ -80,16 +81,16 @@ struct SharedIndexState {
     usage: Mutex<IndexUsage>,
     stored: StoredIndexes,
     stored_indexes_fit: bool,
-    /// The inventory of checkpoint files. It owns the directory handle through which sled accesses its files, so it
-    /// must be dropped after `stored`.
+    /// The inventory of the node's checkpoint files. This field must be dropped after `stored`, whose sled database is
+    /// accessed through a directory handle that the inventory owns.
     files: Inventory,
     /// LRU cache of open file handles, keyed by [`TreeFile`] number.
     open: Mutex<LruCache<u64, Arc<File>>>,
     /// The number to assign to the next file. Numbers are never reused, so the caches can't confuse a file with an
     /// earlier one at the same path.
     next_number: AtomicU64,
-    /// Number of [replaced](pins) files, which are no longer in their replica's tree, that a pin or a reader still
-    /// references.
+    /// Number of [replaced](pins) checkpoint files that a snapshot or a reader still references. A file is replaced
+    /// once its replica no longer uses it, for example after a compaction.
     replaced_files: AtomicU64,
     readers: ReaderPool,
     sections: SectionCache,
@@ -101,14 +102,15 @@ struct SharedIndexState {
     too_large: LogRateLimit,
 }
 
-/// Memory and disk usage of one checkpoint file and its index, or the totals over all files in the replicas' trees.
+/// Memory and disk usage of a checkpoint file and its index. Also used for the totals over all checkpoint files that
+/// the node's replicas currently use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct IndexUsage {
     memory_bytes: u64,
     file_bytes: u64,
     logical_bytes: u64,
-    /// Total size of the compressed sections after decompression. Sections that are stored uncompressed are not
-    /// included.
+    /// Total uncompressed size of the file sections (blocks of records) that are stored compressed. Sections that are
+    /// stored uncompressed are not included.
     decompressed_bytes: u64,
     filter_bytes: u64,
 }
@@ -116,8 +118,8 @@ struct IndexUsage {
 struct TreeFile {
     path: String,
     number: u64,
-    /// A handle that keeps the file readable after its path is deleted or reused for another file. Set before that can
-    /// happen.
+    /// An open handle that keeps the file readable after its path is deleted or reused for another file. It is always
+    /// set before the path is deleted or reused.
     retained_handle: OnceLock<Arc<File>>,
     /// Whether the file was removed from its replica's tree, for example by a compaction.
     is_replaced: AtomicBool,
@@ -128,8 +130,8 @@ struct TreeFile {
 }
 
 impl SharedIndexState {
-    /// Adds a file's usage to the totals or subtracts it, depending on `operation`. Then updates the metrics and
-    /// resizes the caches.
+    /// Adds a checkpoint file's memory and disk usage to the key index's totals, or subtracts it, depending on
+    /// `operation`. Then updates the metrics and resizes the caches.
     fn count(&self, part: IndexUsage, operation: fn(u64, u64) -> u64) {
         let mut used = lock(&self.usage);
         *used = IndexUsage {
@@ -150,8 +152,8 @@ impl SharedIndexState {
         self.resize_caches(sums);
     }
 
-    /// Closes the least recently read files until the open file cache leaves one descriptor for each replaced file that
-    /// is still in use.
+    /// Closes the least recently read files until the open file cache is within its limit. That limit is reduced by one
+    /// for each obsolete file that a snapshot or a reader still holds open.
     fn close_surplus(&self) {
         let headroom = self.limits.open_max.saturating_sub(self.replaced_files.load(Ordering::Relaxed)).max(1);
         while lock(&self.open).len() as u64 > headroom {
@@ -183,7 +185,8 @@ impl TreeFile {
         Ok(file)
     }
 
-    /// Records that the file was removed from its replica's tree, evicts its cached rows, and stops counting its usage.
+    /// Marks the checkpoint file as no longer used by its replica, for example after a compaction. Evicts the file's
+    /// cached rows, and subtracts its usage from the key index's totals.
     fn mark_replaced(&self) {
         self.shared.replaced_files.fetch_add(1, Ordering::Relaxed);
         self.is_replaced.store(true, Ordering::Relaxed);
@@ -253,7 +256,8 @@ impl KeyIndex {
         Self { trees: Arc::default(), pins: Arc::default(), shared: Arc::new(share), faults: Faults::default() }
     }
 
-    /// Enables fault injection on this handle. Used for the replicas' lookups, but not for the checkpoint thread's.
+    /// Enables fault injection for lookups through this handle to the key index. The replicas' handle has it enabled,
+    /// and the checkpoint thread's handle does not.
     pub(crate) fn with_faults(self, faults: Faults) -> Self {
         Self { faults, ..self }
     }
@@ -306,11 +310,11 @@ impl KeyIndex {
 }
 
 impl FileTrees for KeyIndex {
-    /// Decides how much memory the index of a new file of `file_bytes` bytes may use.
+    /// Decides how much memory the index of a new checkpoint file of `file_bytes` bytes may use.
     ///
-    /// When memory is tight, the files present at startup share eight ninths of the limit evenly. Later files get a
-    /// share of the remaining memory, chosen so that total usage converges on eight ninths again. This leaves headroom
-    /// for the files that will replace them.
+    /// When memory is tight, the files present at startup share 8/9 of the index memory limit in proportion to their
+    /// size. Later files get a share of the free memory, chosen so that total usage converges on 8/9 again. The last
+    /// ninth is headroom for new files, which are indexed before the files that they replace are dropped.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
         let used = *lock(&self.shared.usage);
         let limits = &self.shared.limits;
@@ -459,8 +463,9 @@ impl StateStore for KeyIndex {
         if has_any { self.pins.replaced(pins) } else { Replaced::default() }
     }
 
-    /// Returns the maximum number of replaced files that pins may hold, which is half of the key index's file
-    /// descriptors. The other half is for reads, and for compactions that finish before the core drops a pin.
+    /// Returns the maximum number of obsolete checkpoint files that snapshots may keep open, which is half of the key
+    /// index's file descriptors. The other half is for reads, and for compactions that make more files obsolete before
+    /// a snapshot is released.
     fn replaced_files_max(&self) -> u64 {
         self.shared.limits.open_max / 2
     }

@@ -20,8 +20,8 @@ use kv_core::{
 use super::TreeFile;
 use crate::support::locks::lock;
 
-/// The file trees that a node has pinned for snapshots. Only [`Self::remove`] drops a tree, since closing a deleted
-/// file can be slow.
+/// The sets of checkpoint files that a node keeps readable (pins) for its snapshots. A set is only ever dropped in
+/// [`Self::remove`], since closing a deleted file can be slow.
 #[derive(Default)]
 pub(super) struct Pins(Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>);
 
@@ -37,13 +37,15 @@ impl Pins {
         lock(&self.0).get(&pin).cloned()
     }
 
-    /// Removes a pin and drops its tree. Meant for the checkpoint thread, since closing deleted files can be slow.
+    /// Releases the checkpoint files that were pinned for a snapshot. Call this on the checkpoint thread, since closing
+    /// deleted files can be slow.
     pub(super) fn remove(&self, pin: ReplicaId) {
         let _dropped_without_the_lock = lock(&self.0).remove(&pin);
     }
 
-    /// Returns the number and size of the replaced files that the given pins hold. This avoids cloning a tree's `Arc`,
-    /// because the clone could become the last reference.
+    /// Returns the number and size of the obsolete checkpoint files that the given snapshot pins keep alive. This
+    /// doesn't clone the `Arc` of a pinned file set, because dropping the clone could then close the files on this
+    /// thread.
     pub(super) fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
         let trees = lock(&self.0);
         let files = pins.iter().filter_map(|pin| trees.get(pin)).flat_map(|tree| tree.files());

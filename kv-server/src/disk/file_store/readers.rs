@@ -13,8 +13,8 @@ use crate::support::locks::lock;
 
 /// Maximum number of reader threads, and therefore of concurrent reads.
 const THREADS_MAX: usize = 64;
-/// Maximum number of reader threads that serve each [`Lane`] concurrently. Scans get fewer, because a scan occupies its
-/// thread for many reads and uses several MiB.
+/// Maximum number of reader threads that may work on each job queue ([`Lane`]) concurrently. Scans get fewer threads,
+/// because a scan occupies its thread for many reads and uses several MiB.
 const LANE_THREADS_MAX: [usize; LANES] = [THREADS_MAX, THREADS_MAX, 16, CHECKPOINT_THREADS_MAX];
 pub(super) const CHECKPOINT_THREADS_MAX: usize = 32;
 const LANES: usize = 4;
@@ -24,7 +24,7 @@ const STACK_BYTES: usize = 512 * 1024;
 /// can't starve the others.
 #[derive(Clone, Copy)]
 pub(super) enum Lane {
-    /// Reads needed to apply Raft entries and to expire keys.
+    /// The queue for the disk reads that replicas need to apply Raft entries and to expire keys.
     Shards,
     Gets,
     Scans,

@@ -25,7 +25,8 @@ use super::{
 use crate::support::locks::lock;
 
 impl KeyIndex {
-    /// Loads the sections that a lookup needs into memory on a reader thread, and then calls `ended`.
+    /// Loads the parts of the checkpoint files that a lookup needs into memory, and then calls `ended`. The work runs
+    /// on a reader thread.
     pub(crate) fn fetch(&self, fetch: Box<Fetch>, ended: impl FnOnce(Box<Fetch>) + Send + 'static) {
         let lane = match fetch.lookup {
             _ if !fetch.is_for_a_read() => Lane::Shards,
@@ -45,15 +46,15 @@ impl KeyIndex {
         });
     }
 
-    /// Signals the start of an event loop turn, after the loop has collected the completed fetches. Resets the per-turn
-    /// state of the section cache and the stall limiter.
+    /// Resets the per-iteration accounting of the section (file block) cache and of the limiter on slow reads. Call
+    /// this at the start of each event loop iteration, after collecting the completed background reads.
     pub(crate) fn begin_turn(&self) {
         self.shared.sections.begin_turn();
         lock(&self.shared.stalls).begin_turn();
     }
 
-    /// Stops and joins the reader threads, whose jobs would otherwise keep the key index open. No reads are allowed
-    /// afterwards.
+    /// Stops and joins the reader threads, so that their jobs no longer keep the key index open. The index must not be
+    /// read afterwards.
     pub(crate) fn close(self) {
         for thread in self.shared.readers.close() {
             let _jobs_do_not_panic = thread.join();
@@ -62,8 +63,8 @@ impl KeyIndex {
 }
 
 impl TreeFile {
-    /// Tries to read a section for the event loop without blocking. An error is treated as a cache miss. If the error
-    /// persists, a later blocking read reports it.
+    /// Tries to read a section (block of records) of a checkpoint file without blocking the event loop. An I/O error is
+    /// treated as a cache miss. If the error persists, a later blocking read reports it.
     pub(super) fn try_read(&self, extent: &Extent) -> Result<Bytes, NotRead> {
         let record_bytes = if extent.is_one_record { extent.record_bytes } else { 0 };
         let cached = self.shared.sections.get((self.number, extent.offset));

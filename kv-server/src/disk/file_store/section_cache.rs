@@ -13,17 +13,18 @@ use lru::LruCache;
 
 use crate::support::locks::lock;
 
-/// Minimum capacity of the section cache, in bytes. This is part of the memory budget's fixed base amount.
+/// Minimum capacity of the cache of checkpoint file sections (blocks of records), in bytes. The node's memory budget
+/// counts this as part of its fixed overhead.
 const BASE_BYTES: usize = 8 * 1024 * 1024;
-/// Number of event loop turns whose sections must fit into the cache. A fetched section has to stay cached for two
-/// turns.
+/// The section (file block) cache must be able to hold everything that is fetched during this many event loop
+/// iterations. A fetched section has to stay cached for two iterations.
 const TURNS_KEPT: usize = 3;
-/// Maximum number of bytes to evict per lock acquisition after the cache's capacity was reduced.
+/// Maximum number of bytes to evict before releasing the cache's lock, when shrinking the cache to a lower capacity.
 const EVICTION_BYTES_MAX: usize = 1024 * 1024;
 /// Overhead charged per cached section in addition to its data, in bytes.
 const ENTRY_BYTES: usize = 128;
-/// Maximum time that a fetch waits for the next event loop turn. The wait is bounded because the event loop may have
-/// exited.
+/// Maximum time that a background read waits for the next event loop iteration to make space in the cache. The wait is
+/// bounded because the event loop may have exited.
 const TURN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Identifies a cached section by its file's number, which is never reused, and its offset in that file.
@@ -43,14 +44,14 @@ struct State {
 }
 
 impl State {
-    /// Returns whether the current event loop turn has used up its share of the cache, in which case new fetches wait
-    /// for the next turn.
+    /// Returns whether the data added during the current event loop iteration fills that iteration's share of the
+    /// cache. If so, new background reads wait for the next iteration.
     fn is_turn_full(&self) -> bool {
         self.turn_bytes >= self.bytes_max / TURNS_KEPT
     }
 
-    /// Evicts sections until the cache is within its capacity or about `bytes_max` bytes were evicted. Returns the
-    /// evicted sections, so that the caller can free them outside the lock.
+    /// Evicts cached file sections until the cache is within its capacity, but stops after about `bytes_max` bytes.
+    /// Returns the evicted sections, so that the caller can free them outside the lock.
     fn evict(&mut self, bytes_max: usize) -> Vec<Bytes> {
         let least_bytes = self.bytes.saturating_sub(bytes_max).max(self.bytes_max);
         let mut evicted = Vec::new();
@@ -108,8 +109,8 @@ impl SectionCache {
         }
     }
 
-    /// Blocks until a section can be added without evicting one that the event loop has not used yet, or until
-    /// `TURN_TIMEOUT` elapses.
+    /// Blocks until a file section can be cached without evicting any section that the event loop has yet to use, or
+    /// until `TURN_TIMEOUT` elapses.
     pub(super) fn wait_for_capacity(&self) {
         drop(self.turn_started.wait_timeout_while(lock(&self.state), TURN_TIMEOUT, |state| state.is_turn_full()));
     }
@@ -133,11 +134,12 @@ mod tests {
 
     use super::*;
 
-    /// The size that the cache charges for one [`WatchedSection`]: half of an eviction step.
+    /// The size that the cache charges for one [`WatchedSection`]. It is half of what the cache evicts per lock
+    /// acquisition.
     const HALF_STEP_BYTES: usize = EVICTION_BYTES_MAX / 2;
 
-    /// A test section that reports when it is freed. It sends the number of bytes still in the cache, or `None` if the
-    /// cache is locked at that moment.
+    /// A cache entry for tests that reports on a channel when it is freed. The report is the number of bytes still in
+    /// the cache, or `None` if the cache is locked at that moment.
     struct WatchedSection {
         bytes: Vec<u8>,
         cache: Weak<SectionCache>,
@@ -158,8 +160,8 @@ mod tests {
         }
     }
 
-    /// Returns a full cache that holds three eviction steps' worth of sections above its base size, and a receiver for
-    /// the reports that the sections send when freed.
+    /// Returns a full cache whose capacity is `3 * EVICTION_BYTES_MAX` above its minimum, and a channel on which each
+    /// cached section reports when it is freed.
     fn watched_cache() -> (Arc<SectionCache>, mpsc::Receiver<Option<usize>>) {
         let cache = Arc::new(SectionCache::new());
         let extra_bytes = 3 * EVICTION_BYTES_MAX;

@@ -13,13 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Slow reads may take at most the event loop's time divided by this number.
+/// The event loop may spend at most `1 / STALL_TIME_DIVISOR` of its time blocked in slow disk reads.
 const STALL_TIME_DIVISOR: u32 = 8;
-/// Maximum time that the event loop may spend in consecutive slow reads before it is throttled. The last read may
-/// overshoot this.
+/// Maximum time that the event loop may spend in consecutive slow disk reads before it leaves reads to the reader
+/// threads. The last read may overshoot this limit.
 const BURST: Duration = Duration::from_millis(20);
-/// Maximum duration charged for a single slow read. The cap is needed because the process may have been paused during
-/// the read.
+/// Maximum duration that a single slow disk read counts for when the event loop's reads are throttled. The cap is
+/// needed because the process may have been paused during the read.
 const COUNTED_MAX: Duration = Duration::from_millis(500);
 /// Base threshold, in microseconds, above which a read is too slow to have come from the page cache. The threshold
 /// grows by one microsecond per [`CACHED_BYTES_PER_MICRO`] bytes read.
@@ -28,11 +28,11 @@ const CACHED_BYTES_PER_MICRO: u64 = 256;
 
 #[derive(Default)]
 pub(super) struct StallLimiter {
-    /// The instant at which the slow reads recorded so far will be back within their allowed share of the event loop's
-    /// time.
+    /// The instant at which the event loop's slow disk reads so far will have averaged out to their allowed share of
+    /// its time.
     within_budget_at: Option<Instant>,
-    /// The thread's context switch counts as of the current turn's first read or latest slow read. Sampling them for
-    /// every read would take too many system calls.
+    /// The thread's context switch counts, sampled at the first disk read of each event loop iteration and again after
+    /// each slow read. Sampling at every read would take too many system calls.
     switches: Option<ContextSwitches>,
 }
 
@@ -44,8 +44,8 @@ struct ContextSwitches {
 }
 
 impl StallLimiter {
-    /// Discards the sampled context switch counts at the start of an event loop turn. The loop sleeps between turns,
-    /// and that must not be attributed to its reads.
+    /// Discards the sampled context switch counts at the start of an event loop iteration. The loop sleeps between
+    /// iterations, and those sleeps must not be mistaken for blocking reads.
     pub(super) fn begin_turn(&mut self) {
         self.switches = None;
     }

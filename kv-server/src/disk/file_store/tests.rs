@@ -28,7 +28,7 @@ struct Fixture {
     directory: TempDir,
     store: KeyIndex,
     worker: Worker,
-    /// The feature level at which checkpoints are written. It starts below the level that enables compression.
+    /// The cluster feature level at which checkpoints are written. The initial level is too low for compression.
     level: Level,
 }
 
@@ -72,8 +72,8 @@ impl Fixture {
         assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
     }
 
-    /// Writes and confirms a checkpoint at log index `index`, in which each of `keys` has a value that repeats the byte
-    /// `index`.
+    /// Writes a checkpoint at log index `index`, and marks it as confirmed by a quorum. The value of each key in `keys`
+    /// consists of the byte `index`, repeated.
     fn write(&mut self, replica: ReplicaId, index: u8, keys: impl Iterator<Item = u32>) {
         let mut table = Memtable::default();
         keys.for_each(|number| table.set(&key(number), Some(&[index; 130])));

@@ -39,9 +39,10 @@ pub(super) struct Directories {
 
 /// The data directory lock files that this process holds.
 pub(super) struct Locks {
-    /// The id of the lock file acquired at startup. It is recognized again if an operator moves it back.
+    /// The inode of the lock file that was locked at startup. This lets the node recognize the file if an operator
+    /// moves it away and later moves it back.
     pub(super) first: FileId,
-    /// The most recent lock file that was created to replace the original one.
+    /// The newest replacement lock file, which the node created because the previous lock file was deleted or replaced.
     pub(super) successor: Option<File>,
 }
 
@@ -65,7 +66,8 @@ impl Directories {
         Self { root, configured, original_path, known: Mutex::default() }
     }
 
-    /// Records the inode of a directory that belongs to the node, so that symbolic links to it can be validated later.
+    /// Records the inode of one of the node's directories, so that the node can later check whether a symbolic link
+    /// points to that directory.
     pub(super) fn adopt(&self, directory: &DataPath) -> io::Result<()> {
         let id = directory.stat()?.id;
         lock(&self.known).insert(directory.relative().to_owned(), id);
@@ -133,8 +135,8 @@ impl Directories {
         Ok(())
     }
 
-    /// Ensures that a subdirectory of the data directory exists, and that no symbolic link along its path points to a
-    /// foreign directory.
+    /// Creates a subdirectory of the data directory if it is missing. Fails if a symbolic link along its path no longer
+    /// points to the node's own directory.
     pub(super) fn ensure_exists(&self, directory: &DataPath) -> io::Result<()> {
         let mut path = self.root.clone();
         for name in directory.relative() {
@@ -163,7 +165,7 @@ impl Directories {
         Ok(())
     }
 
-    /// Moves any file or directory at `path` to the `set-aside` directory.
+    /// Moves any file or directory at `path` out of the way, into the data directory's `set-aside` subdirectory.
     pub(super) fn clear(&self, path: &DataPath) -> io::Result<()> {
         if if_present(path.lstat())?.is_none() {
             return Ok(());
@@ -178,8 +180,8 @@ impl Directories {
     }
 }
 
-/// Returns the error for a symbolic link that dangles or points to a foreign directory. Callers wait and retry after
-/// this error.
+/// Returns the error for a symbolic link that dangles or points to a directory that is not the node's own. Callers wait
+/// and retry after this error.
 fn broken_link(path: &DataPath) -> io::Error {
     let reason = format!(
         "the link {} no longer leads to this node's directory; mount its disk again or point the link back. If that \

@@ -76,8 +76,8 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
     lines.join("\n")
 }
 
-/// Returns report lines that list the files the recovery skips in a node's data directory and say where those files are
-/// kept.
+/// Returns the lines of the recovery report about files in a node's data directory that the recovery can't use: which
+/// files it skips, and where it keeps them.
 fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(damage) = cluster.log_damage(node) {

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Generates a random heartbeat, or a heartbeat response if `answers` is set, with no optional fields.
+/// Generates a random Raft heartbeat that has no optional fields. If `answers` is set, generates a heartbeat response
+/// instead.
 pub(in crate::convert::tests) fn heartbeat(answers: bool, random: &mut Rng) -> PeerMessage {
     let heartbeat = Heartbeat {
         is_response: answers,

@@ -39,8 +39,8 @@ use super::{
 /// Number of [`PeerMessage`] variants.
 pub(super) const KINDS: usize = 28;
 
-/// Returns the index of the message's variant, in the range from 0 up to but excluding [`KINDS`]. A new variant causes
-/// a compile error here, as a reminder to add it to [`message`] too.
+/// Returns the index of the message's enum variant, which is less than [`KINDS`]. Adding a variant causes a compile
+/// error here, as a reminder to add it to the [`message`] generator too.
 fn number(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Raft { .. } => 0,

@@ -185,8 +185,8 @@ impl Files {
         self.inventory.get(path)?.content
     }
 
-    /// Returns a file handle for sequential reads. The handle shared with the key index is only a fallback, because the
-    /// key index disables read-ahead on it.
+    /// Opens a file for sequential reads. Falls back to the key index's existing handle only if the file can't be
+    /// opened at `path`, because read-ahead is disabled on that handle.
     fn reader(&self, path: &str) -> io::Result<Arc<File>> {
         let opened = self.data_path(path).open(OFlags::RDONLY).map(Arc::new);
         let Some(own) = self.inventory.get(path) else { return opened };
@@ -358,7 +358,8 @@ impl Files {
         removed
     }
 
-    /// Deletes the node's own files at or under `path`, and sets aside any foreign files there.
+    /// Deletes the node's own files at or under `path`. Files that other programs put there are moved to the
+    /// `set-aside` directory instead.
     fn remove_present(&mut self, path: &str) -> io::Result<()> {
         let place = self.data_path(path);
         let Some(found) = if_present(place.lstat())? else { return Ok(()) };
