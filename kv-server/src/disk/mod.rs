@@ -104,9 +104,9 @@ fn is_too_many_open_files(error: &io::Error) -> bool {
     [Errno::MFILE, Errno::NFILE].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Maximum number of retries when opening a file fails because too many are open. With `OPEN_RETRY_DELAY`, this totals
-/// ten seconds. Without retries, a checkpoint that can't be opened would be treated as corrupt, and a WAL segment that
-/// can't be opened would stop the node.
+/// Maximum number of retries when opening a file fails because too many files are open. At one retry per
+/// `OPEN_RETRY_DELAY`, this totals ten seconds. Without retries, the failure would make a checkpoint appear corrupt or,
+/// for a WAL segment, stop the node.
 const OPEN_ATTEMPTS_MAX: u32 = 100;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 

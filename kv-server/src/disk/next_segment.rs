@@ -21,11 +21,11 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 
 use super::{DataPath, Probe, removal::with_freed_space};
 
-/// Number of bytes that are normally written and synced at a time when preallocating a segment. A concurrent WAL sync
-/// waits for at most this much data.
+/// Number of bytes that are normally written and synced at a time when preallocating a WAL segment. A concurrent WAL
+/// sync waits for at most this much data.
 ///
-/// On a disk that writes 1 GiB per second, four times this size raises the p99.9 put latency by 3 to 5 ms. Pausing
-/// between chunks does not help.
+/// On a disk that writes 1 GiB per second, quadrupling this size raises the p99.9 put latency by 3 to 5 ms. Pausing
+/// between chunks does not reduce that latency.
 const CHUNK_BYTES: u64 = 256 * 1024;
 /// Minimum delay between attempts to preallocate a segment while the disk is full, since each attempt briefly uses up
 /// the remaining space.
@@ -72,11 +72,12 @@ struct AllocationControl {
 }
 
 impl AllocationControl {
-    /// Returns whether to sync the file being preallocated, which is now `file_bytes` long.
+    /// Returns whether to fsync the WAL segment that is being preallocated, which is now `file_bytes` long. Fsyncs are
+    /// skipped as needed for this file to grow twice as fast as the WAL.
     ///
-    /// The device serves the syncs of the WAL thread and the preallocation thread alternately. If every chunk were
-    /// synced, a WAL with larger blocks would fill its current segment before the next one is ready, and all requests
-    /// would stall. Syncs are therefore skipped as needed for the file to grow twice as fast as the WAL.
+    /// The device alternates between the WAL's fsyncs and the preallocator's. If every chunk were fsynced and the WAL's
+    /// writes were larger than a chunk, the WAL would fill its current segment before the next one is ready, and all
+    /// requests would stall.
     fn should_sync(&self, file_bytes: u64) -> bool {
         file_bytes >= 2 * self.log_bytes.load(Relaxed)
     }
@@ -99,8 +100,8 @@ impl NextSegment {
         &self.allocator.path
     }
 
-    /// Starts preallocating a segment file of `bytes` bytes, unless that is already in progress or done. Returns `true`
-    /// once [`Self::take`] no longer has to wait.
+    /// Starts preallocating a WAL segment file of `bytes` bytes in the background, unless that is already in progress
+    /// or done. Returns `true` once [`Self::take`] can be called without waiting for the background thread.
     ///
     /// # Errors
     /// Fails if the file could not be created. If the disk was full, a later call retries after a delay. Other errors
@@ -236,7 +237,8 @@ mod tests {
 
     const BYTES: u64 = CHUNK_BYTES + 512;
 
-    /// Takes the preallocated file and frees its path, as the WAL does. Returns the file's length.
+    /// Takes the preallocated segment file and unlinks its temporary path, which the WAL would also vacate. Returns the
+    /// file's length.
     fn taken(next: &mut NextSegment, bytes: u64) -> u64 {
         let file = next.take(bytes).unwrap();
         next.path().remove_file().unwrap();

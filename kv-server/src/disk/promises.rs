@@ -15,12 +15,13 @@ use rustix::fs::OFlags;
 
 use super::{DataPath, RealFiles};
 
-/// Name prefix of the file that records the read lease promise duration. It is followed by the duration in
-/// microseconds.
+/// Name prefix of the file that records the read lease promise duration: how long this node promises a leader not to
+/// help elect another. The rest of the name is that duration in microseconds.
 pub(super) const PREFIX: &str = "promises-";
 
-/// Waits, if necessary, until the read lease promises of the previous run have expired. If the disk is too full to
-/// record this run's promise duration, read leases are disabled for this run.
+/// Waits, if necessary, until the read leases that this node granted before its restart have expired, so that it
+/// doesn't help to elect another leader too early. Then records this run's lease promise duration on disk. If the disk
+/// is too full for that, read leases are disabled for this run.
 pub(crate) fn honor_lease_promises(directory: &DataPath, settings: &mut Settings) -> Result<(), DiskError> {
     let wait = |time| {
         tracing::info!(?time, "waiting for the read leases of the previous run to expire");

@@ -20,8 +20,8 @@ const WINDOW_BYTES: u64 = 1024 * 1024;
 /// Size of one read-ahead request, in bytes. Linux truncates requests to a per-device limit, which is rarely lower than
 /// this.
 const CHUNK_BYTES: u64 = 128 * 1024;
-/// Read-ahead is skipped after a WAL block larger than this. For such blocks, prefetching all pages costs more than
-/// waiting for the last one.
+/// WAL read-ahead is skipped after a write larger than this many bytes. A write only has to wait for its last, partial
+/// page to be read, so for large writes, prefetching every page costs more than it saves.
 const BLOCK_BYTES_MAX: u64 = WINDOW_BYTES / 2;
 /// Interval at which the whole read-ahead window is requested again, since its pages may be evicted before a slowly
 /// growing WAL reaches them.
@@ -33,11 +33,11 @@ pub(super) struct ReadAhead {
     segment: SegmentNumber,
     tail: u64,
     last_block_bytes: u64,
-    /// The offset in the current segment up to which read-ahead was requested. Offsets past the end of the segment
-    /// refer to the start of the next one.
+    /// The offset in the current WAL segment up to which read-ahead was requested. An offset beyond the end of the
+    /// segment continues into the next segment.
     requested_until: u64,
-    /// When the whole window was last requested, or `None` if nothing was requested since the WAL moved to this
-    /// segment.
+    /// When the whole read-ahead window was last requested, or `None` if nothing was requested since the WAL moved to
+    /// its current segment.
     renewed_at: Option<Instant>,
 }
 
@@ -50,8 +50,8 @@ impl ReadAhead {
         self.tail = offset + self.last_block_bytes;
     }
 
-    /// Requests read-ahead for the part of the window that was not requested yet, without blocking. Most calls have
-    /// nothing to do.
+    /// Asks the kernel to prefetch any pages just past the WAL's tail that were not requested yet. This doesn't block,
+    /// and most calls have nothing to do.
     pub(super) fn advance(&mut self, segments: &BTreeMap<SegmentNumber, File>, now: Instant) {
         if self.renewed_at.is_none_or(|at| now >= at + RENEWAL_INTERVAL) {
             self.renewed_at = Some(now);
@@ -108,8 +108,8 @@ mod tests {
         }
     }
 
-    /// Creates a WAL with one written block and no other pages in the page cache. Returns `None` on file systems where
-    /// writes never trigger a read, such as tmpfs.
+    /// Creates a WAL, evicts it from the page cache, and writes one block to it. Returns `None` on file systems where a
+    /// write to an uncached page doesn't read from the device, such as tmpfs.
     fn cold_log(directory: &tempfile::TempDir) -> Option<RealLog> {
         let mut log = RealLog::open(directory.path()).unwrap();
         SEGMENTS.iter().for_each(|segment| log.create(*segment, SEGMENT_BYTES).unwrap());
@@ -117,10 +117,10 @@ mod tests {
         reads_device(|| log.write(SEGMENTS[0], 0, &BLOCK).unwrap()).then_some(log)
     }
 
-    /// Runs `check` on fresh WALs with a cold page cache until it passes, and fails if every attempt fails.
+    /// Runs `check` on a new WAL with a cold page cache, retrying a few times, and panics if every attempt fails.
     ///
-    /// A thread can also read from the device to page in its own code, and the system may evict any page. Such noise
-    /// affects a single attempt, whereas a bug in the WAL fails all of them.
+    /// Retries are needed because the thread may also read from the device to page in its own code, and the system may
+    /// evict any page. Such noise affects a single attempt, whereas a bug in the WAL fails all of them.
     #[track_caller]
     fn check_cold_log(check: impl Fn(&mut RealLog) -> Result<(), String>) {
         const RUNS_MAX: usize = 5;

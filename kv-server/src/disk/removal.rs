@@ -25,8 +25,8 @@ const LARGE_BYTES: u64 = 2 * 1024 * 1024;
 /// Maximum number of deleted files queued for background freeing, further capped at a sixteenth of the open file limit.
 /// When the queue is full, callers free their files synchronously.
 const WAITING_FILES_MAX: u64 = 256;
-/// Background freeing is only used while the disk's free space exceeds the size of the queued files by at least this
-/// many bytes. Otherwise callers free their files synchronously.
+/// A deleted file is only freed in the background if the disk's free space exceeds the total size of the files awaiting
+/// that by at least this many bytes. With less space, it is freed synchronously.
 const FREE_BYTES_MIN: u64 = 1024 * 1024 * 1024;
 
 /// The process-wide queue of deleted files. It is shared because the WALs and checkpoints of all nodes in the process
@@ -71,7 +71,8 @@ pub(super) fn with_freed_space(mut call: impl FnMut() -> io::Result<()>) -> io::
 
 /// A queue of files that were unlinked but are still open, so their disk blocks are not freed yet.
 struct Reclaimer {
-    /// The files waiting to be freed. The first entry stays in the queue while its file is being closed.
+    /// The deleted files whose handles are waiting to be closed, which frees their disk space. The first entry stays in
+    /// the queue while its file is being closed.
     waiting: Mutex<VecDeque<PendingFile>>,
     /// Held by the thread that is currently freeing the queued files.
     freeing: Mutex<()>,

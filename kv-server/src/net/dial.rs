@@ -92,8 +92,9 @@ impl Dialer {
         })
     }
 
-    /// Opens a gRPC channel to a cluster member, for forwarding calls. `peers` lists the member's configured peer
-    /// address, followed by its address in the shard map. With TLS, the last address is tried first.
+    /// Opens a gRPC channel for forwarding calls to a cluster member. Without TLS, this connects to the member's client
+    /// address, `for_clients`. With TLS, it uses `peers`, which lists the member's configured peer address and then its
+    /// address in the shard map, and tries the latter first.
     pub(crate) async fn connect_member(
         &self,
         mut peers: Vec<String>,

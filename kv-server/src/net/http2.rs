@@ -11,11 +11,11 @@ use tonic::transport::Endpoint;
 
 use super::port::Port;
 
-/// Number of concurrent calls that every connection is allowed, and the limit for peer connections. A client library
-/// queues any calls beyond the connection's stream limit.
+/// Number of concurrent calls that every connection is guaranteed. For connections between nodes, this is also the
+/// maximum. gRPC client libraries queue any calls beyond a connection's limit.
 pub(crate) const CALLS_MIN: usize = 256;
-/// A client connection may have one concurrent streaming call per this many bytes of the port's memory limit, up to
-/// `STREAMING_CALLS_MAX`.
+/// The port's memory limit is divided by this number to get the maximum number of concurrent streaming calls per client
+/// connection, which is capped at `STREAMING_CALLS_MAX`.
 const BYTES_PER_STREAMING_CALL: usize = 48 * 1024;
 const STREAMING_CALLS_MAX: usize = 1_024;
 /// Maximum number of streams that may be reset because of the remote end's errors before the connection is closed
@@ -28,8 +28,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Keepalive timeout for connections between nodes. A connection is closed if a ping is not acknowledged within this
 /// time.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Keepalive timeout for client connections. It is long because a proxy doesn't acknowledge pings while its own client
-/// is not reading.
+/// Keepalive timeout for client connections. It is long because a proxy stops acknowledging pings while the client
+/// behind it is not reading.
 const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// HTTP/2 flow-control window per stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
@@ -58,8 +58,8 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
 pub(crate) type Server = Builder<TokioExecutor>;
 
 /// Returns the maximum number of concurrent streaming calls, such as watches and subscriptions, per client connection.
-/// Additional calls wait as long as earlier ones keep finishing, and are rejected otherwise. The connection's HTTP/2
-/// stream limit is a quarter higher, to leave streams for single calls and for waiting calls.
+/// Calls beyond the limit wait while earlier calls keep finishing, and are rejected once none do. The connection's
+/// HTTP/2 stream limit is 25% higher, to leave streams for unary calls and for waiting calls.
 pub(crate) fn streaming_calls_max(memory_bytes: usize) -> usize {
     (memory_bytes / BYTES_PER_STREAMING_CALL).clamp(CALLS_MIN, STREAMING_CALLS_MAX)
 }

@@ -29,7 +29,8 @@ pub(crate) struct Inventory {
 pub(super) struct OwnFile {
     /// The file's metadata as of the node's last modification.
     pub(super) stat: Stat,
-    /// The file handle shared by the writer and the key index. It stays valid while either of them holds it.
+    /// The open file handle, which the checkpoint writer and the key index share. The file stays open while either of
+    /// them holds the handle.
     pub(super) handle: Weak<File>,
     /// The contents of a small file, which can be restored from memory without a handle. `None` for large files.
     pub(super) content: Option<Bytes>,
@@ -56,7 +57,7 @@ impl OwnFile {
         }
     }
 
-    /// Determines whether the metadata `found` belongs to this file or to a foreign one. Some file systems renumber the
+    /// Checks whether the `stat` result `found` describes this file or a different one. Some file systems renumber the
     /// inodes of closed files, so a closed file is also recognized by its length and modification time.
     pub(super) fn identify(&self, found: Stat) -> io::Result<Probe> {
         let is_same = found.id == self.stat.id
@@ -98,8 +99,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// Returns the shared handle of a file, opening it if necessary. The handle always reads the node's own file, even
-    /// if another file has since replaced it at `path`.
+    /// Returns the shared handle to the node's file at `path`, opening the file if necessary. If another program
+    /// replaced the file, this returns an existing handle to the original or fails. It never returns the replacement.
     pub(in crate::disk) fn open(&self, path: &str) -> io::Result<Arc<File>> {
         let own = self.get(path);
         if let Some(file) = own.as_ref().and_then(|own| own.handle.upgrade()) {
@@ -133,7 +134,8 @@ impl Inventory {
         lock(&self.files).remove(path)
     }
 
-    /// Checks whether `path` refers to the node's own file. Returns `Foreign` if the path is not in the inventory.
+    /// Checks whether `path` still refers to the file that the node has on record for it. Returns `Foreign` if the node
+    /// has no file on record at that path.
     pub(super) fn probe(&self, path: &str) -> io::Result<Probe> {
         self.get(path).map_or(Ok(Probe::Foreign), |own| own.probe(&self.root.join(path)))
     }

@@ -10,8 +10,8 @@ use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 use super::FileGuard;
 use crate::disk::{DataPath, Probe, RealLog, copies::Source, page_cache, removal};
 
-/// Number of bytes sampled from the start of a WAL block to detect tampering. They include the block's number and
-/// checksum.
+/// Number of bytes that are remembered from the start of a WAL block, to detect later whether another program overwrote
+/// the block. These bytes include the block's number and checksum.
 const SAMPLE_BYTES: usize = 64;
 
 /// A running node's WAL, protected against deletion or replacement of its segments by other programs.
@@ -27,11 +27,11 @@ struct Segment {
     bytes: u64,
     /// Whether part of the segment's contents was truncated or overwritten by another program.
     is_corrupt: bool,
-    /// The first bytes of the last write to the segment. They reveal an older copy that was written over the file,
-    /// which would have the same inode and length.
+    /// The first bytes of the last write to this WAL segment. Comparing them with the file detects whether it was
+    /// overwritten with an older copy, which would leave its inode and length unchanged.
     sample: Option<Sample>,
-    /// The previous sample, if it could not be verified before the last write because its page was not cached. It is
-    /// verified during the next sync.
+    /// Bytes from an earlier WAL write that still have to be compared with the file to detect tampering. The comparison
+    /// is postponed to the next sync if their page was not cached before the last write.
     postponed: Option<Sample>,
 }
 
@@ -53,9 +53,9 @@ impl Segment {
         Self { bytes, is_corrupt: false, sample, postponed: None }
     }
 
-    /// Verifies the sample of the previous write before a new write at `offset`. If the sample's page is no longer
-    /// cached, verification is postponed rather than blocking: the kernel loads the page during the write and its
-    /// fsync.
+    /// Before a write at `offset`, checks that the WAL segment still contains the first bytes of the previous write. If
+    /// their page is no longer cached, the check is postponed so that it doesn't block. The kernel loads the page in
+    /// the background during the write and its fsync.
     fn before_write(&mut self, file: &File, offset: u64) -> io::Result<()> {
         // Two writes without a sync in between only happen at startup, and the second may overwrite the postponed
         // sample.
@@ -135,8 +135,8 @@ impl GuardedLog {
         self.log.read_ahead(now);
     }
 
-    /// Checks all WAL segments and restores the lost ones. Returns the newest in-use segment that is corrupt, if any,
-    /// which the WAL must stop depending on.
+    /// Checks all WAL segments, and restores any that were deleted or replaced. A corrupt segment that is still in use
+    /// can't be restored. Returns the newest such segment, if any, so that the WAL can stop depending on it.
     pub(crate) fn check(&mut self) -> Option<SegmentNumber> {
         // Record all losses before the first repair, so that the node doesn't appear intact in between.
         let mut lost = Vec::new();
@@ -179,8 +179,9 @@ impl GuardedLog {
         self.log.open.insert(number, file);
     }
 
-    /// Sets aside segment files that don't belong to the WAL. Restoring an older copy of the directory may have brought
-    /// back recycled segments, which the next start would reject.
+    /// Moves segment files that don't belong to the current WAL to the `set-aside` directory. They can appear when
+    /// someone restores an older copy of the WAL directory, bringing back segments that were recycled since. The node
+    /// would reject them at its next start.
     fn set_foreign_files_aside(&mut self) {
         for (number, _) in self.log.segments().unwrap_or_default() {
             if !self.segments.contains_key(&number) {
@@ -189,8 +190,8 @@ impl GuardedLog {
         }
     }
 
-    /// Replaces a spare segment with a private copy if it has another hard link. If the disk is full, logs a warning
-    /// instead of stopping the node.
+    /// Replaces a spare (not yet used) WAL segment with a private copy if the file has another hard link. If the disk
+    /// is full, logs a warning instead of stopping the node.
     fn unshare(&mut self, number: SegmentNumber) -> Result<(), DiskError> {
         self.wait_for_directory()?;
         match self.log.unshare(number) {
@@ -206,15 +207,16 @@ impl GuardedLog {
         }
     }
 
-    /// Probes a segment before a write, rename or removal. Unlike in the periodic check, an error here stops the node.
+    /// Checks that a WAL segment's file is intact and still at its path, before it is written, renamed or removed. An
+    /// I/O error here stops the node, whereas the periodic background check only logs errors.
     fn probe(&mut self, number: SegmentNumber) -> Result<Probe, DiskError> {
         let Some(segment) = self.segments.get_mut(&number) else { return Ok(Probe::Foreign) };
         let path = self.log.path(number);
         segment.probe(&self.log.open[&number], &path).map_err(|error| path.error("look at", &error))
     }
 
-    /// Checks that a segment is still at its path. If it is not, records it as lost, so that no write to it is
-    /// acknowledged, and tries to restore it.
+    /// Checks that a WAL segment's file is still at its path. If not, records the segment as lost, which stops the node
+    /// from acknowledging writes, and tries to restore the file.
     fn repair_if_lost(&mut self, number: SegmentNumber) -> Result<(), DiskError> {
         let probe = self.probe(number)?;
         self.guard.record(&self.log.path(number), probe);
@@ -224,8 +226,8 @@ impl GuardedLog {
         Ok(())
     }
 
-    /// Waits until the node may modify the entries of the WAL directory. No segment is created, renamed or removed
-    /// while the `log` symbolic link is broken, so that the files on its disk remain a valid WAL.
+    /// Waits until the node may create, rename or remove files in the WAL directory. None of these are allowed while
+    /// the directory is a broken symbolic link, so that the files on the link's target disk remain a valid WAL.
     fn wait_for_directory(&mut self) -> Result<(), DiskError> {
         while let Err(error) = self.guard.make_directory(&self.log.directory) {
             let error = self.guard.error("make", &self.log.directory, &error);
@@ -241,8 +243,8 @@ impl GuardedLog {
         Ok(())
     }
 
-    /// Converts the result of a directory operation, ignoring errors caused by interference from another program. The
-    /// next check completes such an operation.
+    /// Converts the result of an operation in the WAL directory, ignoring errors caused by interference from another
+    /// program. In that case, the next periodic check of the WAL's files completes the operation.
     fn ignore_interference(&self, what: &str, path: &DataPath, result: io::Result<()>) -> Result<(), DiskError> {
         match result {
             Err(error) if !self.guard.is_interference(&error) => Err(path.error(what, &error)),
@@ -256,8 +258,8 @@ impl GuardedLog {
         self.ignore_interference("rename", file, self.guard.free_name(&path).and_then(|()| file.rename(&path)))
     }
 
-    /// Fsyncs the WAL directory. Callers must update `segments` first, so that if this fails, the final check expects
-    /// the file names that are actually in the directory.
+    /// Fsyncs the WAL directory. Callers must update `self.segments` first, so that even if the fsync fails, the
+    /// integrity check at shutdown expects the file names that are actually in the directory.
     fn sync_names(&self) -> Result<(), DiskError> {
         // A failed fsync is always fatal. Don't report it as a full disk, which the caller would retry.
         self.ignore_interference("sync", &self.log.directory, self.log.directory.sync())
@@ -384,8 +386,8 @@ mod tests {
 
     const BLOCK_BYTES: u64 = 8_192;
 
-    /// Returns whether a write at `offset` detects corruption, after `tamper` was applied to the file and its pages were
-    /// evicted from the page cache.
+    /// Tampers with a WAL segment file through `harm`, evicts the file from the page cache, and returns whether a write
+    /// at `offset` then detects the corruption.
     fn detects_corruption(offset: u64, tamper: impl Fn(&File)) -> bool {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();

@@ -73,8 +73,8 @@ use crate::{
 
 /// Interval between the file guard's periodic checks.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the node's status keeps reporting a file loss after it was repaired. This is long enough for a nightly
-/// cleanup job to strike again.
+/// How long the node's status keeps reporting that a data file was lost, even though it was repaired. This is over a
+/// day, so that the report stays visible between the runs of a nightly cleanup job that deletes the files.
 const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
 /// Delay between retries for a thread that is waiting for a lost file to be restored.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -84,9 +84,10 @@ pub(crate) struct FileGuard {
     directories: Directories,
     locks: Mutex<Locks>,
     losses: Mutex<Losses>,
-    /// Whether any lost file has not been restored yet. Every write checks this flag.
+    /// Whether any data file that another program deleted, replaced or truncated is still unrepaired. Every write
+    /// checks this flag.
     has_missing_files: AtomicBool,
-    /// Whether the event loop has exited, after which no thread may wait for a repair.
+    /// Whether the event loop has exited. From then on, no thread may wait for a lost data file to be restored.
     is_stopping: AtomicBool,
     stop: Arc<StopSignal>,
     failures: LogRateLimit,
@@ -139,7 +140,7 @@ impl FileGuard {
         self.has_missing_files.load(Ordering::Relaxed)
     }
 
-    /// Checks whether a WAL segment on disk is truncated, which the WAL thread is about to detect too. Performs
+    /// Checks whether any WAL segment on disk is truncated, even if the WAL thread has not noticed that yet. Performs
     /// blocking I/O.
     pub(crate) fn has_truncated_segment(&self) -> bool {
         let segments = RealLog::at(self.root().join("log")).segments().unwrap_or_default();
@@ -151,16 +152,17 @@ impl FileGuard {
         lock(&self.losses).unrepaired.first_key_value().map(|(path, loss_kind)| describe(path, loss_kind))
     }
 
-    /// Describes the most relevant file problem: an unrepaired loss, otherwise a moved data directory, otherwise a
-    /// recently repaired loss.
+    /// Describes the most important case of another program tampering with the node's files, if any. In order of
+    /// priority, this is a lost file that is not repaired yet, a moved data directory, or a recently lost file that was
+    /// repaired.
     pub(crate) fn last_loss(&self) -> Option<String> {
         let recent = || lock(&self.losses).last.clone().filter(|(at, _)| at.elapsed() < REPORTED_FOR);
         let moved = || lock(&self.losses).move_warning.clone();
         self.unrepaired().or_else(moved).or_else(|| recent().map(|(_, description)| description))
     }
 
-    /// Returns whether to check the files one last time before the node closes them. A kill simulates a crash, so it
-    /// skips this check.
+    /// Returns whether the node should check for deleted or replaced files one last time before it shuts down. This is
+    /// false if the node was killed, since a kill simulates a crash.
     pub(crate) fn needs_final_check(&self) -> bool {
         self.stop.ending() != Some(Ending::Kill)
     }
@@ -194,8 +196,9 @@ impl FileGuard {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Reports problems that will affect the next start: a moved data directory or an unrepaired loss. Called after the
-    /// final checks.
+    /// Reports problems that will affect the node's next start: logs a warning if the data directory was moved, and
+    /// fails the node if a lost file is still unrepaired. Called at shutdown, after the files were checked for the last
+    /// time.
     pub(crate) fn report_at_shutdown(&self) {
         if let Some(warning) = lock(&self.losses).move_warning.take() {
             tracing::warn!("{warning}");
@@ -203,8 +206,8 @@ impl FileGuard {
         self.fail_if_unrepaired();
     }
 
-    /// Closes the `lock` file that the guard created if the original one was deleted or replaced, which releases that
-    /// lock on the data directory. No checks may run afterwards.
+    /// Releases the replacement `lock` file, if the node created one because the original was deleted or replaced. The
+    /// data directory must not be checked again afterwards.
     pub(crate) fn close(&self) {
         lock(&self.locks).successor = None;
     }
@@ -219,7 +222,8 @@ impl FileGuard {
         });
     }
 
-    /// Records the result of probing a needed file: either registers the file as lost or clears an earlier loss.
+    /// Records the result of checking a file that the node needs at its next start. Marks the file as lost if it was
+    /// deleted, replaced or modified, and clears any such mark if it is intact.
     fn record(&self, path: &DataPath, probe: Probe) {
         let loss_kind = match probe {
             Probe::Own => return self.clear_loss(path),
@@ -267,8 +271,8 @@ impl FileGuard {
         }
     }
 
-    /// Restores `path` with an fsynced copy of `source`, provided that `spare_bytes` of disk space would remain free.
-    /// On failure the file stays marked as lost, and the next check retries.
+    /// Restores a lost file at `path` by writing and fsyncing a copy of `source`. Fails if that would leave less than
+    /// `spare_bytes` of free disk space. On failure the file stays marked as lost, and the next periodic check retries.
     fn write_back(&self, path: &DataPath, source: Source<'_>, bytes: u64, spare_bytes: u64) -> io::Result<File> {
         self.make_directory(&path.parent())?;
         copies::check_free_space(&path.parent(), bytes + spare_bytes)?;
@@ -324,13 +328,15 @@ impl FileGuard {
         self.directories.ensure_exists(path)
     }
 
-    /// Prepares `path` for a new file by creating its parent directory and setting aside anything already at that path.
+    /// Prepares `path` for a new file. Creates the parent directory, and moves anything already at `path` to the
+    /// `set-aside` directory.
     fn free_name(&self, path: &DataPath) -> io::Result<()> {
         self.make_directory(&path.parent())?;
         self.directories.clear(path)
     }
 
-    /// Sets aside a foreign file whose path the node doesn't currently need. A failure is only logged.
+    /// Moves a file that the node did not write to the `set-aside` directory. A failure is only logged, so use this
+    /// only if the node doesn't currently need the path.
     fn set_aside(&self, path: &DataPath) {
         if let Err(error) = self.free_name(path)
             && let Some(unsaid) = self.failures.check()
@@ -354,8 +360,8 @@ impl FileGuard {
             || (error.kind() == PermissionDenied && self.has_missing_files())
     }
 
-    /// Converts an I/O error into a `DiskError`. Interference from another program is reported as a full disk, so that
-    /// the core retries later.
+    /// Converts an I/O error into a `DiskError`. An error caused by another program's interference is reported as a
+    /// full disk, because kv-core retries the operation later in that case instead of stopping the node.
     fn error(&self, what: &str, path: &DataPath, error: &io::Error) -> DiskError {
         let mut converted = path.error(what, error);
         if self.is_interference(error) {
@@ -364,8 +370,8 @@ impl FileGuard {
         converted
     }
 
-    /// Sleeps briefly on a thread that is blocked until a file is restored. Returns `false` without sleeping if the
-    /// node is stopping.
+    /// Sleeps for one retry interval while the calling thread waits for a lost file to be restored, and returns `true`.
+    /// Returns `false` immediately if the node is stopping.
     fn wait_before_retry(&self) -> bool {
         if self.is_stopping.load(Ordering::Relaxed) {
             // Report the loss, which is more useful to the operator than the calling thread's error.

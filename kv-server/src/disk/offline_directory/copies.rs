@@ -15,7 +15,8 @@ use crate::disk::{disk_error, files::sync_directory, set_aside::SET_ASIDE};
 /// Name prefix of the numbered directory that holds one recovery's copies of skipped files.
 pub(super) const COPIES_PREFIX: &str = "recovery-";
 
-/// Returns an unused path inside the data directory `data` for the next recovery's copies of skipped files.
+/// Returns an unused path inside the data directory `data`, where `kv-server recover` can keep copies of the files that
+/// it skips.
 pub(super) fn next_directory(data: &Path) -> PathBuf {
     let mut places = (1..u64::MAX).map(|number| data.join(format!("{SET_ASIDE}/{COPIES_PREFIX}{number}")));
     places.find(|place| place.symlink_metadata().is_err()).expect("no directory has so many entries")

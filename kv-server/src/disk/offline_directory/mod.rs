@@ -43,8 +43,8 @@ pub(crate) struct OfflineDirectory {
     pub(crate) bytes: u64,
     /// The directory in which a recovery preserves the files that it skips.
     pub(crate) aside: PathBuf,
-    /// The user who must be made the owner of all new files. Only set if this process runs as root and the data
-    /// directory belongs to another user.
+    /// The owner of the data directory, to whom all new files must be transferred with `chown`. Only set if this
+    /// process runs as root and the directory belongs to another user.
     pub(crate) owner: Option<Owner>,
     lock: DirectoryLock,
 }
@@ -107,7 +107,8 @@ impl OfflineDirectory {
         })
     }
 
-    /// Copies the subdirectories `parts` of the data directory at `path` to [`Self::aside`].
+    /// Preserves copies of the subdirectories `parts` of the data directory at `path`, which a recovery is going to
+    /// skip. The copies go in the directory [`Self::aside`].
     pub(crate) fn preserve(&self, path: &Path, parts: &[PathBuf]) -> Result<(), DiskError> {
         if parts.is_empty() { Ok(()) } else { copies::preserve(path, parts, &self.aside) }
     }

@@ -37,7 +37,8 @@ const SLED_VALUE_BYTES_MAX: usize = 4 * 1024;
 
 pub(super) struct StoredIndexes {
     small: IndexStore,
-    /// The directory of the indexes that are too large for sled. Their files are named `REPLICA/HASH`.
+    /// The directory for the checkpoint file indexes that are too large to store in sled. Each index is a file named
+    /// `REPLICA/HASH`.
     large_directory: PathBuf,
     failures: LogRateLimit,
 }
@@ -52,7 +53,8 @@ impl StoredIndexes {
         }
     }
 
-    /// Returns the approximate memory needed to load all stored indexes. Only the large indexes are counted.
+    /// Returns the approximate memory needed to load all stored checkpoint file indexes. The estimate counts only the
+    /// large indexes that have their own files, and ignores the small ones in sled.
     pub(super) fn bytes(&self) -> u64 {
         bytes_below(&self.large_directory).unwrap_or(0)
     }
@@ -67,8 +69,8 @@ impl StoredIndexes {
         bulky.or_else(|| self.small.get(replica, &hash.to_be_bytes()).ok()?)
     }
 
-    /// Stores an index and fsyncs it. Without the fsync, a power loss could leave a replica without its newest index,
-    /// forcing it to reread all its files.
+    /// Stores the index of a checkpoint file and fsyncs it. Without the fsync, a power loss could lose a replica's
+    /// newest index, and the replica would have to reread all its files.
     pub(super) fn put(&self, replica: ReplicaId, hash: u128, bytes: &[u8]) {
         // `get` prefers a file over sled, so remove any earlier file with the same hash.
         let _usually_absent = fs::remove_file(self.path(replica, hash));
@@ -97,8 +99,8 @@ impl StoredIndexes {
         self.small.flush()
     }
 
-    /// Deletes a replica's stored indexes, except those whose hash `keep` accepts. Anything left over after a failure
-    /// is deleted at the next load or start.
+    /// Deletes a replica's stored checkpoint file indexes, except those whose hash `keep` accepts. If a deletion fails,
+    /// the leftover index is deleted the next time that the replica is loaded or the node starts.
     pub(super) fn retain(&self, replica: ReplicaId, keep: impl Fn(u128) -> bool) {
         let directory = self.directory(replica);
         for name in names(&directory).iter().filter(|name| u128::from_str_radix(name, 16).is_ok_and(|hash| !keep(hash)))

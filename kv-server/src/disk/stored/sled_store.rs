@@ -34,7 +34,8 @@ pub(crate) const SLED_CACHE_BYTES: usize = 1024 * 1024;
 /// after it is dropped.
 const LOCK_ATTEMPTS_MAX: u32 = 20;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Key prefix for the entries that mark which trees exist. `RECORDS` is the prefix for the trees' records.
+/// Prefix of the sled keys that record which per-replica trees exist. The trees' contents are stored under the prefix
+/// `RECORDS`.
 const TREES: u8 = b'T';
 const RECORDS: u8 = b'r';
 
@@ -63,8 +64,8 @@ impl fmt::Display for Engine {
     }
 }
 
-/// A sled database in which a node persists its small indexes, with one tree per replica. Clones share the same
-/// database.
+/// A sled database in which a node persists the indexes of its small checkpoint files, with one ordered key-value tree
+/// per replica. Clones share the same database.
 #[derive(Clone)]
 pub struct IndexStore {
     state: Arc<Mutex<State>>,

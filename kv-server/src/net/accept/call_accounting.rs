@@ -53,8 +53,8 @@ pub(crate) type Route =
 #[derive(Clone)]
 pub(crate) struct CountedCalls {
     pub(crate) route: Route,
-    /// A token that is cancelled when the node stops. Only set on the client port, where it also enables adding an
-    /// `ErrorDetail` to failed calls.
+    /// A token that is cancelled when the node stops. It is only set on the client port, and its presence also turns on
+    /// adding an `ErrorDetail` to failed calls.
     pub(crate) closing: Option<CancellationToken>,
 }
 
@@ -129,9 +129,11 @@ fn is_streaming(method: Method) -> bool {
 
 type PendingPermits = BoxFuture<'static, Result<StreamPermits, Error>>;
 
-/// Performs admission control for a client call, rejecting it if the port has no memory for it or no slot in which it
-/// could wait. For a streaming call, returns a future that resolves to its permits. This runs before the call is set
-/// up, so that a flood of rejected calls uses little memory.
+/// Performs admission control for a client call. Rejects the call if the port has no memory for it, or if it would have
+/// to wait for permits and too many calls are already waiting. For a streaming call, returns a future that resolves to
+/// its concurrency permits.
+///
+/// This runs before the call is set up, so that a flood of rejected calls uses little memory.
 fn admit(
     connection: &Arc<ConnectionState>,
     method: Option<Method>,
@@ -192,7 +194,8 @@ async fn route_streaming(
     route(request.map(TonicBody::new)).await
 }
 
-/// Acquires the permits for a streaming call. Fails if the queue for a permit stops making progress.
+/// Acquires the concurrency permits for a streaming call, waiting for them if necessary. Fails with an overload error
+/// if the calls that hold the permits stop finishing.
 async fn stream_permits(
     connection: Arc<ConnectionState>,
     method: Method,
@@ -223,9 +226,9 @@ async fn stream_permits(
     Ok(StreamPermits { of_connection: [stream, first], _of_port: of_port })
 }
 
-/// Reads and discards the rest of a rejected request's body in the background. The HTTP/2 library only remembers a few
-/// of the streams that it reset. It treats data on any other reset stream as a client error, and closes the connection
-/// after too many such errors.
+/// Reads and discards the rest of a rejected request's body in the background, instead of resetting its stream. The
+/// HTTP/2 library only remembers a few recently reset streams. It treats data on a stream that it has forgotten as a
+/// client error, and closes the connection after too many such errors.
 fn discard(mut body: Incoming, connection: &ConnectionState) {
     let Ok(permit) = Arc::clone(&connection.port_memory().discards).try_acquire_owned() else { return };
     tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
@@ -238,15 +241,16 @@ fn discard(mut body: Incoming, connection: &ConnectionState) {
 struct RequestBody {
     /// The underlying HTTP body, or `None` once it is exhausted or the call was rejected.
     body: Option<Incoming>,
-    /// The semaphore from which a client's single (non-streaming) call must acquire a permit before it runs. `None` if
-    /// no permit is needed any more.
+    /// The semaphore from which a client's unary call must acquire a permit before it runs. `None` if the call needs no
+    /// permit or already has one.
     permits: Option<PollSemaphore>,
     /// Request bytes that arrived while a streaming call was waiting for its permits.
     buffered: Vec<u8>,
     call: Arc<OpenCall>,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Number of bytes of the current message that are still to arrive. `received` counts the rest.
+    /// Number of bytes of the current gRPC message that have not arrived yet. The `received` field counts the bytes
+    /// that have.
     missing: usize,
     received: usize,
     /// Number of bytes currently charged to the connection for this request body.
@@ -271,9 +275,11 @@ impl RequestBody {
         }
     }
 
-    /// Buffers the request body while the call waits for its permits, and only returns if the call must be rejected. If
-    /// the bytes stayed in the HTTP/2 layer, they would bypass the memory limit and use up the flow-control window that
-    /// running calls need.
+    /// Buffers the request body while the call waits for its concurrency permits. This future only completes, with an
+    /// error, if there is no memory for the body.
+    ///
+    /// If the bytes stayed in the HTTP/2 layer, they would bypass the memory limit and use up the flow-control window
+    /// that running calls need.
     async fn read_ahead(&mut self) -> Error {
         while let Some(body) = &mut self.body {
             let Some(Ok(frame)) = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await else { break };
@@ -287,8 +293,8 @@ impl RequestBody {
         std::future::pending().await
     }
 
-    /// Parses the gRPC framing of newly received bytes and updates the memory accounting. Complete messages are decoded
-    /// immediately, so only a trailing partial message is charged.
+    /// Parses the gRPC framing of newly received bytes and updates the connection's memory usage. Only a trailing
+    /// partial message counts towards that usage, since complete messages are decoded immediately.
     fn take(&mut self, mut piece: &[u8]) {
         let mut complete_bytes = 0;
         while !piece.is_empty() {
@@ -328,8 +334,9 @@ impl RequestBody {
         self.count(counts);
     }
 
-    /// Returns whether to reject this partially received call, because memory is low and the connection's other partial
-    /// messages are a major cause. Those other messages are kept, so some of them always complete.
+    /// Returns whether to reject this partially received call to free memory. That is the case if the port is low on
+    /// memory and the connection's other partially received messages use a significant part of it. Those other messages
+    /// are kept, so some of them always complete.
     fn should_shed(&self) -> bool {
         let connection = self.call.connection();
         let memory = connection.port_memory();
@@ -340,8 +347,9 @@ impl RequestBody {
             && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
     }
 
-    /// Delays the end of a single call's request body until the call has a permit to run. While the call waits, its
-    /// message is charged to the connection, and if its deadline expires it fails as not applied.
+    /// Holds back the end of a unary call's request body until the call gets a concurrency permit, which keeps the call
+    /// from running. In the meantime, its message counts towards the connection's memory usage. If the deadline expires
+    /// first, the call fails with the outcome "not applied".
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if let Some(permits) = &mut self.permits {
             let acquired = permits.poll_acquire(context);

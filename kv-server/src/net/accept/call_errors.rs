@@ -42,13 +42,13 @@ use crate::{
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// gRPC libraries add this header when their retry policy resends a call.
 const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
-/// How long before its deadline an unfinished call gets a timeout response, so that the response still reaches a
-/// distant client. The margin is capped at a tenth of the call's timeout.
+/// An unfinished call gets a timeout response this long before its deadline, so that the response still reaches a
+/// distant client in time. The margin is capped at a tenth of the call's timeout.
 ///
-/// The deadline passed to the node is earlier by the same margin again (two ticks), because the node's own timeout
-/// error is more informative.
+/// The deadline that the request handler sees is earlier by this margin again (two Raft ticks). That lets the handler
+/// time out first, with a more informative error.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
-/// How long before a connection is forcibly closed its open calls get an error response.
+/// In-flight calls get an error response this long before their connection is forcibly closed.
 const CLOSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Monitors one gRPC call to ensure that, if it fails, it gets a timely error response with an `ErrorDetail`.
@@ -181,8 +181,8 @@ pub(super) fn is_retried_write(method: Option<Method>, headers: &HeaderMap) -> b
     method.is_some_and(|method| method.effect() != Effect::Read) && headers.contains_key(PREVIOUS_ATTEMPTS)
 }
 
-/// Changes the outcome in a failed call's error detail to unknown. The gRPC code and pushback are preserved, because
-/// retry policies depend on them.
+/// Rewrites a failed call's `ErrorDetail` to say that the call may or may not have taken effect. The gRPC code and
+/// retry pushback are preserved, because client retry policies depend on them.
 pub(super) fn set_outcome_unknown(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else { return };
     let Some(error) = from_details(status.details()).map(error_from_wire) else { return };
@@ -202,8 +202,8 @@ pub(crate) fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
     parse_timeout(headers.get(TIMEOUT)?.to_str().ok()?)
 }
 
-/// Reduces the `grpc-timeout` header by a safety margin. Returns the time within which a response must be sent, or
-/// `None` if the call has no timeout.
+/// Shortens the timeout in the `grpc-timeout` header, so that the request handler times out before the client does.
+/// Returns the time within which a response must be sent, or `None` if the call has no timeout.
 fn shorten_deadline(headers: &mut HeaderMap) -> Option<Duration> {
     let theirs = timeout_in(headers)?;
     let early = (theirs / 10).min(ANSWER_MARGIN);

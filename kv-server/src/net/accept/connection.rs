@@ -28,7 +28,8 @@ pub(crate) struct Connection {
     socket: Socket,
     state: Arc<ConnectionState>,
     rate_limiter: Option<RateLimiter>,
-    /// Tracks the size of hyper's read buffer. Only set on the HTTP port, which has no rate limiter.
+    /// Counts hyper's read buffer towards the connection's memory usage. Only set for connections to the HTTP port,
+    /// which have no rate limiter.
     read_buffer: Option<ReadBuffer>,
     /// Number of bytes read since the connection last yielded to other tasks.
     turn_bytes: usize,
@@ -78,14 +79,16 @@ impl Connection {
         self.peeked
     }
 
-    /// Records that the connection does not use HTTP/2, so that the rate limiter treats all its bytes as data.
+    /// Records that the connection does not use HTTP/2, so that the rate limiter counts its bytes without parsing them
+    /// as frames.
     pub(crate) fn leave_http2(&mut self) {
         if let Some(rate_limiter) = &mut self.rate_limiter {
             rate_limiter.leave_http2();
         }
     }
 
-    /// Credits the bytes of a successful write to the connection's frame rate limit.
+    /// Reports the bytes of a successful write to the connection's rate limiter. Sending data to the client raises the
+    /// number of HTTP/2 control frames that the client may send.
     fn count_sent(&mut self, written: &Poll<io::Result<usize>>) {
         if let (Some(rate_limiter), Poll::Ready(Ok(bytes))) = (&mut self.rate_limiter, written) {
             rate_limiter.record_sent(*bytes);

@@ -44,11 +44,13 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between evictions on a port. This bounds the cost of clients that reconnect as soon as they are
 /// evicted. In the meantime, new connections wait in the kernel's accept queue.
 const EVICTION_INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// Maximum time that a full HTTP port gives a new connection to send its request, and so get a status response, before
-/// evicting it. In the meantime, other new connections wait in the kernel's accept queue.
+/// Maximum grace period for a new connection to a full HTTP port. The connection isn't evicted during this time, so
+/// that it can send its request and get an HTTP response. Other new connections wait in the kernel's accept queue in
+/// the meantime.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Minimum listen backlog. A port's backlog is half of its connection limit, clamped between this value and
-/// `BACKLOG_MAX`. Connection pools connect in bursts, but during a flood a longer backlog would delay health checks.
+/// `BACKLOG_MAX`. It must be long enough for the bursts from connection pools, but short enough not to delay health
+/// checks during a connection flood.
 const BACKLOG_MIN: usize = 128;
 const BACKLOG_MAX: usize = 1_024;
 /// Delay before retrying after an `accept` error, which most likely means that the process is out of file descriptors.
@@ -182,8 +184,8 @@ impl PortListener {
         tokio::time::timeout(EVICTION_TIMEOUT, permit).await.ok()?.ok()
     }
 
-    /// Returns when the grace period of the HTTP port's oldest unused connection expires. Returns `None` on other
-    /// ports, or if there is no such connection or its grace period is over.
+    /// Returns when the HTTP port may evict its oldest connection that has not sent a request yet. Returns `None` for
+    /// other ports, if there is no such connection, or if it may already be evicted.
     fn first_request_deadline(&self) -> Option<Instant> {
         if self.port != Port::Http {
             return None;

@@ -13,11 +13,12 @@ pub(super) const READ_BYTES_MAX: usize = 16 * 1024 - 1;
 /// Read buffer size that is treated as a connection's baseline cost and not charged to the memory limit.
 const UNCOUNTED_BYTES: usize = 2 * READ_BYTES_MAX;
 
-/// Estimates the size of hyper's read buffer for one connection, and charges the excess to the memory limit.
+/// Estimates the size of hyper's read buffer for one connection, and counts anything above a fixed baseline towards the
+/// port's memory limit.
 pub(super) struct ReadBuffer {
     connection: Arc<ConnectionState>,
-    /// The total number of bytes that the connection's requests had consumed at the time of the last read. `read_bytes`
-    /// counts the bytes read since this total last increased.
+    /// The total number of request bytes that the server had consumed from this connection, as of the last socket read.
+    /// Whenever this total increases, `read_bytes` restarts from zero.
     complete_bytes: u64,
     read_bytes: usize,
     /// Number of bytes charged to the connection. This never decreases, because hyper's buffer does not shrink.

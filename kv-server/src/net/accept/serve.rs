@@ -59,7 +59,8 @@ pub(crate) async fn serve(
     let _gone = all_gone.recv().await;
 }
 
-/// Serves the connection if it uses the `other` protocol. Otherwise returns it, to be served with HTTP/2.
+/// Checks the connection's first byte, and serves the connection with `other` if it uses that alternative protocol. If
+/// it doesn't, returns the connection so that the caller can serve it with HTTP/2.
 async fn try_other_protocol(
     other: Option<OtherProtocol>,
     mut connection: Connection,

@@ -44,10 +44,11 @@ use crate::{
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Minimum interval between starting two TLS handshakes on a port, so that the event loop gets to run between them.
 const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Before each TLS handshake, a port also pauses for this multiple of the CPU time that the preceding handshakes used.
+/// Before each TLS handshake, a port pauses for this multiple of the CPU time spent on handshakes since its last pause.
 /// This limits handshakes to about a quarter of the event loop's time, regardless of key type and hardware.
 const HANDSHAKE_DELAY_FACTOR: u64 = 4;
-/// Maximum pause before a TLS handshake that is added for the CPU time of earlier handshakes.
+/// Upper bound on the pause before a TLS handshake, which otherwise grows with the CPU time that earlier handshakes
+/// used.
 const HANDSHAKE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Maximum time that a TLS handshake may be queued before it is rejected. Clients time out after 2 s, so with a longer
 /// queue the node would only do work for clients that have already left.
@@ -67,7 +68,8 @@ pub(crate) struct SocketAcceptor {
     tls: Option<Arc<NodeTls>>,
     /// The earliest time at which the next TLS handshake may start.
     next: Mutex<Instant>,
-    /// CPU time spent on TLS handshakes since the last pause, in microseconds.
+    /// CPU time spent on TLS handshakes since the rate limiter last admitted one, in microseconds. It determines how
+    /// long the next handshake is delayed.
     spent_micros: AtomicU64,
     counts: SocketCounters,
     failures: LogRateLimit,
@@ -77,8 +79,8 @@ pub(crate) struct SocketAcceptor {
 /// The socket of an accepted connection, which is either plaintext or TLS. The handshake runs on first use.
 pub(crate) struct Socket {
     phase: Phase,
-    /// Used to report a client that attempts TLS on a node without TLS. Only set on such a node, until the first bytes
-    /// arrive.
+    /// The acceptor to notify if the client attempts a TLS handshake although this node has no TLS configured. Only set
+    /// on such a node, and only until the connection's first bytes arrive.
     tls_detector: Option<Arc<SocketAcceptor>>,
 }
 

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum interval between upload progress notifications. A client tolerates five times this interval without a
-/// message from the node.
+/// Minimum interval between notifications to a client that its large message is still being received. A client
+/// tolerates five times this interval without any message from the node.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum number of received bytes that counts as upload progress. Fewer bytes may just be pings.
 const PROGRESS_BYTES_MIN: usize = 1_024;
 
-/// Tracks how many bytes a connection has read since its last complete message or progress notification.
+/// Decides when to notify a client that its large message is still being received. Tracks the bytes read since the
+/// connection's last complete message or last notification.
 #[derive(Default)]
 pub(super) struct UploadProgress {
     complete_bytes: u64,

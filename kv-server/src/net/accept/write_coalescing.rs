@@ -28,8 +28,8 @@ struct Buffered<S> {
     unsent: Vec<u8>,
 }
 
-/// Runs `work` on a write-coalescing wrapper of `stream`, until it completes or the buffered bytes can't be sent.
-/// `work` must shut the stream down to guarantee that its final bytes are sent.
+/// Runs `work` on a wrapper of `stream` that coalesces small writes. Returns the result of `work`, or an error if the
+/// buffered bytes can't be sent. `work` must shut the stream down to guarantee that its final bytes are sent.
 pub(super) async fn coalesce_writes<S: AsyncWrite + Unpin, F: Future>(
     stream: S,
     work: impl FnOnce(CoalescingStream<S>) -> F,

@@ -33,8 +33,8 @@ use crate::{
 
 /// Estimated memory cost of an open call in bytes, excluding its headers: its task, stream and buffers.
 const CALL_BYTES: usize = 4 * 1024;
-/// Initial backoff between checks for free memory, which doubles up to `MEMORY_BACKOFF_MAX`. Only one get per
-/// connection polls at a time.
+/// Initial delay between checks while a read waits for free memory. The delay doubles up to `MEMORY_BACKOFF_MAX`. Only
+/// one waiting get per connection checks at a time.
 const MEMORY_BACKOFF_MIN: Duration = Duration::from_millis(1);
 const MEMORY_BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent scans per connection that open their own snapshot. This is half of the per-user
@@ -48,8 +48,8 @@ pub(crate) struct ConnectionState {
     credentials: OnceLock<Credentials>,
     /// Number of response bytes that were passed to the connection but not sent yet.
     held_bytes: AtomicUsize,
-    /// Number of unsent or reserved response bytes that belong to single (non-streaming) calls. They are tracked
-    /// separately so that a paused watch doesn't block gets on the same connection.
+    /// Number of response bytes for unary calls that are unsent or reserved. These are tracked separately from
+    /// streaming responses, so that a watch whose client is not reading doesn't block gets on the same connection.
     answer_bytes: AtomicUsize,
     /// Queues the connection's gets that are waiting for memory for their values.
     waiting_gets: tokio::sync::Mutex<()>,
@@ -66,16 +66,16 @@ pub(crate) struct ConnectionState {
     calls: AtomicU64,
     calls_open: AtomicUsize,
     streaming_calls: AtomicUsize,
-    /// Limits the connection's concurrent single writes. Excess writes wait here rather than being rejected by the
-    /// shards.
+    /// Limits the number of concurrent unary write calls on the connection. Excess writes wait for a permit, so that
+    /// the shards don't have to reject them.
     pub(crate) running_writes: Arc<Semaphore>,
-    /// Limits the connection's concurrent single reads other than gets, and its queue claims that don't wait. This
-    /// bounds the number of unsent responses.
+    /// Limits the number of concurrent unary reads on the connection, and thereby its unsent responses. Gets are
+    /// exempt. Requests that claim messages from a queue count too, unless they wait for new messages.
     pub(crate) running_reads: Arc<Semaphore>,
     /// Limits the connection's total number of concurrent streaming calls.
     pub(crate) streams: Arc<PermitQueue>,
-    /// Permits for the connection's guaranteed allowance of streaming calls, which don't count towards the port's
-    /// limit.
+    /// Permits for the streaming calls that every connection is guaranteed. Calls that hold one of these permits don't
+    /// count towards the port-wide limit on streaming calls.
     pub(crate) guaranteed_streams: Arc<PermitQueue>,
     /// Limits the connection's concurrent scans that open their own snapshot.
     pub(crate) snapshot_scans: Arc<PermitQueue>,
@@ -87,7 +87,8 @@ pub(crate) struct ConnectionState {
     speaks_http2: AtomicBool,
     /// The permits that this connection holds against the port's limits.
     permits: Mutex<Vec<OwnedSemaphorePermit>>,
-    /// The connection's single slot in the node's scan queue, shared by all its scans.
+    /// A lock shared by the connection's scans, which ensures that only one of them at a time is in the node-wide queue
+    /// of scans.
     pub(crate) scan_slot: Arc<tokio::sync::Mutex<()>>,
     closing: CancellationToken,
     is_aborted: AtomicBool,
@@ -240,8 +241,8 @@ impl ConnectionState {
         queues.iter().for_each(|queue| queue.report_progress());
     }
 
-    /// Charges queued response bytes to the port. This never closes a connection, because the caller holds the queue's
-    /// lock. See [`PortMemory::enforce_limit`].
+    /// Adds queued response bytes to the port's memory usage. This doesn't enforce the memory limit, because the caller
+    /// holds the response queue's lock. See [`PortMemory::enforce_limit`].
     pub(crate) fn add_queued(&self, bytes: usize) {
         self.port.add_responses(bytes);
     }
@@ -251,7 +252,7 @@ impl ConnectionState {
         self.port.remove_responses(bytes);
     }
 
-    /// Returns whether there is currently enough memory to respond to a single call with a value of `bytes` bytes.
+    /// Returns whether there is currently enough memory to respond to a unary call with a value of `bytes` bytes.
     pub(crate) fn admits_value(&self, bytes: usize) -> bool {
         self.port.admits_value(bytes, self.answer_bytes.load(Ordering::Relaxed))
     }
@@ -271,8 +272,8 @@ impl ConnectionState {
         Reservation { connection: self, bytes }
     }
 
-    /// Waits until the connection's unsent streaming responses leave enough memory for another scan. Later scans on the
-    /// connection wait until the returned guard is dropped.
+    /// Waits until there is enough memory to start another scan, given the streaming responses that this connection has
+    /// not sent yet. Later scans on the connection wait until the returned guard is dropped.
     pub(crate) async fn admit_scan(&self) -> MutexGuard<'_, ()> {
         let first = self.waiting_scans.lock().await;
         let mut pause = MEMORY_BACKOFF_MIN;
@@ -383,14 +384,15 @@ pub(crate) struct OpenCall {
 
 /// The concurrency permits held by a client's streaming call.
 pub(crate) struct StreamPermits {
-    /// The permits acquired from [`ConnectionState::streams`] and [`ConnectionState::guaranteed_streams`], in that order.
+    /// The call's per-connection permits: one from [`ConnectionState::streams`] (the limit on all streaming calls), and
+    /// one from [`ConnectionState::first_streams`] (the guaranteed share).
     pub(crate) of_connection: [Option<QueuePermit>; 2],
     pub(crate) _of_port: Option<OwnedSemaphorePermit>,
 }
 
 impl OpenCall {
-    /// Marks this call as a streaming call, which may stay open for a long time. If `has_one_response` is set, its
-    /// response is accounted for like that of a get.
+    /// Marks this call as a streaming call, which may stay open for a long time. Set `has_one_response` if it only ever
+    /// sends one response, whose memory is then accounted for like a unary call's.
     pub(crate) fn streaming(mut self, has_one_response: bool) -> Self {
         self.connection.streaming_calls.fetch_add(1, Ordering::Relaxed);
         self.is_streaming = true;
@@ -398,7 +400,8 @@ impl OpenCall {
         self
     }
 
-    /// Holds a streaming call's permits until its last response is sent, which is when its HTTP/2 stream is freed.
+    /// Stores a streaming call's concurrency permits, so that they are held until its last response is sent and its
+    /// HTTP/2 stream is freed.
     pub(crate) fn keep_stream_permits(&self, permits: StreamPermits) {
         self.stream_permits.get_or_init(|| Arc::new(permits));
     }
@@ -410,13 +413,14 @@ impl OpenCall {
         permits.flatten().for_each(QueuePermit::set_finite);
     }
 
-    /// Holds a single call's concurrency permit until its response is sent, because the response may be large.
+    /// Stores a unary call's concurrency permit, so that it is held until the response is sent. This limits the number
+    /// of unsent responses, which may be large.
     pub(crate) fn keep_running_permit(&self, permit: OwnedSemaphorePermit) {
         self.running_permit.get_or_init(|| Arc::new(permit));
     }
 
-    /// Wraps a chunk of this call's response so that it is charged to the connection, and keeps the call's permits,
-    /// until the chunk is dropped.
+    /// Wraps a chunk of this call's response. Until the returned bytes are dropped, they count towards the connection's
+    /// memory usage and keep the call's concurrency permits held.
     pub(crate) fn hold(&self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(HeldBytes {
             _unread: UnreadCharge::of_kind(Some(&self.connection), bytes.len(), self.has_one_response),
@@ -431,7 +435,7 @@ impl OpenCall {
         &self.connection
     }
 
-    /// Records that the request was received completely, so it may be executed from now on.
+    /// Records that the request was received completely, which means that the server may now execute it.
     pub(crate) fn set_begun(&self) {
         self.has_begun.store(true, Ordering::Relaxed);
     }

@@ -33,17 +33,19 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{net::limits::connection_state::ConnectionState, support::locks::lock};
 
-/// When a full port has no unused connection, it evicts its connection limit divided by this number in one batch, so
-/// that not every new connection has to search for a victim.
+/// Determines how many connections a full port evicts in one batch: its connection limit divided by this number.
+/// Batching avoids a search for a victim on every new connection. It only applies if all connections have made a call,
+/// since one that hasn't is evicted first, on its own.
 const EVICTION_DIVISOR: usize = 256;
-/// Interval between sweeps for connections that exceeded their first-call or idle timeout.
+/// Interval between sweeps that close connections that were idle for too long, or that didn't make their first call in
+/// time.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Grace period for a connection's open calls to finish after a GOAWAY. The connection is then closed.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections per port that may be closing gracefully at the same time, further capped at an eighth
-/// of the port's connection limit. They don't count towards that limit. Any additional connections are closed
-/// immediately.
+/// Maximum number of connections per port that may be closing gracefully at the same time. Beyond this, connections are
+/// aborted instead. The number is further capped at an eighth of the port's connection limit, which closing connections
+/// don't count towards.
 const CLOSING_MAX: usize = 128;
 
 /// The connection limit and timeouts of a port.
@@ -127,8 +129,8 @@ impl Evictor {
         self.close_all(self.open().iter().filter(|connection| late(connection)))
     }
 
-    /// Returns the oldest connection that never made a call and is not closing. Closed connections are first removed
-    /// from the front of the list, so that repeated evictions don't scan them again.
+    /// Returns the oldest connection that never made a call and is not closing. Also prunes closed connections from the
+    /// front of the port's connection list, so that later calls don't scan them again.
     pub(crate) fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
         let mut list = lock(&self.list);
         while list.front().is_some_and(|connection| connection.strong_count() == 0) {

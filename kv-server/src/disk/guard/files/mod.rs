@@ -33,8 +33,8 @@ use crate::{
 /// The node's open file limit is divided by this number to get the number of recently synced files that the file guard
 /// keeps open. Most of these handles are shared with the key index.
 const FILES_DIVISOR: u64 = 32;
-/// Minimum number of recently synced files that the guard keeps open. This covers the files that all tasks of the
-/// checkpoint thread can close at the same time.
+/// Minimum number of recently synced files that are kept open so that they can be restored if deleted. This is enough
+/// for the files that the checkpoint thread's concurrent tasks can finish at the same time.
 const OPEN_MIN: NonZeroUsize = NonZeroUsize::new(8).expect("it is not zero");
 
 /// A running node's checkpoint files or small metadata files, protected against deletion or replacement by other
@@ -58,15 +58,15 @@ struct Files {
     unsynced: BTreeMap<String, Arc<File>>,
     /// Open handles of the most recently synced files, from which a deleted file can be restored.
     newest: LruCache<String, Arc<File>>,
-    /// Open handles of lost files that are waiting to be restored.
+    /// Open handles of files that another program deleted or replaced, kept until the files are restored from them.
     pending_restore: BTreeMap<String, Arc<File>>,
-    /// Path of the most recently renamed checkpoint file. Cleared by the next fsync of its directory.
+    /// Path of the most recently renamed checkpoint file, if its directory has not been fsynced since the rename.
     renamed: Option<String>,
-    /// Directories found at startup whose entries were not fsynced yet. The previous process may have exited before
-    /// syncing them.
+    /// Directories that existed at startup and that this process has not made durable yet, by fsyncing their parent.
+    /// The previous process may have exited before it did so.
     unsynced_directories: BTreeSet<String>,
 
-    /// The path at which the next periodic check resumes.
+    /// The path at which the next periodic check for deleted or replaced files resumes.
     next_check: String,
     /// Paths of lost files that could not be restored. An operator may still put them back.
     unrecoverable: BTreeSet<String>,
@@ -124,7 +124,8 @@ impl GuardedFiles {
         lock(&self.0).inventory.clone()
     }
 
-    /// Checks the next batch of files, and restores any that were lost.
+    /// Checks the next batch of the node's files, and restores any that another program deleted or replaced. Repeated
+    /// calls cycle through all files.
     pub(crate) fn check(&self) {
         lock(&self.0).check();
     }
@@ -174,8 +175,8 @@ impl Files {
         Ok(())
     }
 
-    /// Adds a file that the node just wrote and synced to the inventory, and keeps it open unless its contents are held
-    /// in memory.
+    /// Records a newly written and synced file as one of the node's own. Unless its contents are held in memory, the
+    /// file is kept open so that it can be restored if deleted.
     fn keep(&mut self, path: &str, own: OwnFile, file: Arc<File>) {
         let is_large = own.content.is_none();
         self.inventory.insert(path, OwnFile { handle: Arc::downgrade(&file), ..own });
@@ -184,7 +185,8 @@ impl Files {
         }
     }
 
-    /// Removes a file from the inventory and closes it. From now on, any file at that path is treated as foreign.
+    /// Stops tracking a file as one of the node's own, and closes it. From now on, any file at that path is assumed to
+    /// come from another program.
     fn forget(&mut self, path: &str) {
         self.inventory.remove(path);
         self.unsynced.remove(path);

@@ -18,7 +18,7 @@ pub(super) enum Area {
 }
 
 impl Area {
-    /// Checks whether `path` matches the name of a directory that the node creates in this area.
+    /// Checks whether `path` follows the node's naming scheme for subdirectories in this part of the data directory.
     pub(super) fn has_directory(self, path: &str) -> bool {
         self == Self::Checkpoints
             && match path.split_once('/') {
@@ -27,7 +27,7 @@ impl Area {
             }
     }
 
-    /// Checks whether `path` matches the name of a file that the node creates in this area.
+    /// Checks whether `path` follows the node's naming scheme for files in this part of the data directory.
     pub(super) fn has_file(self, path: &str) -> bool {
         let path = path.strip_suffix(".back.new").or(path.strip_suffix(".new")).unwrap_or(path);
         match self {
@@ -41,7 +41,8 @@ impl Area {
         }
     }
 
-    /// Checks whether the file at `path` is a small file, whose contents the node keeps in memory.
+    /// Checks whether `path` is one of the small metadata files, whose contents the node keeps in memory so that it can
+    /// restore them.
     pub(super) fn is_small(self, path: &str) -> bool {
         self == Self::Top || path.contains("/confirmed-")
     }
@@ -51,8 +52,8 @@ pub(super) fn is_unfinished(path: &str) -> bool {
     path.ends_with(".new")
 }
 
-/// Checks whether the node needs this file at its next start. Unfinished and staged files aren't needed, since they can
-/// be written or transferred again.
+/// Checks whether the node needs this file at its next start. Partially written files and the files of an incoming Raft
+/// snapshot aren't needed, since they can be written or transferred again.
 pub(super) fn is_needed(path: &str) -> bool {
     !is_unfinished(path) && !path.contains("/staging-")
 }

@@ -26,7 +26,7 @@ impl Files {
         }
     }
 
-    /// Checks whether any of the given files is lost and needed at the next start.
+    /// Checks whether any of the given files that the node needs at its next start was deleted, replaced or truncated.
     pub(super) fn is_any_missing(&self, paths: &[impl AsRef<str>]) -> io::Result<bool> {
         for path in paths.iter().map(AsRef::as_ref).filter(|path| is_needed(path)) {
             if let Some(own) = self.inventory.get(path)
@@ -38,8 +38,8 @@ impl Files {
         Ok(false)
     }
 
-    /// Probes all files that are needed at the next start, and restores the lost ones. If a probe fails, that file is
-    /// left for the next check.
+    /// Checks all files that the node needs at its next start, and restores any that were deleted or replaced. A file
+    /// that can't be checked because of an I/O error is left for the next periodic check.
     pub(super) fn repair(&mut self) {
         // First take a handle to every lost file, because the key index may close them while a large one is being
         // copied.
@@ -65,7 +65,8 @@ impl Files {
         }
     }
 
-    /// Probes a file and records the result. A lost file is kept open until it is restored.
+    /// Checks whether the file at `path` was deleted, replaced or truncated, and records the result. If it was, any
+    /// open handle to it is kept until the file is restored.
     fn probe_and_hold(&mut self, path: &str, own: &OwnFile) -> io::Result<Probe> {
         let place = self.data_path(path);
         let probe = own.probe(&place)?;
@@ -111,8 +112,9 @@ impl Files {
         Ok(true)
     }
 
-    /// Sets aside foreign checkpoint files under `directory`. They may have replaced the lost ones, and the next start
-    /// would load or delete them.
+    /// Moves checkpoint files that the node did not write from under `directory` to the `set-aside` directory. Another
+    /// program may have put them in place of the node's own files, and the node would load or delete them at its next
+    /// start.
     fn set_foreign_files_aside(&self, directory: &str) {
         for name in self.data_path(directory).list_text().unwrap_or_default() {
             let path = child(directory, &name);
