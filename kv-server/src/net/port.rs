@@ -18,13 +18,14 @@ const PROBE_CONNECTIONS_MAX: usize = 256;
 /// By default, an HTTP port that serves the key-value API allows one connection per this many bytes of the memory
 /// budget, up to [`CONNECTIONS_MAX`].
 const BUDGET_BYTES_PER_HTTP_CONNECTION: usize = 128 * 1024;
-/// File descriptors held in reserve when sizing the HTTP port. That port gets what the other ports leave of three
-/// quarters of the open file limit, minus this reserve, but at least a sixteenth of the limit.
+/// Number of file descriptors to leave unused when computing the HTTP port's connection limit. All ports together may
+/// use three quarters of the open file limit. The HTTP port gets what remains of that after the other ports and this
+/// reserve, but at least a sixteenth of the open file limit.
 const SPARE_FILES: usize = 256;
 /// Time within which a new connection must make its first call, or it is closed.
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Idle timeout for connections to the HTTP port. Only key-value API requests count as activity, so this is also the
-/// time limit for any other request and its response.
+/// Idle timeout for connections to the HTTP port. Only key-value API requests count as activity, so other requests,
+/// such as health checks, must also complete within this time.
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One of a node's three listening ports.

@@ -61,8 +61,9 @@ impl Host {
         std::iter::once(self.first()).chain(extra_members)
     }
 
-    /// Waits until all members have stopped, and returns the reason. As soon as one member stops, the others are shut
-    /// down, unless it is an additional member that was removed from the cluster.
+    /// Waits until all of this process's nodes have stopped, and returns the reason. When one node stops, the others
+    /// are shut down too. The exception is a node other than the first that stopped because it was removed from the
+    /// cluster.
     pub async fn ended(&self) -> Ending {
         let endings = join_all(self.members.iter().enumerate().map(|(index, member)| async move {
             let ending = member.ended().await;

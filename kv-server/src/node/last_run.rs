@@ -17,11 +17,12 @@ use crate::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// Approximate upper bound on the memory used per byte of WAL on disk, which is reached with small entries.
+/// Approximate upper bound on the bytes of memory needed to load one byte of the WAL from disk. The bound is reached
+/// when the entries are small.
 const MEMORY_PER_LOG_BYTE: u64 = 4;
 
-/// Returns the settings for opening the WAL. If the memory budget was lowered since the last run, they limit the total
-/// size of the loaded entries.
+/// Returns the settings for opening the WAL. If the memory budget was lowered since the last run, the settings cap the
+/// total size of the loaded WAL entries at the new budget.
 pub(super) fn log_settings(last: Option<RunLimits>, shared: &Shared) -> LogSettings {
     let budget_bytes = shared.memory.budget_bytes;
     let is_lowered = last.is_some_and(|last| budget_bytes < last.budget_bytes);
@@ -33,8 +34,8 @@ pub(super) fn log_settings(last: Option<RunLimits>, shared: &Shared) -> LogSetti
     }
 }
 
-/// Builds the startup failure for a WAL whose entries need `entry_bytes` of memory, which exceeds the budget. The
-/// figures in the message cover the whole process, as `--memory-bytes` does.
+/// Builds the startup error for a WAL whose entries need more memory (`entry_bytes`) than the node's budget. The
+/// message gives its figures for all nodes of the process together, since that is what `--memory-bytes` sets.
 pub(super) fn budget_too_small(entry_bytes: usize, shared: &Shared) -> Failure {
     let members = shared.host.count();
     let budget_mib = (shared.memory.budget_bytes * members).div_ceil(MIB);
@@ -52,8 +53,8 @@ pub(super) fn budget_too_small(entry_bytes: usize, shared: &Shared) -> Failure {
     Failure::new(Trouble::Configuration, message)
 }
 
-/// Returns the initial inputs that tell the core how much disk headroom to reserve. `compaction_bytes` is the size of
-/// the largest replica.
+/// Returns the startup inputs that tell kv-core how much free disk space to reserve for compactions. `compaction_bytes`
+/// is the size of the largest replica.
 pub(super) fn headroom_inputs(last: Option<RunLimits>, config: &Config, compaction_bytes: u64) -> Vec<Input> {
     let wanted = config.reserves_compaction_headroom().then_some(Input::ReserveCompactionHeadroom);
     let resumed = last.map(|last| Input::RestoreHeadroom { saved: last.headroom, compaction_bytes });

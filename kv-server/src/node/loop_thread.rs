@@ -28,7 +28,7 @@ struct LoopStart {
     on_exit: Box<dyn FnOnce() + Send>,
 }
 
-/// A handle to an event loop thread that has opened its node and is waiting to be started.
+/// A handle to an event loop thread that has loaded the node from disk, and is waiting for the signal to start running.
 pub(super) struct LoopThread {
     start: mpsc::Sender<LoopStart>,
     thread: JoinHandle<()>,

@@ -37,7 +37,7 @@ impl Run {
         Some(Self { start_seconds: start.parse().ok()?, ending: ending.to_owned() })
     }
 
-    /// Returns the cause of the restart that followed this run, with a description.
+    /// Returns why the node restarted after this run of the process, as a cause and a description.
     fn cause(&self) -> (Cause, String) {
         match self.ending.strip_prefix(FAILED) {
             Some(message) => (Cause::Failed, format!("it exited with an error: {message}")),

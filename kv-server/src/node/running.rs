@@ -161,8 +161,9 @@ struct ClosedPorts {
     http_data: CancellationToken,
 }
 
-/// Waits until no data files are missing or truncated. It inspects the WAL segments directly, because log rotation can
-/// truncate files and restart the service in one step, before the periodic check notices.
+/// Waits until no data files are missing or truncated. This inspects the WAL segments directly instead of relying on
+/// the periodic file check, because a tool like logrotate can truncate the files and restart the service before that
+/// check runs.
 async fn until_repaired(guard: &Arc<FileGuard>) {
     loop {
         let guard = Arc::clone(guard);

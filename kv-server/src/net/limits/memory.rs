@@ -46,16 +46,16 @@ pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lowest configurable limit on the memory for unread responses and open requests: enough for one message each for a
 /// few clients.
 pub(crate) const UNREAD_BYTES_MIN: usize = 8 * 1024 * 1024;
-/// Size from which a response counts as large. A smaller response does not wait for memory unless its connection has
-/// many unsent ones.
+/// Minimum size of a response that counts as large, in bytes. Smaller responses don't wait for free memory, unless
+/// their connection already has many unsent responses.
 pub(super) const LARGE_MESSAGE_BYTES: usize = 64 * 1024;
 /// Values smaller than this never wait for memory, since the call itself already uses about as much.
 pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
-/// A port whose memory is full still admits one value per this interval. This pushes it over its limit, so clients that
-/// never read get disconnected and can't block all large gets.
+/// Even when a port's memory is full, it admits one get response per this interval. That pushes the port over its
+/// limit, which disconnects the clients that never read their responses. Otherwise they could block all large gets.
 const OVERDRAFT_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of streaming calls per port beyond the first 256 of each connection. Each call has about 10 KiB of
-/// buffers that the byte limit doesn't account for. Watches have smaller buffers and are exempt.
+/// Maximum number of streaming calls per port, not counting the first 256 of each connection. Each call has about 10
+/// KiB of buffers that the port's memory limit doesn't account for. Watches have smaller buffers and are exempt.
 const EXTRA_STREAMS_MAX: usize = 2_048;
 /// Maximum number of streaming calls per port that may wait for permits. Additional calls are rejected immediately.
 const WAITING_STREAMS_MAX: usize = 4_096;
@@ -79,7 +79,7 @@ pub(crate) fn no_memory_for_request() -> Error {
     )
 }
 
-/// The interface through which a port's memory limit inspects and aborts a connection.
+/// A connection as seen by its port's memory accounting, which can query the connection's usage and abort it.
 pub(super) trait MemoryConsumer: Send + Sync {
     /// Returns the memory that the connection currently holds, or `None` if it was aborted, since its memory is about
     /// to be freed.
@@ -89,7 +89,8 @@ pub(super) trait MemoryConsumer: Send + Sync {
     fn abort(&self);
 }
 
-/// The interface through which a connection and its port's memory limit access a batch stream's response queue.
+/// The response queue of a batch stream (a gRPC stream that carries many operations), as seen by the connection and by
+/// the port's memory accounting.
 pub(crate) trait StreamQueue: Send + Sync {
     /// Returns the number of queued response bytes that the connection has not taken yet.
     fn bytes(&self) -> usize;
@@ -107,8 +108,8 @@ pub(crate) trait StreamQueue: Send + Sync {
 pub(crate) struct Usage {
     /// The connection's remote address, if known.
     pub(super) from: Option<SocketAddr>,
-    /// Bytes that can only be freed by closing the connection: requests, and unsent responses that have already left
-    /// the stream queues.
+    /// Bytes that can only be freed by closing the whole connection: its requests, and the unsent responses that were
+    /// already passed to HTTP/2.
     pub(crate) held_bytes: usize,
     /// Total bytes in the response queues of the connection's batch streams.
     pub(crate) queued_bytes: usize,
@@ -124,15 +125,16 @@ pub(crate) struct PortMemory {
     /// be closed.
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
-    /// Semaphore that enforces [`EXTRA_STREAMS_MAX`]. `waiting_streams` and `discards` enforce [`WAITING_STREAMS_MAX`]
-    /// and [`DISCARDS_MAX`].
+    /// Limits the port's streaming calls beyond each connection's guaranteed share to [`EXTRA_STREAMS_MAX`]. Likewise,
+    /// the `waiting_streams` and `discards` fields enforce [`WAITING_STREAMS_MAX`] and [`DISCARDS_MAX`].
     pub(crate) extra_streams: Arc<Semaphore>,
     pub(crate) waiting_streams: Arc<Semaphore>,
     pub(crate) discards: Arc<Semaphore>,
     /// Number of connections whose reads are currently throttled.
     throttled: AtomicUsize,
     connections: Mutex<Vec<Weak<dyn MemoryConsumer>>>,
-    /// Held while choosing and closing a consumer, so that two threads don't each close one when one would be enough.
+    /// Held while choosing and closing a stream or connection to free memory. Without it, two threads could each close
+    /// one when a single one would be enough.
     enforcing: Mutex<()>,
     next_overdraft: Mutex<Instant>,
     closed: UnreadCounters,
@@ -174,8 +176,8 @@ impl PortMemory {
         self.bytes_max
     }
 
-    /// Checks whether a response of `bytes` bytes should be deferred if possible, because it is large and unread
-    /// responses would exceed half of the limit.
+    /// Checks whether a response of `bytes` bytes should be deferred if possible. That is the case if it is large and
+    /// would bring the port's unread responses above half of the memory limit.
     pub(crate) fn is_tight_for(&self, bytes: usize) -> bool {
         bytes >= LARGE_MESSAGE_BYTES && self.bytes() + bytes > self.bytes_max / 2
     }
@@ -185,20 +187,22 @@ impl PortMemory {
         self.bytes() + self.request_bytes() + bytes > self.bytes_max / 4 * 3
     }
 
-    /// Checks whether a request that needs `bytes` more memory must be rejected.
+    /// Checks whether a request that needs `bytes` more memory must be rejected because the port is near its memory
+    /// limit.
     ///
-    /// Unsent responses alone never cause a small request to be rejected. Reads wait for memory instead, and a burst of
-    /// reads must not cause their connection's next calls to be rejected.
+    /// A small request is only rejected if other requests use much of the memory, and never because of unsent responses
+    /// alone. Reads wait for memory instead, and a burst of them must not cause the connection's next calls to be
+    /// rejected.
     pub(crate) fn is_full_of_requests_with(&self, bytes: usize) -> bool {
         self.is_near_limit_with(bytes)
             && (bytes >= SMALL_VALUE_BYTES || self.request_bytes() + bytes > self.bytes_max / 4)
     }
 
-    /// Checks whether a value of `bytes` bytes may be sent to a client that already has `unsent_bytes` of unsent
-    /// responses.
+    /// Checks whether there is enough memory to send a value of `bytes` bytes to a client that already has
+    /// `unsent_bytes` of unsent responses.
     ///
-    /// A client with a backlog may only use as much memory as it leaves free, so there is always memory for the next
-    /// client too.
+    /// A client with a backlog may hold no more memory than remains free, so that there is always memory left for the
+    /// next client.
     pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
         if bytes < SMALL_VALUE_BYTES || unsent_bytes + bytes < LARGE_MESSAGE_BYTES {
             return true;

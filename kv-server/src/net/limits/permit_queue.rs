@@ -19,7 +19,7 @@ use tokio::{
 
 use crate::support::locks::lock;
 
-/// Calls stop waiting for a permit once their queue has made no progress for this long.
+/// Calls stop waiting for a concurrency permit once the permit queue has made no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A semaphore whose waiters give up when its permits are not being released.
@@ -78,9 +78,11 @@ impl PermitQueue {
 }
 
 impl QueuePermit {
-    /// Marks the permit's call as finite, meaning that it doesn't wait for an external event. Releasing the permit then
-    /// counts as queue progress no matter how long the call took. The occasional completion of a watch or a long poll
-    /// does not count, because it would drain the queue too slowly.
+    /// Marks the call that holds this permit as finite, meaning that it finishes without waiting for an external event.
+    ///
+    /// Waiters give up when the permit queue makes no progress. Releasing a finite call's permit always counts as
+    /// progress, however long the call took. Watches and long polls are not finite, since they finish too rarely to
+    /// drain the queue.
     pub(crate) fn set_finite(&self) {
         self.is_finite.store(true, Ordering::Relaxed);
     }
@@ -101,8 +103,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts 20 calls on a queue with 4 permits, and returns how many got a permit. The first four finish one at a
-    /// time, and all but the first run for longer than the stall timeout.
+    /// Starts 20 calls on a queue with 4 permits, and returns how many of them got a permit. The first four calls
+    /// finish one after another. Every call except the first runs for longer than `STALL_TIMEOUT`.
     async fn served_calls(are_finite: bool) -> usize {
         let queue = PermitQueue::new(4);
         let call = async |number: u32| {

@@ -14,7 +14,8 @@ use kv_core::{error::Error, types::Time, users::Limits};
 use super::connection_state::ConnectionState;
 use crate::support::{clock, locks::lock};
 
-/// Token balances are stored in millionths of a token, so that each microsecond adds a whole number at any rate.
+/// Scale factor for token bucket balances, which are stored in millionths of a token. That way, each microsecond
+/// refills a whole number of units at any rate.
 const MILLION: i128 = 1_000_000;
 /// Maximum retry delay suggested to a rate-limited client, in milliseconds. It is capped because the limit may be
 /// lifted in the meantime.
@@ -37,8 +38,8 @@ impl Clock for NodeClock {
 /// A token bucket that holds `limit` tokens and refills from empty in one second.
 struct TokenBucket {
     limit: i128,
-    /// The current balance in millionths of a token, which is negative while the user is in debt, and the time of the
-    /// last refill.
+    /// The bucket's balance in millionths of a token, and the time of its last refill. The balance is negative if the
+    /// user was charged more than was available.
     balance: Mutex<(i128, Time)>,
 }
 
@@ -55,8 +56,8 @@ impl TokenBucket {
         left
     }
 
-    /// Takes `wanted` tokens if they are available or the bucket is full. Otherwise returns the number of milliseconds
-    /// to wait.
+    /// Takes `wanted` tokens, or fails with the number of milliseconds to wait for them. A request for more than the
+    /// bucket's capacity succeeds once the bucket is full, and leaves a negative balance.
     fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
         let mut left = self.refill(now);
         let wanted = wanted as i128;
@@ -102,7 +103,8 @@ impl<C: Clock> UserRateLimiter<C> {
         Ok(())
     }
 
-    /// Succeeds if the user's byte balance is not negative. Otherwise returns the number of milliseconds to wait.
+    /// Checks that the user has not overdrawn their bytes-per-second limit. If they have, fails with the number of
+    /// milliseconds to wait.
     pub(crate) fn check_byte_debt(&self) -> Result<(), u64> {
         self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0, self.clock.now()))
     }
@@ -114,8 +116,8 @@ impl<C: Clock> UserRateLimiter<C> {
         }
     }
 
-    /// Charges the opening of a snapshot as one operation per shard. The first operation was already charged when the
-    /// request was admitted.
+    /// Charges the opening of a snapshot to the user's operation rate limit. It costs one operation per shard, minus
+    /// the one operation that was already charged when the request was admitted.
     pub(crate) fn charge_snapshot_open(&self, shards: usize) {
         if let Some(rate) = &self.operations {
             rate.refill(self.clock.now()).0 -= shards.saturating_sub(1) as i128 * MILLION;

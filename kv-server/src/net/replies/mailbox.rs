@@ -48,13 +48,14 @@ const WATCHES_MAX: usize = 20_000;
 /// Maximum total number of shards followed by a node's watches, summed over all watches. A watch that would exceed this
 /// is rejected as overloaded.
 const FOLLOWED_MAX: usize = 240_000;
-/// Maximum size of the buffered watch responses of one stream, in bytes. Above this, further responses are dropped
-/// unless they contain no events.
+/// Maximum total size of the watch responses buffered for one client stream, in bytes. Above this, responses that
+/// contain events are dropped, and requested again once the client has caught up.
 const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A stream's buffered watch responses are also limited to the port's memory limit divided by this number.
+/// Caps the watch responses buffered for one client stream at the port's memory limit divided by this number, if that
+/// is less than `BACKLOG_BYTES_MAX`.
 const BACKLOG_DIVISOR: usize = 8;
-/// Maximum number of times that a poll's response is dropped because memory is low. Each time, the poll is resent after
-/// `DEFERRAL_DELAY`.
+/// Maximum number of times that a shard's response to a watch is dropped because memory is low. Each time, the watch's
+/// request is resent after `DEFERRAL_DELAY`.
 const DEFERRALS_MAX: u8 = 20;
 const DEFERRAL_DELAY: Duration = Duration::from_millis(50);
 
@@ -131,8 +132,8 @@ impl Backlog {
         Arc::new(Self { connection: connection.cloned(), bytes: AtomicUsize::new(0) })
     }
 
-    /// Charges a response of `bytes` bytes to the backlog. Returns `None` if the backlog is full or the port is low on
-    /// memory. In the latter case, `deferrals` is incremented.
+    /// Adds a watch response of `bytes` bytes to the reader's buffered total. Returns `None` if the reader's buffer is
+    /// full or the port is low on memory. In the latter case, `deferrals` is incremented.
     fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<BacklogCharge> {
         let port = self.connection.as_ref().map(|connection| connection.port_memory());
         let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
@@ -164,15 +165,16 @@ impl Drop for BacklogCharge {
     }
 }
 
-/// An item queued in a watch's mailbox.
+/// An item in a watch's queue of shard responses: either a response, or a request that must be resent.
 pub(crate) enum MailboxItem {
-    /// The response to the poll with the given id, and its charge against the backlog.
+    /// A shard's response to a watch: the request's id, the result, and a guard that counts the response towards the
+    /// reader's buffer limit.
     Answer(u64, Result<Option<Box<Changes>>, Error>, BacklogCharge),
-    /// A poll that must be resent because there was no memory for its response.
+    /// A watch's request to a shard, which must be resent because there was no memory to buffer its response.
     Retry(Box<Poll>),
 }
 
-/// The queue of poll responses for one watch.
+/// Buffers the shards' responses to one watch until the watch's reader consumes them.
 pub(crate) struct Mailbox {
     pub(crate) range: KeyRange,
     keys_only: bool,
@@ -183,12 +185,13 @@ pub(crate) struct Mailbox {
     held_back: Mutex<HeldPolls>,
 }
 
-/// Tracks how many of a watch's polls this node is currently delaying, and the total time during which it has delayed
-/// any.
+/// Tracks how many of a watch's requests to shards are currently held back by flow control, and for how long in total
+/// any were held back.
 #[derive(Default)]
 struct HeldPolls {
     polls: usize,
-    /// Start of the current uninterrupted period in which at least one poll was delayed.
+    /// Start of the current period during which flow control has continuously held back at least one of the watch's
+    /// requests.
     since: Time,
     earlier_micros: u64,
 }
@@ -201,7 +204,7 @@ impl Mailbox {
         Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
     }
 
-    /// Records that this node starts delaying one of the watch's polls.
+    /// Records that flow control started holding back one of the watch's requests to a shard.
     pub(crate) fn hold_back(&self, now: Time) {
         let mut held = lock(&self.held_back);
         if held.polls == 0 {
@@ -210,7 +213,7 @@ impl Mailbox {
         held.polls += 1;
     }
 
-    /// Records that a previously delayed poll is being sent.
+    /// Records that one of the watch's requests, which flow control had held back, is now being sent.
     pub(crate) fn release_poll(&self, now: Time) {
         let mut held = lock(&self.held_back);
         held.polls -= 1;
@@ -219,7 +222,8 @@ impl Mailbox {
         }
     }
 
-    /// Returns the time on a virtual clock that is paused whenever any of the watch's polls is being delayed.
+    /// Returns `now` minus the total time during which flow control held back any of the watch's requests. This keeps
+    /// such local delays from counting towards a shard's failure timeout.
     pub(crate) fn time_excluding_holds(&self, now: Time) -> Time {
         let held = lock(&self.held_back);
         if held.polls == 0 { now } else { held.since }.minus_micros(held.earlier_micros)
@@ -249,7 +253,7 @@ impl Mailbox {
     }
 }
 
-/// A watch's request for the changes of one shard.
+/// A watch's request for one shard's changes. A watch keeps one of these in flight for each shard that it follows.
 pub(crate) struct Poll {
     pub(crate) mailbox: Arc<Mailbox>,
     id: u64,
@@ -259,10 +263,11 @@ pub(crate) struct Poll {
     deferrals: u8,
     arc: shard_map::Arc,
     after: Option<Revision>,
-    /// The request's generation, stored as a plain number because that is smaller than an `Option`.
+    /// The id of the shard history (generation) that the revision `after` belongs to, or 0 if there is none. It is
+    /// stored as a plain number because that is smaller than an `Option`.
     generation: u64,
-    /// The request's `unlisted` key, which is set while the watch lists existing entries. Boxed because few polls have
-    /// one.
+    /// The key at which the watch's initial listing of existing entries continues, or `None` if no listing is in
+    /// progress. Boxed because it is rarely set.
     unlisted: Option<Box<Bytes>>,
 }
 
@@ -293,14 +298,14 @@ impl Poll {
         })
     }
 
-    /// Returns whether this is a long poll, which a replica holds until there are changes. Other polls start a watch or
-    /// list existing entries.
+    /// Returns whether this watch request is a long poll, which the replica holds until there are changes. The other
+    /// kinds of request start a watch or list its existing entries.
     pub(crate) fn waits_for_changes(&self) -> bool {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Returns how long to wait before resending this poll after its response was dropped. There is only a delay if the
-    /// poll was deferred because the port was low on memory, and not if just the backlog was full.
+    /// Returns how long to wait before resending this watch request after its response was dropped. The delay is zero
+    /// unless a response was dropped because the port was low on memory, as opposed to the reader's buffer being full.
     pub(crate) fn retry_delay(&self) -> Duration {
         if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }
@@ -310,7 +315,7 @@ impl Poll {
         !self.mailbox.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Builds the changes request that this poll represents.
+    /// Builds the `ChangesRequest` with which this watch poll asks its shard for changes.
     pub(crate) fn changes(&self) -> ChangesRequest {
         let range = self.mailbox.range.clone();
         let keys_only = self.mailbox.keys_only;
@@ -324,15 +329,15 @@ impl Poll {
         }
     }
 
-    /// Builds the request for submitting this poll to a replica on this node.
+    /// Builds the `Request` that submits this watch poll to a replica on this node.
     pub(crate) fn request(&self, now: Time) -> Request {
         let deadline = now.plus_micros(self.deadline_micros.into());
         let operation = Operation::Changes(Box::new(self.changes()));
         Request { id: RequestId(0), shard: self.shard, epoch: None, deadline, operation }
     }
 
-    /// Delivers the poll's result to its watch's mailbox. If there is no memory for the result, queues the poll to be
-    /// resent instead.
+    /// Queues a shard's response for the watch that requested it. If there is no memory for the response, queues the
+    /// request to be resent instead.
     pub(crate) fn answer(mut self: Box<Self>, result: Result<Answer, Error>) {
         if !self.is_watch_open() {
             return;

@@ -10,8 +10,8 @@ use kv_proto::v1::{self, result::Result as Answered, snapshot_result::State, tra
 
 use crate::{convert::read_bytes, net::limits::user_limits::UserRateLimiter, telemetry::audit::PendingLine};
 
-/// The rate limit charges and audit log lines to finalize when an operation completes. Only attached to operations that
-/// are audited or whose user has limits.
+/// The rate limit accounting and audit logging that remain to be done when an operation completes. Only created for
+/// operations that are audited or whose user is rate-limited.
 pub(crate) struct PendingCharge {
     rate_limiter: Option<Arc<UserRateLimiter>>,
     /// The audit log lines that await the operation's outcome. A transaction has one line per key.
@@ -20,7 +20,8 @@ pub(crate) struct PendingCharge {
 }
 
 impl PendingCharge {
-    /// Creates a pending charge, or returns `None` if the operation is neither rate-limited nor audited.
+    /// Prepares the rate limit accounting and audit logging for an operation. Returns `None` if the operation is
+    /// neither rate-limited nor audited.
     pub(crate) fn new(
         rate_limiter: Option<Arc<UserRateLimiter>>,
         lines: Vec<PendingLine>,
@@ -29,8 +30,9 @@ impl PendingCharge {
         (rate_limiter.is_some() || !lines.is_empty()).then(|| Box::new(Self { rate_limiter, lines, opens_snapshot }))
     }
 
-    /// Charges the user for the bytes read and for the shards pinned by a new snapshot, and writes the operation's
-    /// outcome to the audit log.
+    /// Finishes the accounting for a completed operation, and writes its outcome to the audit log. The user's rate
+    /// limits are charged for the bytes read and, if the operation opened a snapshot, for each shard that the snapshot
+    /// covers.
     pub(crate) fn settle(self, result: &Result<Answered, Error>) {
         if let Some(rate_limiter) = &self.rate_limiter {
             rate_limiter.charge_bytes(match result {

@@ -40,11 +40,12 @@ pub(crate) type CallSender = oneshot::Sender<Result<Answer, Error>>;
 
 /// The destination for a request's result.
 pub(crate) enum ReplyTo {
-    /// An operation on a batch stream, with its operation id and any pending charge.
+    /// The result goes to a batch stream. Contains the stream's sender, the operation's id, and any rate limit
+    /// accounting or audit logging to do on completion.
     Stream(Arc<ResponseSender>, u64, Option<Box<PendingCharge>>),
     /// A single call that is waiting for its result.
     Call(CallSender),
-    /// A poll made by a watch on this node.
+    /// The result goes to a watch on this node, which polled the shard for changes.
     Watch(Box<mailbox::Poll>),
 }
 
@@ -86,8 +87,8 @@ impl ResponseSender {
         self.takes_map_changes.load(Ordering::Relaxed)
     }
 
-    /// Records whether the client accepts empty batches as upload progress notifications. Must be called after the
-    /// welcome message is sent.
+    /// Records whether the client opted in to progress notifications, which are empty response batches sent while its
+    /// large message is still being received. Must be called after the stream's welcome message is sent.
     pub(crate) fn set_takes_progress(&self, takes: bool) {
         lock(&self.queue.waiting).takes_progress = takes;
     }
@@ -102,8 +103,8 @@ impl ResponseSender {
         self.is_from_node.load(Ordering::Relaxed)
     }
 
-    /// Counts a new outstanding operation on the stream. Returns `false` if this exceeds the limit, in which case the
-    /// caller must still send a result for the operation.
+    /// Counts a new in-flight operation on the stream. Returns `false` if the stream now has too many. The operation is
+    /// counted either way, so the caller must always send a result for it.
     pub(crate) fn begin_operation(&self) -> bool {
         self.queue.outstanding.fetch_add(1, Ordering::Relaxed) < OUTSTANDING_MAX
     }
@@ -111,8 +112,9 @@ impl ResponseSender {
     /// Buffers an operation's result until the next [`ResponseSender::flush`]. Returns `true` if it is the first result
     /// since the last flush.
     ///
-    /// While memory is low, a stream only gets one large scan page or set of changes at a time. Additional ones are
-    /// replaced with an overload error, as is a get for whose value there is no memory.
+    /// While memory is low, a stream may only have one large scan page or watch response pending, and additional ones
+    /// are replaced with an overload error. A get's result is also replaced with that error if there is no memory for
+    /// its value.
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
         let is_range_result = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
         let value_bytes = match &result {
@@ -229,7 +231,7 @@ struct ResponseQueue {
 struct QueueState {
     /// Results that were buffered but not flushed yet.
     results: Vec<v1::Result>,
-    /// Total size of the scan pages, changes and large values among the unflushed results.
+    /// Total size in bytes of the unflushed results that carry bulk data: scan pages, watch changes and large values.
     read_bytes: usize,
     messages: VecDeque<Outgoing>,
     /// Total size of the queued `messages`, in bytes.
@@ -389,8 +391,8 @@ pub(crate) mod tests {
         Ok(Answer::Got { entry: Some(entry), revision: Revision(1), age_micros: Some(0) })
     }
 
-    /// Queues and flushes `mib` results of 1 MiB each. They are queued as forwarded results, which the stream can't
-    /// reject.
+    /// Queues and flushes `mib` results of 1 MiB each. They are queued as if forwarded from another node, so that the
+    /// stream doesn't replace them with overload errors.
     pub(crate) fn fill(sender: &ResponseSender, mib: u64) {
         for operation in 0..mib {
             sender.push_forwarded(operation, get_result(1 << 20).and_then(crate::convert::answer_to_wire));

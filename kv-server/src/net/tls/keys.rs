@@ -85,8 +85,8 @@ pub(super) struct AuthorityExpiry {
 }
 
 impl TlsContext {
-    /// Validates the certificate files the same way as a peer that connects to this node at `host`, and builds the
-    /// rustls configurations.
+    /// Validates the node's certificate files and builds the rustls configurations. The files must pass the same checks
+    /// that a peer would apply when it connects to this node at `host`.
     pub(super) fn new(files: Files, host: &str, clients: ClientCertificates) -> Result<Self, String> {
         let provider = transport::provider();
         let name = format!("{:?}", files.certificate);
@@ -208,9 +208,9 @@ pub(super) fn server_config(
 /// [`TlsContext::verify_caller`] verifies the certificate itself right after the handshake, before any request bytes
 /// are read.
 ///
-/// In TLS 1.3, the client finishes its handshake before the server sees its certificate. Most gRPC libraries therefore
-/// see a TLS alert as a broken connection, and retry forever. Rejecting the call instead lets the node report the
-/// reason.
+/// This lets the node reject a bad certificate with a gRPC error that gives the reason. A TLS alert would not work: in
+/// TLS 1.3, the client finishes its handshake before the server sees the certificate, so most gRPC libraries take the
+/// alert for a broken connection and retry forever.
 #[derive(Debug)]
 struct KeyPossessionVerifier(Arc<dyn ClientCertVerifier>);
 

@@ -64,8 +64,8 @@ impl NodeTls {
         Arc::clone(&lock(&self.keys))
     }
 
-    /// Records the host that is advertised to clients. If the current certificate covers that host, renewed
-    /// certificates must too. Otherwise logs a warning.
+    /// Records the host name or address that is advertised to clients. If the current certificate covers it, renewed
+    /// certificates are required to cover it too. If the current certificate doesn't, this only logs a warning.
     pub(crate) fn serve_clients_at(&self, host: &str) {
         if names(&self.keys().own, host) {
             self.client_host.get_or_init(|| host.to_owned());
@@ -95,8 +95,8 @@ impl NodeTls {
         days_until(signers.map(|authority| authority.expires).fold(*keys.valid.end(), Ord::min))
     }
 
-    /// Publishes the days until the node's certificate and the authorities expire as metrics. Returns whether any of
-    /// them expires soon, and logs warnings for those if `warns` is set.
+    /// Updates the metrics for the number of days until the node's certificate and the CA certificates expire. Returns
+    /// whether any of these certificates expires soon. If `warns` is set, also logs a warning for each one that does.
     fn check_expiry(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
         let keys = self.keys();
         let own = days_until(*keys.valid.end());

@@ -46,7 +46,8 @@ pub enum TlsMode {
 /// Whether clients must present a TLS certificate. Health checks never need one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// Clients without a certificate are rejected until authentication is enabled. After that, a token is sufficient.
+    /// Clients need a certificate or a user token. A token is only sufficient once authentication is enabled, so until
+    /// then, clients without a certificate are rejected.
     OrToken,
     /// Clients without a certificate are rejected, even if they have a token.
     Required,

@@ -25,8 +25,8 @@ pub(crate) struct BootstrapDriver {
     shared: Arc<Shared>,
     /// The protocol's initial outputs, which are executed once the event loop is running.
     initial_outputs: Vec<BootstrapOutput>,
-    /// The configuration, node description and entropy to use if a node listed in `--peers` has to join an existing
-    /// cluster instead.
+    /// The configuration, node description and random seed for joining a cluster. Used if a node listed in `--peers`
+    /// finds that the cluster already exists, and so has to join instead of bootstrapping.
     as_joiner: Box<(Config, NodeDescription, u128)>,
 }
 
@@ -80,8 +80,8 @@ impl BootstrapDriver {
         self.bootstrapper.record_handshake(cluster);
     }
 
-    /// Gives up the node's id and returns a driver for joining, if the bootstrap protocol found that the node must join
-    /// an existing cluster.
+    /// Switches to joining if the bootstrap protocol found that the cluster already exists. In that case, clears the
+    /// node's id, since the cluster will assign a new one, and returns the driver for the join.
     pub(super) fn join_instead(&self) -> Option<JoinDriver> {
         if !self.bootstrapper.must_join() {
             return None;
@@ -163,9 +163,9 @@ impl BootstrapDriver {
     }
 }
 
-/// Returns the bootstrap settings for restarting a member of an already bootstrapped cluster. The members come from the
-/// bootstrap record, since the configured ones may differ after membership changes. The other settings are immutable,
-/// and are validated against the record if the configuration provides them.
+/// Returns the bootstrap settings for restarting a member of an existing cluster. The member list comes from the stored
+/// bootstrap record, since the configured list may differ after membership changes. The other settings can never
+/// change, so they come from the configuration if it provides them, to be validated against the record.
 fn settings(config: &Config, record: &BootstrapRecord) -> BootstrapSettings {
     let members = record.members.iter().map(|member| (member.node, member.peer_address.clone())).collect();
     let (shards, replication, durability) = match config.join.is_empty() {

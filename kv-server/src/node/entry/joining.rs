@@ -36,17 +36,18 @@ use crate::{
 
 /// Timeout for a join request to one node, which may itself have to wait for the leader of the meta shard.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a node started with `--peers` waits, before its first join request, for peers to contact an existing member
-/// at its address. Peers retry twice per second.
+/// How long a node started with `--peers` waits before its first join request. If peers connect during this time
+/// expecting an existing member at this address, the node asks to replace that member. Peers retry their connections
+/// twice per second.
 const CALL_WAIT: Duration = Duration::from_secs(2);
 /// Delay before sending the join request to the next address.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Delay before retrying after the cluster rejected an additional member of a host. It is longer because each request
-/// adds an entry to the meta shard's log.
+/// Delay before retrying a rejected join request from one of a process's additional nodes (see `--members`). It is
+/// longer than the normal retry delay, because each request adds an entry to the meta shard's Raft log.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Prefix of the reason that a joining node reports for not being ready. The node rejects all requests with that
-/// reason.
+/// The start of the message that a joining node gives as its reason for not being ready. It also rejects all requests
+/// with that message.
 const WAITING: &str = "waiting to join the cluster";
 
 /// Drives this node's side of joining an existing cluster, and persists its state in the node's data directory.
@@ -199,8 +200,9 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
     }
 }
 
-/// Strips the reasons of another joining node from its rejection message. Those reasons quote this node's own, so both
-/// would grow with every request. They may also follow text added by a member that forwarded the request.
+/// Shortens a join rejection that came from a node that is itself still waiting to join, by removing that node's list
+/// of reasons. The list quotes this node's own reasons, so the two nodes' messages would otherwise grow with every
+/// request. Any preceding text, added by a member that forwarded the request, is kept.
 fn without_quoted_reasons(refusal: &str) -> String {
     match refusal.split_once(WAITING) {
         Some((before, _)) => format!("{before}it has an empty data directory, and waits to join too"),
@@ -208,7 +210,7 @@ fn without_quoted_reasons(refusal: &str) -> String {
     }
 }
 
-/// Sends an additional member's join request through the first member of its host.
+/// Sends the join request of one of this process's additional nodes (see `--members`) through the process's first node.
 async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let map = first.view.known_map()?;
     let host = first.identity.node();
@@ -226,8 +228,8 @@ async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinReque
     membership::join(first, v1::JoinRequest { host: host.0, replaces, ..request }).await
 }
 
-/// Persists the users and the cluster's incarnation from a join response, which the node needs before it can start as a
-/// member. Returns `false` if the disk is full.
+/// Persists the parts of a join response that the node needs before it can start as a member: the users, and the
+/// cluster's incarnation, which changes when the cluster is recovered. Returns `false` if the disk is full.
 async fn store_prerequisites(
     shared: &Shared,
     cluster_incarnation: ClusterIncarnation,

@@ -29,8 +29,8 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Reads the node's cluster membership from its data directory. Uses the stored shard map or the map that
-    /// `admitted` the node, whichever is newer.
+    /// Reads the node's cluster membership from its data directory. `admitted` is the shard map that the node received
+    /// when it joined, if any, and is used if it is newer than the stored map.
     ///
     /// # Errors
     /// Fails on a disk error, or if the shard map shows that the node was removed from the cluster.
@@ -49,11 +49,12 @@ impl Membership {
         Ok(Self { node, record, map, admitted: admitted_at })
     }
 
-    /// Checks that the node is running in the host that the shard map assigns it to. Anywhere else, it could share a
-    /// machine with another voter of one of its shards.
+    /// Checks that the node is running in the host (server process) that the shard map assigns it to. In any other
+    /// host, it could share a machine with another voter of one of its shards.
     ///
     /// # Errors
-    /// Fails if the node's data directory was moved, or if the first member's data directory was wiped.
+    /// Fails if the node's data directory was moved to another host, or if the data directory of the host's first node
+    /// was wiped.
     pub(crate) fn check_host(&self, shared: &Shared, directory: &Path) -> Result<(), Failure> {
         let host = self.map.as_ref().map_or(self.node, |map| map.members.hosts.of(self.node));
         let incarnation = self.map.as_ref().and_then(|map| map.node(host)).map(|first| first.incarnation);

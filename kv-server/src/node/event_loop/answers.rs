@@ -31,8 +31,8 @@ pub(super) struct ResponseDispatcher {
     slow: SlowRequests,
     /// Batch streams that have buffered results and need to be flushed.
     unflushed_streams: Vec<Arc<ResponseSender>>,
-    /// Buffered results of single calls. They are sent after all other outputs of the turn, so that another member of
-    /// the host sees any shard map update from the same turn first.
+    /// Buffered results of unary calls. They are sent after all other outputs of the event loop iteration, so that
+    /// another node in this process sees that iteration's shard map update before it gets its result.
     call_results: Vec<(CallSender, Result<Answer, Error>)>,
 }
 

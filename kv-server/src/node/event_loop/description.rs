@@ -5,14 +5,15 @@ use kv_proto::v1;
 
 use crate::{admin::membership, config::Config};
 
-/// This node's configured addresses, zone and weight, and the description that was last reported to the core.
+/// Builds this node's description (addresses, zone and weight) for the shard map. Holds the configured values, and the
+/// description that was last passed to kv-core.
 pub(crate) struct OwnDescription {
     /// The node's description according to its configuration. If the zone is empty, the node keeps the zone recorded in
     /// the shard map.
     configured: NodeDescription,
     /// Whether the node keeps the weight recorded in the shard map instead of the configured one.
     keeps_weight: bool,
-    /// The description that was most recently reported to the core.
+    /// The node's description (addresses, zone and weight) as it was last passed to kv-core for the shard map.
     last_reported: Option<NodeDescription>,
 }
 
@@ -26,8 +27,9 @@ impl OwnDescription {
         membership::join_request(&self.configured)
     }
 
-    /// Recomputes the node's description from its entry in a new shard map, and returns an input for the core if it
-    /// changed. Settings that are not configured follow the map, which may have been outdated at startup.
+    /// Recomputes the node's description (addresses, zone and weight), given its entry `recorded` in a new shard map.
+    /// If the description changed, returns the input that reports it to kv-core. A zone or weight that is not
+    /// configured is taken from each new map, since the map known at startup may have been outdated.
     pub(super) fn update(&mut self, recorded: &NodeDescription, incarnation: Incarnation) -> Option<Input> {
         let configured = &self.configured;
         let own = NodeDescription {

@@ -30,8 +30,9 @@ pub(super) fn is_distant(node: &Node, status: &NodeStatus, contacts: &PeerContac
     explains_round_trips(&distances, &status.round_trips, Duration::from_millis(settings.value(Setting::SlowMs)))
 }
 
-/// Checks whether the network distance to peers in other zones accounts for all current round-trip times. A peer's
-/// distance is its fastest response ever, since a busy machine or a failing link would have been faster at some point.
+/// Checks whether all current round-trip times to peers are explained by network distance alone. `distances` has the
+/// fastest response ever seen from each peer in another zone. That minimum measures distance, since a busy machine or a
+/// failing link would have been faster at some point.
 fn explains_round_trips(
     distances: &BTreeMap<NodeId, Duration>,
     round_trips: &[(NodeId, u64)],

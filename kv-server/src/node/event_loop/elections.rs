@@ -16,7 +16,7 @@ use crate::telemetry::vitals::disruptions::Cause;
 struct LastLeader {
     leader: NodeId,
     term: Term,
-    /// Why the replica lost this leader, or `None` while it is still following it.
+    /// Why the replica lost contact with this leader, or `None` while the replica is still following the leader.
     loss: Option<Cause>,
 }
 

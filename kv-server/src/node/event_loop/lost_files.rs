@@ -17,8 +17,8 @@ pub(super) fn admit(operation: &Operation, guard: &FileGuard) -> Result<(), Erro
     if writes && guard.has_missing_files() { Err(refusal()) } else { Ok(()) }
 }
 
-/// Replaces the success response of a write with an unknown-outcome error if data files went missing while the write
-/// was in flight. A retry in the same session gets the actual outcome.
+/// Replaces a successful write response with an "outcome unknown" error if data files went missing while the write was
+/// in flight. A client that retries the write in the same session gets the actual outcome.
 pub(super) fn acknowledge(answer: Answer, guard: &FileGuard) -> Result<Answer, Error> {
     use Answer::{Accepted, Counted, Durable, Transacted, Written};
     let promises = matches!(answer, Written { .. } | Accepted { .. } | Counted { .. } | Transacted(_) | Durable);

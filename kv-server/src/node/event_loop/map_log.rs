@@ -95,8 +95,9 @@ fn log_member_state(node: NodeId, before: Standing, now: Standing) {
     }
 }
 
-/// Checks whether two different zone names are probably meant to be the same zone, differing only in case, punctuation
-/// or Unicode normalization. If only one name uses combining accents, all accented letters are treated as equal.
+/// Checks whether two different zone names are probably meant to be the same zone, because they differ only in case,
+/// punctuation or Unicode normalization. As an approximation of normalization, any two accented letters match if
+/// exactly one of the names uses combining accents.
 fn are_alike(one: &str, other: &str) -> bool {
     let is_accent = |letter: char| ('\u{300}'..='\u{36f}').contains(&letter);
     let has_accents = one.contains(is_accent) != other.contains(is_accent);

@@ -67,7 +67,7 @@ use crate::{
 pub(crate) struct EventLoopParts {
     pub(crate) shared: Arc<Shared>,
     pub(crate) entry: ClusterEntry,
-    /// The callback that creates the core's node once it belongs to a cluster.
+    /// The callback that creates the kv-core `Node` once this server belongs to a cluster.
     pub(crate) open: Option<OpenNode>,
     pub(crate) batches: mpsc::Sender<LogBatch>,
     pub(crate) jobs: JobSender,
@@ -81,8 +81,9 @@ pub(crate) struct EventLoopParts {
 /// Event loop turns that take longer than this are logged, since they delay everything else, including heartbeats.
 const SLOW_TURN: Duration = Duration::from_millis(200);
 
-/// Maximum number of events in a turn for the node to count as quiet. A single request causes at most two events per
-/// turn: the responses of two followers.
+/// The node counts as lightly loaded if an event loop iteration had at most this many events, in which case the loop
+/// skips yielding to other tasks. A single request causes at most two events per iteration: the responses of two
+/// followers.
 const QUIET_EVENTS_MAX: usize = 2;
 
 /// A callback that creates the core's node from its cluster membership.
@@ -139,8 +140,8 @@ pub(crate) struct EventLoop {
     busy: BusyMeter,
     elections: FailoverTracker,
     disk: DiskUse,
-    /// The cached current time, read at the start of a turn and again before executing its outputs. This avoids a clock
-    /// read per request.
+    /// The cached current time, which avoids a clock read per request. It is refreshed at the start of each event loop
+    /// iteration, and again before the iteration's outputs are executed.
     now: Time,
     inputs: Vec<Input>,
     outputs: Vec<Output>,
@@ -352,7 +353,8 @@ impl EventLoop {
         }
     }
 
-    /// Creates and starts the core's node if `is_member` is set and the node doesn't exist yet.
+    /// Creates and starts the kv-core `Node` if this server is now a cluster member (`is_member`) and has not created
+    /// it yet.
     fn open_node_if_member(&mut self, is_member: bool) {
         if !is_member {
             return;
@@ -466,8 +468,8 @@ impl EventLoop {
         self.responses.send();
     }
 
-    /// Stops the node permanently because its disk is missing writes that it acknowledged to `leader`. Marks the data
-    /// directory as an outdated copy, so that it can't be started again.
+    /// Stops the node permanently because its disk is missing writes that the node acknowledged to `leader`. Marks the
+    /// data directory as an outdated copy, so that the node can't be started from it again.
     fn fail_as_stale_copy(&self, leader: NodeId) {
         let node = self.shared.identity.node();
         self.shared.peering.starts.mark_as_copy(node);

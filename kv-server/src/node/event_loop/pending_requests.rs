@@ -26,8 +26,8 @@ impl PendingRequest {
         Self { reply_to, method: method_of(&request.operation), shard: request.shard, since }
     }
 
-    /// Returns whether the event loop records the metrics for this request's response. A single call is counted by its
-    /// handler instead, and a forwarded operation by the node that forwarded it.
+    /// Returns whether the event loop should record the metrics for this request's response. It doesn't for unary
+    /// calls, whose handlers record them, or for forwarded operations, which the forwarding node records.
     pub(crate) fn is_counted_here(&self) -> bool {
         matches!(&self.reply_to, ReplyTo::Stream(sender, ..) if !sender.is_from_node())
     }
@@ -70,8 +70,8 @@ impl PendingRequests {
         Some(pending)
     }
 
-    /// Takes the reply destinations of all long polls, so that they can be completed early. The core's later results
-    /// for them are discarded.
+    /// Detaches and returns all pending long polls, so that the caller can respond to them early. When kv-core later
+    /// completes these requests, its results are discarded.
     pub(crate) fn take_polls(&mut self) -> Vec<PendingRequest> {
         let waiting = self.slots.iter_mut().filter_map(|slot| slot.pending.as_mut());
         // Keep the slot occupied, because the core will still respond to the request. That response goes to a closed

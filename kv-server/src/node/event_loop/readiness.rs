@@ -18,8 +18,8 @@ const CHECK_INTERVAL_TICKS: u32 = 10;
 /// Decides whether a node is ready to receive traffic.
 ///
 /// A node becomes ready once all its replicas are serving and have caught up. It then stays ready as long as any
-/// replica is serving. Otherwise, a load balancer would remove a node on every election or lagging replica, and would
-/// soon have no nodes left.
+/// replica is serving. With a stricter rule, a load balancer would remove a node on every election or lagging replica,
+/// and would soon have no nodes left.
 pub(super) struct Readiness {
     has_been_ready: bool,
     /// The time at which the node started as a cluster member.
@@ -36,8 +36,8 @@ impl Readiness {
         Self { has_been_ready: false, began: now, ticks_ready: 0, declines_leadership: false }
     }
 
-    /// Updates and publishes the node's readiness. Returns an input for the core if the node must start or may stop
-    /// declining leadership.
+    /// Updates and publishes the node's readiness. If the node became ineligible to lead shards, or eligible again,
+    /// returns the input that notifies kv-core.
     pub(super) fn tick(&mut self, node: &Node, shared: &Shared, now: Time) -> Option<Input> {
         // Checking a thousand replicas takes a while, so a ready node is checked less often.
         self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
@@ -87,8 +87,8 @@ impl Readiness {
     }
 }
 
-/// Returns the member that previously had this node's address, if it is still being removed. A rolling restart must not
-/// proceed until the removal finishes.
+/// Returns the former member that had this node's address, if that member is still being removed from the cluster. A
+/// rolling restart must not proceed until the removal finishes.
 fn predecessor(node: &Node) -> Option<NodeId> {
     let map = node.map();
     let own = map.nodes.iter().find(|known| known.node == node.id())?;
@@ -96,7 +96,7 @@ fn predecessor(node: &Node) -> Option<NodeId> {
     earlier.map(|known| known.node).find(|old| map.members.standing(*old) == Standing::Leaving)
 }
 
-/// Returns why a replica is not serving requests, or `None` if it is.
+/// Returns the reason why a replica is not serving requests, or `None` if the replica is serving.
 fn not_serving_reason(shard: &ShardStatus) -> Option<&'static str> {
     if shard.quarantined {
         Some("is out of service")
@@ -129,9 +129,9 @@ fn lagging_shard(node: &Node) -> Option<ShardId> {
     node.lagging_shard().filter(|shard| is_voter(node, *shard))
 }
 
-/// Returns a not-ready reason if no peer has ever connected to this node and that matters. On a node without replicas,
-/// nothing else would reveal the problem. On a node with replicas that can reach its peers, it is the root cause of the
-/// node not being ready.
+/// Returns a not-ready reason if no peer has ever connected to this node. This is reported in two cases. If the node
+/// has no replicas but the cluster has other hosts, nothing else would reveal the problem. If the node is already
+/// unready although it can reach its peers, the missing inbound connections are the root cause.
 fn no_inbound_peer_reason(shared: &Shared, node: &Node, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
     let matters = if shards.is_empty() {
         node.map().nodes.iter().any(|other| !node.map().members.hosts.shares(other.node, &[node.id()]))

@@ -18,29 +18,31 @@ use tokio::time::Instant;
 
 use crate::net::{http2::CONNECTION_WINDOW_BYTES, limits::connection_state::ConnectionState};
 
-/// Read rate shared by all connections of a port that have exceeded their credit, in bytes per second. Reading at this
-/// rate uses less than a tenth of a core.
+/// Total read rate, in bytes per second, for all connections on a port that are throttled for sending too many bytes
+/// without completing messages. Reading at this rate uses less than a tenth of a core.
 const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
-/// Maximum bytes of debt forgiven per second for a connection that is not throttled, so that small amounts of wasted
-/// bytes don't accumulate over time.
+/// Maximum rate, in bytes per second, at which an unthrottled connection's count of wasted bytes (those that don't
+/// complete a message) decays. The decay keeps small amounts from adding up over time.
 const FORGIVEN_PER_SECOND: u64 = 256 * 1024;
-/// A connection's credit for received bytes that belong to no message. This equals the connection's flow-control
-/// window, since that many bytes may be waiting to be read.
+/// Number of bytes that belong to no message, such as the rest of a rejected message, that a connection may send before
+/// it is throttled. This equals the connection's flow-control window, since that many bytes may already be waiting to
+/// be read.
 const UNATTRIBUTED_BYTES_MAX: u64 = CONNECTION_WINDOW_BYTES as u64;
-/// A port is under memory pressure, which reduces each connection's credit, when requests use more than its memory
-/// limit divided by this number.
+/// A port is under memory pressure when requests use more than its memory limit divided by this number. Connections are
+/// then throttled sooner for sending incomplete messages.
 const PRESSURE_DIVISOR: usize = 2;
-/// The number of bytes of incomplete messages that a new connection may send unthrottled under memory pressure.
+/// Number of bytes of incomplete messages that a new connection may send before it is throttled, while the port is low
+/// on memory.
 const CREDIT_BYTES: u64 = 256 * 1024;
-/// Maximum extra credit that a connection can earn by sending complete messages. This equals the size of the largest
-/// peer message.
+/// Upper bound on the extra bytes of incomplete messages that a connection may send unthrottled because it has sent
+/// complete messages before. This equals the size of the largest peer message.
 const EARNED_BYTES_MAX: u64 = PEER_MESSAGE_BYTES_MAX as u64;
-/// How long to pause reading from a connection that has exceeded its credit. This is long enough to avoid a wakeup for
-/// every packet, and short enough to notice when memory becomes available.
+/// How long to pause reading from a connection that sent too many bytes without completing a message. This is long
+/// enough to avoid a wakeup for every packet, and short enough to notice when memory becomes available.
 const THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
-/// Throttles a connection that sends too many bytes that don't complete a message. Tracks the bytes received and how
-/// many wasted ones were forgiven.
+/// Throttles a connection that sends too many wasted bytes, meaning bytes that don't complete a message. The count of
+/// wasted bytes decays over time.
 #[derive(Debug)]
 pub(crate) struct ByteLimiter {
     data_bytes: u64,
@@ -63,7 +65,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Captures the current traffic figures of a connection and its port.
+    /// Captures a connection's received message totals and its port's current load, for throttling decisions.
     pub(crate) fn of(connection: &ConnectionState) -> Self {
         let is_under_pressure =
             connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
@@ -95,13 +97,14 @@ impl ByteLimiter {
         self.data_bytes += bytes as u64;
     }
 
-    /// Checks whether the connection's debt of wasted bytes is within its credit.
+    /// Checks whether the connection's wasted bytes (those that haven't completed a message) are still below the
+    /// throttling threshold.
     pub(crate) fn is_within_credit(&self, traffic: &Traffic) -> bool {
         self.data_bytes.saturating_sub(traffic.complete_bytes + self.forgiven_bytes) <= traffic.credit_bytes()
     }
 
-    /// Forgives debt for the elapsed time. Returns how long to pause reading if the connection's debt still exceeds its
-    /// credit.
+    /// Decays the connection's count of wasted bytes (those that haven't completed a message) for the elapsed time. If
+    /// the count is still above the throttling threshold, returns how long to pause reading.
     pub(crate) fn throttle_delay(&mut self, now: Instant, traffic: &Traffic) -> Option<Duration> {
         let useless = self.data_bytes.saturating_sub(traffic.complete_bytes);
         self.forgiven_bytes = self.forgiven_bytes.min(useless);
@@ -124,15 +127,16 @@ mod tests {
 
     const MIB: u64 = 1024 * 1024;
     const PIECE: usize = 16 * 1024;
-    /// Number of throttled connections assumed by the tests. Each then gets 512 KiB per second.
+    /// Number of throttled connections that the tests assume. Each connection's share of the port's throttled read rate
+    /// is then 512 KiB per second.
     const THROTTLED: u64 = 128;
 
     fn of(complete_bytes: u64, held_bytes: u64, is_under_pressure: bool) -> Traffic {
         Traffic { complete_bytes, held_bytes, is_under_pressure, throttled: THROTTLED }
     }
 
-    /// Simulates sending `bytes` bytes in chunks as fast as the limiter allows, and returns the elapsed seconds. If
-    /// `is_held` is set, the bytes belong to an incomplete message, and otherwise to no message.
+    /// Simulates sending `bytes` bytes in chunks as fast as the limiter allows, and returns the elapsed seconds. The
+    /// bytes are part of an incomplete message if `is_held` is true, and part of no message at all if it is false.
     fn send(byte_limit: &mut ByteLimiter, now: &mut Instant, bytes: u64, traffic: &Traffic, is_held: bool) -> f64 {
         let began = *now;
         for piece in 1..=bytes / PIECE as u64 {

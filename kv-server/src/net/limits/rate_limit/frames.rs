@@ -23,19 +23,21 @@ const RST_STREAM: u8 = 3;
 /// `FRAMES_PER_SECOND`.
 const FRAMES_BURST: i64 = 2_000;
 const FRAMES_PER_SECOND: i64 = 500;
-/// Frame allowance earned by each call, to cover its reset and the client's window updates for the response.
+/// Number of additional HTTP/2 control frames that a client may send unthrottled for each call that it makes. This
+/// covers the call's reset, and the window updates for its response.
 const FRAMES_PER_CALL: i64 = 4;
-/// Number of data bytes, sent in either direction, that earn allowance for one control frame.
+/// A client may send one additional HTTP/2 control frame unthrottled for every this many bytes of data transferred in
+/// either direction.
 const BYTES_PER_FRAME: usize = 64;
-/// Minimum read pause once a connection's frame allowance is used up, so that its task does not wake up for every
-/// frame.
+/// Minimum pause in reading from a connection that sent too many HTTP/2 control frames, so that the connection's task
+/// doesn't wake up for every frame.
 const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// Rate-limits the control and empty frames of one HTTP/2 connection by scanning its incoming frame headers.
 #[derive(Debug)]
 pub(crate) struct FrameLimiter {
-    /// Number of control or empty frames that the connection may still send. Negative if one read contained more than
-    /// were allowed.
+    /// Number of HTTP/2 control frames or empty frames that the connection may still send before it is throttled.
+    /// Negative if a single read contained more such frames than were allowed.
     allowance: i64,
     /// When the allowance was last refilled for elapsed time.
     last_refill: Instant,
@@ -43,9 +45,10 @@ pub(crate) struct FrameLimiter {
     skip: usize,
     header: [u8; HEADER_BYTES],
     header_bytes: usize,
-    /// Bytes sent to the client that don't yet add up to the allowance for a whole frame.
+    /// Bytes sent to the client that have not been converted into control frame allowance yet. Every `BYTES_PER_FRAME`
+    /// bytes allow the client one more HTTP/2 control frame.
     sent_bytes: usize,
-    /// Number of RST_STREAM frames that may still be read before scanning stops.
+    /// Number of RST_STREAM frames that may still be parsed before the rest of the connection's input is held back.
     resets_left: usize,
     /// Whether at least one HTTP/2 frame header was received.
     speaks_http2: bool,
@@ -76,7 +79,7 @@ impl FrameLimiter {
         }
     }
 
-    /// Sets how many more RST_STREAM frames may be read before scanning stops.
+    /// Sets how many more RST_STREAM frames may be parsed before the rest of the connection's input is held back.
     pub(crate) fn allow_resets(&mut self, resets: usize) {
         self.resets_left = resets;
     }
@@ -96,8 +99,8 @@ impl FrameLimiter {
         self.allowance > 0
     }
 
-    /// Refills the frame allowance for the elapsed time. Returns how long to pause reading if the allowance is still
-    /// used up.
+    /// Replenishes the number of HTTP/2 control frames that the connection may send, based on the elapsed time. If it
+    /// still may not send any, returns how long to pause reading.
     pub(crate) fn throttle_delay(&mut self, now: Instant) -> Option<Duration> {
         let micros = i64::try_from(now.duration_since(self.last_refill).as_micros()).unwrap_or(i64::MAX);
         let granted = micros.saturating_mul(FRAMES_PER_SECOND) / 1_000_000;
@@ -155,7 +158,8 @@ impl FrameLimiter {
         }
     }
 
-    /// Records bytes sent to the client, which earn frame allowance.
+    /// Records bytes sent to the client. Sending data raises the number of HTTP/2 control frames that the client may
+    /// send unthrottled.
     pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
         if self.sent_bytes >= BYTES_PER_FRAME {

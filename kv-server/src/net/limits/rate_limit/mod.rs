@@ -30,12 +30,13 @@ use self::{
 };
 use crate::net::limits::{connection_state::ConnectionState, memory::ThrottleGuard};
 
-/// Number of stream resets passed to HTTP/2 in one batch.
+/// Number of RST_STREAM frames that are passed to the HTTP/2 library before reading from the connection pauses briefly.
 const RESETS_PER_BATCH: usize = 32;
-/// Maximum number of consecutive reset batches that is not treated as a flood. This allows for resetting all of a
-/// connection's concurrent calls a few times over.
+/// Maximum number of consecutive batches of RST_STREAM frames before a connection is throttled for flooding. This is
+/// enough for a client to cancel all its concurrent calls a few times over.
 const BURST_BATCHES_MAX: usize = 128;
-/// Pause between two batches of stream resets, during which the connection's task accepts the preceding calls.
+/// Pause in reading between two batches of RST_STREAM frames. It gives the HTTP/2 server time to accept the calls that
+/// arrived before the resets.
 const RESET_BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// Limits the rate at which an HTTP/2 connection may send control frames, stream resets and incomplete messages.
@@ -44,13 +45,15 @@ pub(crate) struct RateLimiter {
     frame_limit: FrameLimiter,
     byte_limit: ByteLimiter,
     pause: Option<Pin<Box<Sleep>>>,
-    /// Set while the connection's byte debt exceeds its credit, or while it is paused because of a reset flood.
+    /// Counts the connection as throttled on its port. Set while the connection has sent too many bytes that don't
+    /// complete a message, or is paused for flooding RST_STREAM frames.
     throttled: Option<ThrottleGuard>,
     /// Metric that counts the read pauses imposed on connections.
     slowed: IntCounter,
-    /// Number of reset batches since the socket was last drained.
+    /// Number of batches of RST_STREAM frames that were read since the socket last had no more data.
     reset_batches: usize,
-    /// Bytes that were read from the socket but are held back until the next reset batch.
+    /// Bytes that were read from the socket but are held back from the HTTP/2 library, because they follow a full batch
+    /// of RST_STREAM frames.
     buffered: Vec<u8>,
     is_http2: bool,
 }
@@ -74,8 +77,8 @@ impl RateLimiter {
         }
     }
 
-    /// Disables HTTP/2 frame scanning for a connection that uses another protocol. Only its bytes are limited from now
-    /// on.
+    /// Stops parsing the connection's input as HTTP/2 frames, because it uses another protocol. From now on, only the
+    /// limit on bytes applies to it.
     pub(crate) fn leave_http2(&mut self) {
         self.is_http2 = false;
     }
@@ -113,7 +116,8 @@ impl RateLimiter {
         }
     }
 
-    /// Moves held-back bytes into `into`. Returns `false` if no bytes were moved.
+    /// Moves bytes that the rate limiter held back from an earlier socket read into `into`. Returns `false` if no bytes
+    /// were moved.
     pub(crate) fn take_buffered(&mut self, into: &mut ReadBuf<'_>) -> bool {
         let fits = self.buffered.len().min(into.remaining());
         into.put_slice(&self.buffered[..fits]);
@@ -121,15 +125,15 @@ impl RateLimiter {
         fits > 0
     }
 
-    /// Records that the socket was drained, and resets the batch counters. All calls read so far will have been
-    /// accepted before the next read.
+    /// Records that the socket has no more data to read, and restarts the count of RST_STREAM frames. This is safe
+    /// because the HTTP/2 server accepts all calls received so far before the next read.
     pub(crate) fn record_drained(&mut self) {
         self.frame_limit.allow_resets(RESETS_PER_BATCH);
         self.reset_batches = 0;
     }
 
-    /// Accounts for bytes read from the socket, and returns how many of them (at least one) may be passed on now. The
-    /// rest is held back in a buffer.
+    /// Counts bytes read from the socket against the rate limits, and returns how many of them (at least one) may be
+    /// passed to the server now. The rest is buffered for a later read.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> usize {
         if !self.is_http2 {
             self.byte_limit.add_data(bytes.len());
@@ -167,7 +171,8 @@ impl RateLimiter {
         self.pause = Some(Box::pin(sleep(pause)));
     }
 
-    /// Records bytes sent to the client, which earn frame allowance.
+    /// Records bytes sent to the client. Sending data raises the number of HTTP/2 control frames that the client may
+    /// send unthrottled.
     pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.frame_limit.record_sent(bytes);
     }
