@@ -45,7 +45,10 @@ import {
 } from "./time.js";
 import type * as wire from "./wire.js";
 
-/** Limits on the number of unfinished calls and their total JSON size. At either, new calls fail with `Overloaded`. */
+/**
+ * Limits on the number of unfinished calls and their total JSON size. Once either limit is reached, new calls fail with
+ * `Overloaded`.
+ */
 const MOST_CALLS = 10_000;
 const MOST_CHARACTERS = 64 << 20;
 
@@ -75,7 +78,10 @@ export class Calls implements Listener {
   /** Rejected calls that are backing off. They keep their slots, so that a long queue does not flood a busy server. */
   readonly #pausing = new Set<Call>();
   readonly #streams = new Map<number, Receiver>();
-  /** One callback per previous socket that still has requests in flight. Each decides whether to keep waiting. */
+  /**
+   * One callback for each previous socket that still has requests in flight. The callback checks whether those requests
+   * are still worth waiting for.
+   */
   readonly #reviews = new Set<() => void>();
   /** The requests in flight on the current socket, by request id. */
   #sent = new Map<number, Sent>();

@@ -155,7 +155,10 @@ export interface TopicOptions extends CallOptions {
 export interface PublishOptions extends CallOptions {
   /** The deduplication id, random by default. Set your own to be able to retry a publish after `OutcomeUnknown`. */
   id?: string;
-  /** The message key, which selects the partition. Defaults to the ticket's user. Requires the `all` permission. */
+  /**
+   * The message key, which selects the partition. Defaults to the ticket's user. Setting a key requires the `all`
+   * permission.
+   */
   key?: Bytes;
   /** How long to delay the message's delivery. Requires the `all` permission. */
   delay?: Duration;

@@ -64,7 +64,10 @@ export function pack(first: Call, hello: wire.Hello): Request {
   return isPublish ? batchOf(first, calls) : { calls, method, params: { ...params, by: String(sumOf(calls)) } };
 }
 
-/** Splits a response into one answer per call. `null` means that the call was not attempted and must be resent. */
+/**
+ * Splits a response into one answer per call. `null` means that the request did not apply that call, which must be
+ * resent.
+ */
 export function unpack({ calls, method }: Request, answer: wire.Answer): (wire.Answer | null)[] {
   if (!answer.error) {
     if (method === "publish_batch") return splitBatch(calls, answer.result as wire.Batch);

@@ -31,7 +31,10 @@ function presentValue({ value }: Pair): Bytes {
  * All data is stored in plain properties, because copies lose private fields and proxies can't access them.
  */
 export class Pair {
-  /** The key as text. For a message, this is the sender's name, or empty if the message has no key. */
+  /**
+   * The key as text. A message's key is its sender's user name, unless the publisher chose another key. It is empty if
+   * the message has no key.
+   */
   readonly key: string;
   /** The exact value: a string if it is valid UTF-8, otherwise bytes. It is `undefined` if read with `keysOnly`. */
   readonly value: Bytes | undefined;

@@ -16,7 +16,10 @@ def log_warnings(messages: list[str]) -> None:
 
 
 def warn(message: str) -> None:
-    """Emits a `RuntimeWarning`, which Python shows by default, attributed to the application's calling line."""
+    """Warns about a risky call, attributing the warning to the application's calling line.
+
+    The category is `RuntimeWarning`, which Python shows by default.
+    """
     frame = sys._getframe()
     level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("kv_client."):

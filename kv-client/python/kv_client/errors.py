@@ -42,7 +42,7 @@ class KvError(Exception):
 
     @property
     def may_pass(self) -> bool:
-        """Whether the cause may be temporary, such as an outage. Streams and consumers can continue afterwards."""
+        """Whether the error may be temporary, as in an outage. If so, you can keep reading a stream or consumer."""
         return self.kind in _TRANSIENT or self.kind in ("SessionExpired", "Corrupt")
 
     @property

@@ -20,7 +20,7 @@ from limits.storage import base
 from kv_client import Client, Entry, Invalid, KeyEntry, KvError
 from kv_client._shared import aio_client_for, client_for, delete_all, warn_of_options
 
-# Maximum length of a limit's name, which contains caller-supplied identifiers. Longer names are stored as a hash.
+# Maximum size in bytes of a limit's name, which contains caller-supplied identifiers. Longer names are hashed.
 _NAME_BYTES_MAX = 1_024
 
 # The counters for each `key_prefix` are stored in a folder under `prefix`, so they need no additional permissions.
@@ -31,7 +31,10 @@ _OPTIONS = ("key_prefix", "prefix", "timeout", "wrap_exceptions")
 
 @dataclass(frozen=True, slots=True)
 class _Window:
-    """A sliding window at the current time: the counter keys of the previous and current periods, with one hash tag."""
+    """A sliding window at the current time.
+
+    `keys` holds the counter keys of the previous and current periods, which share a hash tag.
+    """
 
     keys: tuple[bytes, bytes]
     expiry: int

@@ -160,7 +160,7 @@ class Worked:
     released: int
     """Number of jobs that were released when the worker stopped."""
     lost: int
-    """Number of jobs that the group took back, or whose result may not have reached the group."""
+    """Number of jobs lost because their visibility timeout expired, or whose result may not have been recorded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,7 @@ class GroupStatus:
     pending: int
     """Number of messages that are held by a consumer or waiting for a retry."""
     dead: int
-    """Number of messages that have used up all their attempts."""
+    """Number of dead messages, which used up all their attempts or were failed with `dead=True`."""
 
 
 @dataclass(frozen=True, slots=True)

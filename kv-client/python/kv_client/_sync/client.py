@@ -118,8 +118,8 @@ class Client:
 
         This also happens automatically when the program exits.
 
-        If this is called while a failure is being handled, for example in a `finally` block, the deliveries time out
-        instead of being released, which counts as a failed attempt.
+        If this is called while an error is propagating or being handled, for example from a `finally` block, the
+        deliveries time out instead of being released, which counts as a failed attempt.
         """
         self.__exit__(None, sys.exception(), None)
 

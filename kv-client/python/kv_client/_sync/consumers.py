@@ -223,7 +223,10 @@ class Consumer:
         return delivery
 
     def _wait_beside_unsettled(self) -> None:
-        """Does the first part of a loop's wait, and warns if the loop may be waiting for a job that it still holds."""
+        """Waits briefly for a message, and warns if none arrives while the loop still holds an unsettled job.
+
+        The loop may then be waiting for the very job that it is keeping hidden.
+        """
         if self._unread or self._has_warned or not self._handed_out:
             return
         self._begin_read()
@@ -288,8 +291,8 @@ class _Loop:
 class Group:
     """A handle to a topic's consumer group. Its methods raise `NotFound` if the topic or group doesn't exist.
 
-    The methods that settle messages accept several deliveries or delivery ids, and return the ids of the deliveries for
-    which the call came too late.
+    The methods that settle messages, such as `ack` and `fail`, accept several deliveries or delivery ids. They return
+    the ids of the deliveries that were skipped because their consumer no longer held the message.
     """
 
     def __init__(self, client: _native.Client, topic: str, name: str) -> None:
@@ -298,7 +301,10 @@ class Group:
         self.name = name
 
     def ack(self, deliveries: Iterable[Delivery | str]) -> list[str]:
-        """Acknowledges several deliveries, like `Delivery.ack`. Returns the ids for which it was too late."""
+        """Acknowledges several deliveries, like `Delivery.ack`.
+
+        Returns the ids of the deliveries that were skipped because their consumer no longer held the message.
+        """
         return self._settle(_native.settle, deliveries, "ack", 0)
 
     def fail(
@@ -309,16 +315,25 @@ class Group:
         retry_after: Time | None = None,
         dead: bool = False,
     ) -> list[str]:
-        """Fails several deliveries, like `Delivery.fail`. Returns the ids for which it was too late."""
+        """Reports a failed attempt for several deliveries, like `Delivery.fail`.
+
+        Returns the ids of the deliveries that were skipped because their consumer no longer held the message.
+        """
         failure = (text_of(reason), retry_after, dead)
         return self._settle(_native.fail, deliveries, failure)
 
     def retry_after(self, deliveries: Iterable[Delivery | str], pause: Time) -> list[str]:
-        """Schedules retries, like `Delivery.retry_after`. Returns the delivery ids for which it was too late."""
+        """Schedules several deliveries for a retry after the delay `pause`, like `Delivery.retry_after`.
+
+        Returns the ids of the deliveries that were skipped because their consumer no longer held the message.
+        """
         return self._settle(_native.settle, deliveries, "retry_after", pause)
 
     def release(self, deliveries: Iterable[Delivery | str]) -> list[str]:
-        """Releases several deliveries, like `Delivery.release`. Returns the ids for which it was too late."""
+        """Releases several deliveries for immediate redelivery, like `Delivery.release`.
+
+        Returns the ids of the deliveries that were skipped because their consumer no longer held the message.
+        """
         return self._settle(_native.settle, deliveries, "release", 0)
 
     def _settle(
@@ -330,7 +345,10 @@ class Group:
         return late
 
     def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
-        """Extends several deliveries, like `Delivery.extend`. Returns the ids for which it was too late."""
+        """Keeps several delivered messages hidden from other consumers for `time`, like `Delivery.extend`.
+
+        Returns the ids of the deliveries that were skipped because their consumer no longer held the message.
+        """
         deliveries = listed(deliveries)
         call = _native.settle(self._client, self._names, _ids_of(deliveries), "extend", time)
         for delivery in deliveries:
@@ -372,7 +390,7 @@ class Group:
     def retry_dead(self) -> int:
         """Requeues the group's dead messages for new attempts, and returns how many were requeued.
 
-        A message stays dead if its partition already has 1,024 pending messages.
+        A message stays dead if the group already has 1,024 pending messages in its partition.
         """
         return run(_native.tend_dead(self._client, self._names, retries=True, only=None))
 
@@ -383,7 +401,7 @@ class Group:
     def retry_message(self, partition: int, offset: int) -> bool:
         """Requeues one dead message for new attempts.
 
-        Returns `False` if the message is not dead, or if its partition already has 1,024 pending messages.
+        Returns `False` if the message is not dead, or if the group already has 1,024 pending messages in the partition.
         """
         return run(_native.tend_dead(self._client, self._names, retries=True, only=(partition, offset))) > 0
 

@@ -76,7 +76,7 @@ class EndlessStream(Stream[T]):
 
 
 class Watch(EndlessStream[Event]):
-    """A stream of changes to the watched keys, each delivered once and in order.
+    """A stream of changes to the watched keys. Each change is delivered once, and in order within its shard.
 
     The watch resumes automatically after a node failure.
     """

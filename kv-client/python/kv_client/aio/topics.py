@@ -16,7 +16,10 @@ from kv_client.results import DelayedMessage, Dropped, Message, Published, Topic
 
 
 class Topic:
-    """A handle to a topic. Except for those that create the topic, its calls raise `NotFound` if it doesn't exist."""
+    """A handle to a topic.
+
+    If the topic doesn't exist, every operation except `create` and `create_if_absent` raises `NotFound`.
+    """
 
     def __init__(self, client: _native.Client, name: str) -> None:
         self._client = client
@@ -131,7 +134,8 @@ class Topic:
             drain: How long running handlers may continue after the worker is stopped, before they are cancelled.
             grace: How long a cancelled handler has to finish before its job may be redelivered to another worker.
             limit: If set, the worker exits after this many jobs.
-            until_idle: If set, the worker exits after this long without a job. It then also exits on an outage.
+            until_idle: If set, the worker exits after this long without a job, and also exits on an outage instead of
+                retrying.
         """
         options = {
             "concurrency": concurrency,

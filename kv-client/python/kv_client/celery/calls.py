@@ -149,7 +149,7 @@ class Calls:
             settlement.is_repeated |= is_repeated
 
     def send_soon(self) -> None:
-        """Calls `send` once the queued settlements have waited for the batching delay."""
+        """Starts the batching delay for queued settlements, or calls `send` if that delay has elapsed."""
         with self._lock:
             if self._gathered_until is None and self._unsent:
                 self._gathered_until = self.wake_after(_GATHER_SECS)

@@ -256,9 +256,9 @@ class Channel(virtual.Channel):
         return False
 
     def _recall_revocation(self, feed: Feed, delivery: Delivery, message: Any) -> None:
-        """Checks the cluster for a task's revocation, but only if this worker may have missed or expired it.
+        """Looks up a task's revocation in the cluster, if the worker's in-memory revocations may not include it.
 
-        Other tasks don't incur a read.
+        The worker may have missed the revocation, or its copy may have expired. Other tasks don't incur a read.
         """
         headers = message.headers
         if worker_app() is None or not isinstance(headers, dict) or not isinstance(headers.get("id"), str):

@@ -4,7 +4,7 @@
 |---|---|
 | a queue | the topic `N.NAME`, with the consumer group `workers` |
 | a binding | the key `N/{b/EXCHANGE}/QUEUE/ROUTING_KEY`, whose value is the exchange type |
-| a temporary queue | also a registration key `N/{temporary}/QUEUE/`, and a lock `N/{temporary}/QUEUE/ID` per user |
+| a temporary queue | also a registration key `N/{temporary}/QUEUE/`, and a lock `N/{temporary}/QUEUE/ID` per lease |
 
 Names in keys are percent-encoded. These are persistent formats, which later versions must be able to read.
 """
@@ -194,8 +194,8 @@ class Queues:
         """Deletes a queue and its bindings. Unless `exchanges` is given, finding the bindings scans all shards."""
         row = self.kv.get(self._row(queue))
 
-        # Delete the topic after the bindings. Other users of the queue notice a missing topic, but not a missing
-        # binding.
+        # Delete the topic after the bindings. Other connections that use the queue detect a missing topic, but not a
+        # missing binding.
         with repeatable():
             self.kv.delete_many(self._binding_keys(queue, exchanges))
             self._delete_topic(queue)

@@ -35,7 +35,10 @@ signals.worker_init.connect(add_shutdown_step)
 
 
 class Transport(virtual.Transport):
-    """A kombu transport for kv. It waits on one socket, in `drain_events` or Celery's event loop, and never polls."""
+    """A kombu transport for kv.
+
+    It waits for messages on a single socket, in `drain_events` or in Celery's event loop, instead of polling queues.
+    """
 
     Channel = Channel
     can_parse_url = True
@@ -132,7 +135,7 @@ class Transport(virtual.Transport):
             self.calls.send()
 
     def flush(self) -> None:
-        """Waits until all outstanding settlements have been sent."""
+        """Sends all outstanding settlements, such as acknowledgements, and waits for each to succeed or fail."""
         self.adopt()
         if self._calls is not None:
             self._calls.flush()

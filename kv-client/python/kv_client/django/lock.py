@@ -115,7 +115,10 @@ class Lock:
             self._kv.delete(self.name, if_revision=revision)
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
-        """Adds `additional_time` seconds to the lock's remaining time, or replaces that time with `replace_ttl`."""
+        """Adds `additional_time` seconds to the lock's remaining time.
+
+        If `replace_ttl` is true, the remaining time is set to `additional_time` instead.
+        """
         if not self.timeout:
             raise LockError(f"the lock {self.name!r} has no timeout, so it needs no extension")
 

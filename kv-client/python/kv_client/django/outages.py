@@ -30,7 +30,10 @@ class Outage:
 
     @property
     def timeout(self) -> float | None:
-        """The timeout for a call whose failure can be ignored: short during an outage, else `None` for the default."""
+        """The timeout for cache calls whose errors are ignored.
+
+        It is short during an outage. Otherwise it is `None`, which selects the client's default timeout.
+        """
         return _SHORT_TIMEOUT_SECS if self._prober is not None and self._prober.is_alive() else None
 
     def begin(self) -> None:

@@ -44,7 +44,7 @@ class BlobFileSystem(AbstractFileSystem):
     alias, but it collides with a parameter of the fsspec functions through which libraries pass options.
 
     `rm` and `mv` raise `ValueError` instead of interpreting an existing name that contains `?` or `[` as a glob
-    pattern. `mv` skips files that are already at their destination. If a move would overwrite one of its own files with
+    pattern. `mv` skips files that are already at their destination. If one of the files being moved would overwrite
     another, `mv` raises `ValueError` and moves nothing.
 
     A file that is never closed causes a `RuntimeWarning`. A text file that is garbage collected is stored, but may be

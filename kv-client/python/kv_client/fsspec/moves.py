@@ -28,7 +28,7 @@ class _DryRun:
 
 
 def refuse_ambiguous(files: AbstractFileSystem, given: str | list[str]) -> None:
-    """Raises `ValueError` if a path exists, but would select other files or miss itself when read as a glob pattern.
+    """Raises `ValueError` if an existing path is ambiguous, because as a glob pattern it matches different files.
 
     For example, fsspec treats the name `a[1]` as a pattern, and would delete or move `a1` instead.
     """
