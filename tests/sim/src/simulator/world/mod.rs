@@ -101,18 +101,19 @@ pub(super) enum Event {
     Turn { node: usize, start: u64 },
     /// The simulated duration of a node's WAL write elapses.
     LogWritten { node: usize, start: u64 },
-    /// The simulated duration of a step on a node's checkpoint thread elapses.
+    /// A node's checkpoint thread finishes one unit of work, after its simulated duration.
     Step { node: usize, start: u64 },
     /// The simulated duration of a node's background read from its checkpoint files elapses.
     Fetched { node: usize, start: u64, fetch: Box<kv_core::io::Fetch> },
     /// A node is notified of its free disk space and its thread's CPU usage.
     DiskFree { node: usize, start: u64 },
-    /// A batch of peer messages arrives on one connection lane. `build` is the receiver's build at the time of sending,
-    /// because a different build would have different connections.
+    /// A batch of peer messages arrives on one of the connections between two nodes. `build` identifies the software
+    /// version that the receiver ran when the batch was sent, because connections don't carry over to a different
+    /// version.
     Envelope { from: usize, to: usize, build: Level, messages: Vec<PeerMessage>, connection: Option<Connection> },
     /// A node is notified that messages it sent to the node `to` were lost.
     Undelivered { node: usize, start: u64, to: usize },
-    /// A node that was paused in the middle of a turn resumes, and performs that turn's outputs.
+    /// A node that was paused in the middle of an event loop iteration resumes, and performs that iteration's outputs.
     Release { node: usize, start: u64 },
     /// A burst of faults begins, continues or ends.
     Burst { next: BurstEvent },
@@ -138,9 +139,9 @@ pub(super) enum Event {
     CompareState,
     /// A step in an operator's planned stop of a node.
     PlannedStop(PlannedStopEvent),
-    /// A step in the fault that loses a leader together with the writes that it acknowledged.
+    /// An event of the fault scenario in which a leader is lost, together with writes that it had acknowledged.
     LeaderLoss(LeaderLossEvent),
-    /// A step in the fault that keeps a deposed leader from learning that it was replaced.
+    /// An event of the fault scenario in which a deposed leader is kept from learning that it was replaced.
     StaleLeader(StaleLeaderEvent),
     /// The simulator makes one of the next directory operations on a node's disk fail.
     DirectoryFault,
@@ -164,7 +165,8 @@ pub(super) enum Event {
     Backup(BackupEvent),
     /// An event of a simulated client that reads from snapshots.
     Reader(ReaderEvent),
-    /// The simulator injects a fault on a node that is taking part in a snapshot or backup cut.
+    /// The simulator injects a fault on a node while that node is helping to establish the consistent cross-shard cut
+    /// for a snapshot or backup.
     CutFault { node: usize },
 }
 
@@ -180,7 +182,7 @@ pub struct World {
     pub(super) data: DataClients,
     pub(super) backups: Backups,
     pub(super) readers: Readers,
-    /// RNG for the faults that are injected at the steps of snapshot and backup cuts.
+    /// RNG for the faults that are injected while a snapshot or backup establishes its consistent cut across shards.
     pub(super) cut_faults_rng: Rng,
     pub(super) injector: Injector,
     pub(super) bursts: BurstInjector,
@@ -195,7 +197,8 @@ pub struct World {
     pub(super) operator: Operator,
     /// State of the simulated upgrades and membership changes.
     pub(crate) membership: Membership,
-    /// Nodes that stay unavailable during the quiet phase, until the other nodes have served all the final operations.
+    /// Nodes that stay unavailable after fault injection ends, until the other nodes have served the run's final reads
+    /// and writes.
     pub(super) away: BTreeSet<usize>,
     pub(super) observer: Observer,
     pub(super) trace: Trace,
@@ -210,7 +213,8 @@ pub struct World {
     pub(super) own_requests: u64,
     /// The simulator's internal requests whose responses are retained, each with its response once that arrives.
     pub(super) awaited: BTreeMap<RequestId, Option<Result<Answer, Error>>>,
-    /// The recording of one machine's disk, if this run makes such a recording.
+    /// The in-progress recording of one machine's disk images and durability events, or `None` if this run doesn't
+    /// record a disk.
     pub(super) tape: Option<Tape>,
     /// RNG for the extra latency of WAL syncs that include a Raft snapshot install.
     pub(super) installs_rng: Rng,
@@ -229,16 +233,17 @@ pub struct World {
     pub(super) bootstrap_rng: Rng,
     /// RNG for the times at which disks are copied and rolled back to the copy.
     pub(super) copies_rng: Rng,
-    /// The cluster id of the bootstrap record that was adopted by a member other than the record's creator, if any.
+    /// The cluster id that took effect during bootstrap. It is `None` until a member adopts a bootstrap record that
+    /// another node created.
     pub(super) adopted: Option<ClusterId>,
-    /// Checkpoint files that the simulator corrupted, as node index and path. Each file justifies one fatal stop of its
-    /// node.
+    /// Checkpoint files that the simulator corrupted, as node index and path. A node is allowed to stop with a fatal
+    /// error once for each of its corrupted files.
     pub(super) damaged_paths: BTreeSet<(usize, String)>,
     /// The time at which a misconfigured node's settings were last corrected to match the other nodes.
     pub(super) settings_corrected_at: Option<u64>,
-    /// The bootstrap step at which a fault is to be injected, if any.
+    /// The fault to inject into a given node at a given step of cluster bootstrap, if any.
     pub(super) fault_placement: Option<FaultPlacement>,
-    /// Filters by which a scenario drops peer messages on arrival.
+    /// Filters that a test scenario installs to drop matching peer messages when they arrive.
     pub(super) mutes: Vec<Mute>,
     /// The completed client operations. Recorded only if a scenario checks their timing.
     pub(super) completed_calls: Option<Vec<CompletedCall>>,

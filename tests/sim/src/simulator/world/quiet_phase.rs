@@ -19,7 +19,8 @@ use kv_judge::history::History;
 use super::{World, cluster::machine::Machine};
 use crate::simulator::report::Report;
 
-/// Interval at which the quiet phase polls the cluster's state, in simulated microseconds.
+/// Interval at which the simulator polls the cluster's state while waiting for it to recover at the end of a run, in
+/// simulated microseconds.
 const POLL_MICROS: u64 = 100_000;
 
 /// How long clients keep running their workload after the faults stop, in microseconds. This makes the cluster process
@@ -64,8 +65,8 @@ impl World {
         self.choose_absent_nodes();
     }
 
-    /// Waits for each of the quiet phase's health conditions in order, and fails the run if a condition isn't met in
-    /// time.
+    /// Waits for the cluster to recover after fault injection has ended. Checks each health condition in order, and
+    /// fails the run if one isn't met in time.
     pub fn settle(&mut self) {
         let mut limit = self.now + self.plan.quiet_micros_max;
         self.run_until(self.now + WORK_AFTER_FAULTS_MICROS);
@@ -169,9 +170,9 @@ impl World {
         }
     }
 
-    /// Waits until every deliberately corrupted replica state has been replaced. This must precede the final
-    /// operations, because responses from replicas known to be wrong are dropped. While waiting, it periodically opens
-    /// a session, which triggers a checkpoint mark without changing any key.
+    /// Waits until every replica state that the simulator deliberately corrupted has been replaced. This must precede
+    /// the run's final operations, because responses from corrupted replicas are dropped. Meanwhile, it periodically
+    /// opens a session, which makes the replicas take a checkpoint without changing any key.
     fn wait_until_repaired(&mut self, limit: u64) {
         while self.failure.is_none() {
             let Some(what) = self.still_diverged() else { return };

@@ -112,8 +112,8 @@ impl Bench {
         });
     }
 
-    /// Writes and confirms the given checkpoints of `history` one after another, and returns the index of the last that
-    /// was reported durable. Stops early if the disk fails.
+    /// Writes and confirms the given checkpoints of `history` one after another, stopping early if the disk fails. The
+    /// result has the log index of the last checkpoint that became durable.
     pub(crate) fn write(&mut self, history: &History, numbers: impl IntoIterator<Item = usize>) -> WriteOutcome {
         let mut durable = None;
         for number in numbers {
@@ -181,18 +181,20 @@ impl Bench {
         records.into_iter().collect()
     }
 
-    /// Simulates one second passing without scrubbing the replica, by submitting a scrub job for a nonexistent replica.
+    /// Makes one second pass for the checkpoint worker without scrubbing the test replica. It does so by submitting a
+    /// scrub job for a nonexistent replica.
     pub(crate) fn pass_second(&mut self) {
         self.submit_scrub(ReplicaId(0), false, u64::MAX);
     }
 
-    /// Submits a job to scrub the next slice of a replica's files. The job also passes the disk's free space to the
-    /// worker.
+    /// Submits a scrub job, which rereads the next part of a replica's files to detect corruption. The job also reports
+    /// the disk's free space to the checkpoint worker.
     pub(crate) fn submit_scrub(&mut self, replica: ReplicaId, is_disk_full: bool, free_bytes: u64) {
         self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica, is_disk_full, free_bytes });
     }
 
-    /// Simulates `slices` seconds passing, scrubbing one slice per second, and returns the emitted events.
+    /// Runs `slices` scrub jobs, and returns the emitted events. Each job stands for one second, and rereads the next
+    /// part of the replica's files.
     pub(crate) fn scrub(&mut self, slices: usize) -> Vec<CheckpointEvent> {
         let slice = |_| {
             self.submit_scrub(REPLICA, false, u64::MAX);

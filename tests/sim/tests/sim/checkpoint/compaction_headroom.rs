@@ -83,8 +83,8 @@ fn a_compaction_without_space_is_retried_as_soon_as_deletes_shrink_the_state() {
     assert_eq!(bench.tree(), history.points[4].records);
 }
 
-/// Simulates one second on a full disk in which the scrub reads a different replica, and returns the number of
-/// compactions that ran out of space.
+/// Makes one second pass on a full disk without scrubbing the test replica, and returns the number of compactions that
+/// ran out of space.
 fn failures_after_a_second(bench: &mut Bench, free_bytes: u64) -> u64 {
     bench.submit_scrub(ReplicaId(0), true, free_bytes);
     bench.run();

@@ -19,8 +19,8 @@ use crate::checkpoint::{
 /// The number of the checkpoint that triggers the first minor compaction.
 const FIRST_COMPACTION_CHECKPOINT: usize = COMPACTION_WIDTH + 1;
 
-/// Returns the changes for a base with `values` values and for `deltas` deltas, each of which overwrites one key and
-/// deletes another.
+/// Returns the changes for a series of checkpoints: a base that writes `values` keys, followed by `deltas` deltas that
+/// each overwrite one key and delete another.
 fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
     let base = (0..values).map(|key| (key, Some(200))).collect();
     [base].into_iter().chain((0..deltas).map(|number| vec![(number % 3, Some(number)), (10 + number, None)])).collect()

@@ -88,8 +88,8 @@ fn random_values_give_no_compressed_block() {
     assert_eq!(points::take().of(Point::BlockCompressed), 0);
 }
 
-/// Returns a history with a base of `base_keys` keys and enough deltas to trigger a compaction. The level is raised to
-/// enable compression at the third delta.
+/// Returns a checkpoint history with a base of `base_keys` keys and enough deltas to trigger a compaction. At the third
+/// delta, the feature level is raised to enable compression.
 fn history_across_level_raise(base_keys: usize) -> History {
     let mut checkpoints = vec![(RAW, texts(0..base_keys, 0))];
     for delta in 1..=COMPACTION_WIDTH {

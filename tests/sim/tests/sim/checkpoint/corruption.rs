@@ -23,8 +23,9 @@ fn small() -> (History, SimDisk) {
     (history, bench.disk.clone())
 }
 
-/// Asserts that loading from a corrupt disk never yields a wrong state. A load that requires the newest checkpoint must
-/// return it or fail. After such a failure, a load that accepts any checkpoint may return an older one.
+/// Asserts that loading a replica from a corrupt disk never yields wrong data. A load that requires the newest
+/// checkpoint must either return that checkpoint or fail. If it fails, a second load that accepts any checkpoint may
+/// return an older one.
 fn check_corrupt_disk(history: &History, disk: &SimDisk) {
     let paths = disk.paths();
     let newest = history.index(3);
@@ -213,8 +214,9 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
     assert!(failures > 10);
 }
 
-/// Tests the worst case, in which the key index returns wrong old records, so a checkpoint with a wrong digest is
-/// reported as durable. The next load or compaction must detect this, and must never return a wrong state.
+/// Tests the worst case of a corrupt key index: it returns wrong previous values while a checkpoint is written, so the
+/// checkpoint becomes durable with a wrong digest. The next load or compaction must detect this, and must never return
+/// wrong data.
 #[test]
 fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
     let history = History::new(10, COMPACTION_WIDTH + 2, 20, 30);

@@ -47,8 +47,8 @@ fn summed(bench: &mut Bench) -> Option<DroppedChild> {
     }
 }
 
-/// Tests crashes while a replica writes a single checkpoint that contains both writes to the child's key range and the
-/// drop of that range. This happens if the replica skipped the checkpoint mark at the split.
+/// Tests crashes while a split's parent replica writes a checkpoint that both updates keys in the child shard's range
+/// and drops that range. Such a checkpoint occurs if the replica skipped the checkpoint that was due at the split.
 #[test]
 fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_compaction_due() {
     let dropped = summed(&mut leader().bench).unwrap();

@@ -120,7 +120,8 @@ pub(crate) fn send(
 }
 
 impl Bench {
-    /// Protects the files up to the checkpoint at `index` from compaction, as both ends of a snapshot transfer do.
+    /// Protects the files of the checkpoint at `index` from compaction, as both the sender and the receiver of a Raft
+    /// snapshot do.
     fn pin(&mut self, index: LogIndex) {
         self.worker.submit(CheckpointJob::Pin { replica: REPLICA, index: Some(index) });
     }
@@ -392,8 +393,9 @@ fn an_interrupted_stream_resumes_and_a_discarded_one_leaves_nothing() {
     assert!(receiver.disk.paths().is_empty());
 }
 
-/// Starts a partial transfer of the offered checkpoint: sends the first `whole` missing files, and all but the last
-/// byte of the next file. Returns the files that were missing, or `None` if the disk failed.
+/// Transfers part of the checkpoint in `manifest`. Of the files that the receiver is missing, it sends the first
+/// `whole` in full, and the next one without its last byte. Returns the files that were missing, or `None` if the disk
+/// failed.
 fn gather_some(sender: &mut Bench, receiver: &mut Bench, manifest: &Manifest, whole: usize) -> Option<Vec<(u32, u64)>> {
     let replica = REPLICA;
     let staging = manifest.staging();

@@ -19,9 +19,9 @@ use crate::checkpoint::{
     history::{History, Records},
 };
 
-/// The highest level that writes checkpoint files in format 1, without compression.
+/// The highest cluster feature level at which checkpoint files are written in format 1, without compression.
 pub(crate) const RAW: Level = Level::THIRD;
-/// The lowest level that writes checkpoint files in format 2, which supports compression.
+/// The lowest cluster feature level at which checkpoint files are written in format 2, which supports compression.
 pub(crate) const COMPRESSED: Level = Level::COMPRESSION;
 
 /// The changes in one checkpoint. Each is a key number with the new value, or with `None` for a delete.
@@ -91,8 +91,8 @@ pub(crate) fn record_bytes(history: &History, number: usize) -> u64 {
 }
 
 impl Bench {
-    /// Restarts on the same disks, with the given index plan and a worker configured by `adjust`. Loads the newest
-    /// checkpoint, or the initial state if there are no files.
+    /// Restarts the checkpoint worker on the same disks, with the key index parameters in `plan` and any settings that
+    /// `adjust` applies. Loads the newest checkpoint, or the initial state if there are no files.
     pub(crate) fn start_with(self, history: &History, plan: IndexPlan, adjust: impl Fn(Worker) -> Worker) -> Self {
         let mut bench = self.restart();
         bench.store.begin(&bench.disk, plan);

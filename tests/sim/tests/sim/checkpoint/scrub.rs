@@ -11,7 +11,7 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// Number of scrub slices to run, which is more than a full pass over the test checkpoints needs.
+/// Number of scrub jobs to run, which is more than enough to reread all of the test's checkpoint files.
 const SLICES: usize = 40;
 
 #[test]

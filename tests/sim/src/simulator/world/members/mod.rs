@@ -61,8 +61,8 @@ pub(crate) enum MemberEvent {
     JoinAccepted(Box<JoinAccepted>),
     /// The operator requests a shard split.
     Split,
-    /// The operator checks whether an upgraded cluster is waiting for permission to make automatic changes, and grants
-    /// it.
+    /// The operator checks whether an upgraded cluster is waiting for approval to replace nodes and split shards
+    /// automatically, and gives that approval.
     Accept,
     /// The operator sends a user management operation, such as adding or revoking a user.
     Users,
@@ -77,7 +77,7 @@ pub(crate) enum MemberEvent {
 pub(crate) struct Membership {
     /// The newest shard map observed on any node.
     pub(crate) map: ShardMap,
-    /// For each shard, the replica placement plans that a leader may still execute, ordered by plan number.
+    /// For each shard, the planned replica sets that a leader may still move the shard to, ordered by plan number.
     plans: BTreeMap<ShardId, Vec<Replicas>>,
     contacts: Contacts,
     joiners: Vec<Joiner>,

@@ -83,8 +83,8 @@ impl AdminOperation {
     }
 }
 
-/// Generates a random change of a cluster setting, usually of the replication factor or of leader placement. It never
-/// sets the replication factor to 1, because the checks can't allow for faults of a shard's only replica.
+/// Generates a random change of a cluster setting, usually of the replication factor or of leader placement. The
+/// replication factor is never set to 1, because the checkers can't account for faults in a shard's only replica.
 fn draw_setting(rng: &mut Rng) -> ClusterCommand {
     let (setting, values) = match rng.u32(..12) {
         0 => (Setting::MoveBytesPerSecond, [0, 64 << 10]),
@@ -151,8 +151,8 @@ impl World {
         }
     }
 
-    /// Generates a random replica placement plan for a shard. Returns `None` if no shard or node qualifies, or if a
-    /// quorum of the new voters would not be intact.
+    /// Generates a command that places a random shard's replicas on random nodes. Returns `None` if no shard or node is
+    /// eligible, or if the new voters wouldn't include a quorum of uncorrupted replicas.
     fn draw_replicas(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
         let map = self.membership.map.clone();
         let is_departing = |node: NodeId| !map.members.standing(node).takes_replicas();
@@ -307,8 +307,8 @@ impl World {
         }
     }
 
-    /// Requests the removal of permanently failed nodes during the quiet phase, as a human operator would. The cluster
-    /// then rebuilds their replicas on other nodes.
+    /// Requests the removal of permanently failed nodes once fault injection has ended, as a human operator would. The
+    /// cluster then rebuilds their replicas on other nodes.
     pub(crate) fn remove_dead_nodes(&mut self) {
         let Some(leader) = self.leader_of(META_SHARD) else { return };
         let initial_members = &self.machines[..self.plan.nodes as usize];

@@ -14,7 +14,8 @@ use crate::invariants::shards::splits_bounded;
 
 /// Delay before a rejected split request is retried, in microseconds.
 const RETRY_DELAY_MICROS: u64 = 500_000;
-/// Interval at which the operator checks whether an upgraded cluster is waiting for acceptance, in microseconds.
+/// Interval at which the operator checks whether an upgraded cluster is waiting for approval of automatic node
+/// replacement and shard splits, in microseconds.
 const ACCEPT_MICROS: u64 = 4_000_000;
 
 impl World {
@@ -44,8 +45,8 @@ impl World {
         self.push_operation(0, node, AdminOperation::new(command));
     }
 
-    /// Sends `ClusterCommand::Accept` if the upgraded cluster is waiting for an operator's acceptance, and schedules
-    /// the next check while that can still happen.
+    /// Approves automatic node replacement and shard splits with `ClusterCommand::Accept`, if an upgraded cluster is
+    /// waiting for that. Schedules another check as long as an approval may still be needed.
     pub(super) fn accept_plan(&mut self) {
         let members = &self.membership.map.members;
         let is_open = members.level < self.plan.members.newest() || members.awaits_acceptance;

@@ -120,7 +120,7 @@ fn a_file_chunk_that_an_older_build_cannot_read_is_detected() {
     assert!(world.failure.is_some());
 }
 
-/// Returns the number of data shards after a run in which the cluster may split shards automatically. The cluster
+/// Simulates a cluster that may split shards automatically, and returns its final number of data shards. The cluster
 /// starts with four shards on three nodes.
 fn shards_after(joins: u64, split_bytes: u64) -> usize {
     let mut plan = plan(Members { joins, own_splits: 20, ..Members::default() });

@@ -56,8 +56,8 @@ impl UserChanges {
         }
     }
 
-    /// Records that the cluster was recovered from the disks of the nodes in `left`. User changes that none of those
-    /// nodes stored may be lost.
+    /// Records that the cluster was recovered from the disks of the surviving nodes, `left`. Changes to the user table
+    /// may be lost if none of those nodes stored them.
     pub(crate) fn recovered(&mut self, left: &[usize]) {
         self.checker.recovered(left);
         self.revoked.clear();
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// Checks and persists the user table of a node that just started with the table from its disk.
+    /// Checks the user table that a node loaded from its disk at startup, and stores the table again if necessary.
     pub(crate) fn begin_with_users(&mut self, node: usize) {
         self.check_users(node);
         if let Some(users) = self.machines[node].process.as_ref().and_then(|process| process.node.users()) {

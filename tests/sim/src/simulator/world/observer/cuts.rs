@@ -13,8 +13,8 @@ use crate::invariants::{
 };
 
 impl Observer {
-    /// Returns the entries in `range` that a snapshot or backup must contain if its cut is at the given log index in
-    /// each shard.
+    /// Returns the key-value entries in `range` that a snapshot or backup must contain, given the log index at which it
+    /// captured each shard.
     pub(crate) fn contents_at(
         &self,
         indexes: &[(ShardId, LogIndex)],
@@ -31,8 +31,8 @@ impl Observer {
 }
 
 impl World {
-    /// Reports the timing of the log entries and linearizable reads in a node's turn to the cut order checker. Does
-    /// nothing in runs without snapshots or backups.
+    /// Reports when the log entries and linearizable reads in a node's event loop turn occurred, for the checker that
+    /// verifies the real-time order of snapshots and backups. Does nothing in runs that have neither.
     pub(super) fn observe_times(&mut self, node: usize, facts: &[Fact], outputs: &[Output]) {
         if self.plan.snapshots.readers + self.plan.backups.operators == 0 {
             return;

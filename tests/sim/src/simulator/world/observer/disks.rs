@@ -13,8 +13,9 @@ use super::{ObservedReplica, Observer, World};
 use crate::invariants::facts::{EntryFingerprint, Fact, ReplicaLocation, SyncedRecord, hash_entry};
 
 impl World {
-    /// Reports the records of a batch that is submitted to a node's WAL. Records of single-replica groups, and records
-    /// with which a sole voter starts its term, are deferred until they are synced.
+    /// Reports to the checkers the records of a batch that is submitted to a node's WAL. Two kinds are only reported
+    /// once they are synced: records of single-replica Raft groups, and records with which a group's only voter starts
+    /// a new term.
     pub(crate) fn observe_batch(&mut self, node: usize, batch: &LogBatch, facts: &mut Vec<Fact>) {
         let mut unreported = std::mem::take(&mut self.observer.unreported[node]);
         unreported.clear();
@@ -186,8 +187,9 @@ impl World {
 }
 
 impl Observer {
-    /// Returns whether this batch starts a new term of a group's only voter. Such a voter sends nothing to its learners
-    /// before the sync, so after a crash it may start the same term again with different entries.
+    /// Returns whether this WAL batch starts a new term in a Raft group whose only voter is on `node`. That voter sends
+    /// nothing to its learners until the batch is synced, so after a crash it may start the same term again with
+    /// different entries.
     fn elects_itself(&mut self, node: usize, shard: ShardId, batch: &LogBatch) -> bool {
         let own = self.place(node, shard).replica;
         let records = || batch.records.iter().filter(|record| record.shard() == shard);
@@ -215,7 +217,8 @@ fn voted(vote: ReplicaId) -> Option<ReplicaId> {
     (vote != ReplicaId(0)).then_some(vote)
 }
 
-/// Returns the durable state, at most two items, that other replicas can rely on once this WAL record is synced.
+/// Returns what a WAL record makes durable once it is synced, which other replicas may then rely on. This is at most
+/// two of the following: a hard state, a log entry, and the log's truncation point.
 fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
     let hard = |state: &HardState| SyncedRecord::HardState { term: state.term, vote: voted(state.vote) };
     match record {

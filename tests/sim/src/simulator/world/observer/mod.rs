@@ -53,7 +53,8 @@ pub struct Observer {
     pub(crate) groups: ConfigurationHistory,
     /// Checker that tracks which base files were sent to which replicas.
     pub(crate) bases: BaseSentOnce,
-    /// Checker for the real-time order of log entries, reads, and snapshot and backup cuts.
+    /// Checker that verifies that the point in time captured by each snapshot or backup is consistent with the
+    /// real-time order of log entries and reads.
     pub(crate) moments: CutOrderChecker,
     /// Checker for the rate at which checkpoint files are sent between nodes.
     pub(crate) repair_rate: RepairRate,
@@ -62,16 +63,17 @@ pub struct Observer {
     /// The last reported state of each node's replica of each shard. If a node later gets a different replica of the
     /// same shard, the earlier replica's state is discarded.
     replicas: Vec<ObservedReplica>,
-    /// For each node and shard, the replica whose records were last submitted to the WAL, and the replica whose records
-    /// were last synced. Records of a removed replica may still be waiting for the disk after its successor was
-    /// created.
+    /// For each node and shard, two replica ids: the replica that last submitted records to the WAL, and the replica
+    /// whose records were last synced. They can differ, because a removed replica's records may still be waiting for
+    /// the disk after its replacement was created.
     logged: Vec<(ReplicaId, ReplicaId)>,
     /// For each node, the shards whose records in the in-flight WAL batch haven't been reported to the checkers yet.
     unreported: Vec<Vec<ShardId>>,
     shards: usize,
     /// For each shard, the index of the last entry that was reported as committed.
     committed: Vec<LogIndex>,
-    /// The round-robin position of the replica whose entire state was most recently compared with the model.
+    /// Identifies the replica whose entire state was most recently compared with the reference model, as its position
+    /// in the round-robin order of all replicas.
     last_compared: usize,
     /// The cluster level that a disaster recovery set, or `Level::FIRST` if there was no recovery.
     recovered_level: Level,
@@ -162,8 +164,8 @@ impl Observer {
         &mut self.logged[node * self.shards + shard.0 as usize]
     }
 
-    /// Returns the observed state of a replica, resetting it first if it belonged to an earlier replica of the same
-    /// shard on that node.
+    /// Returns the observer's record of the replica at `place`. If the record describes an earlier replica of the same
+    /// shard on that node, it is reset first.
     fn known_as(&mut self, place: ReplicaLocation) -> &mut ObservedReplica {
         let known = self.known(place.node.0 as usize - 1, place.shard);
         if known.view.place != place {
@@ -181,15 +183,15 @@ impl Observer {
         if known.view.place.replica == replica { known.committed } else { LogIndex(0) }
     }
 
-    /// Returns whether the shard's Raft group has only one replica. Such a replica's log is reported only after it is
-    /// synced, because the replica may lead before its vote is synced, lose both log and vote in a crash, and lead
-    /// again in the same term. No other node has seen any of that.
+    /// Returns whether the shard's Raft group has only one replica. The log of such a replica is only reported to the
+    /// checkers once it is synced. The replica may become leader before its vote is synced, lose both log and vote in a
+    /// crash, and then lead again in the same term, without any other node noticing.
     fn has_single_replica(&self, shard: ShardId) -> bool {
         self.groups.newest(shard).is_some_and(|configuration| configuration.nodes.len() == 1)
     }
 
-    /// Returns the shard map according to the meta shard's committed entries, or `None` while the cluster is at the
-    /// first level.
+    /// Returns the shard map according to the meta shard's committed entries, or `None` while the cluster is at feature
+    /// level 1.
     #[must_use]
     pub fn map(&self) -> Option<ShardMap> {
         self.checkers.model().map()
@@ -206,8 +208,8 @@ impl Observer {
         self.checkers.model().header(shard)
     }
 
-    /// Returns, for each split, the peak size in bytes that the parent shard reached with the hash range that was then
-    /// split.
+    /// Returns, for each shard split, the peak size in bytes that the parent shard reached while it owned the hash
+    /// range that was split.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
         self.checkers.model().sizes_at_splits()
@@ -230,7 +232,8 @@ impl Observer {
         self.checkers.model().deadlines()
     }
 
-    /// Describes a transaction lock that is still held or still on a commit list, or returns `None` if there is none.
+    /// Describes a transaction lock that wasn't fully cleaned up: it is still held, or its transaction's primary shard
+    /// still lists it as committed. Returns `None` if there is no such lock.
     #[must_use]
     pub fn leftover_lock(&self) -> Option<String> {
         self.checkers.model().leftover_lock()
@@ -287,8 +290,8 @@ impl Observer {
         self.kept.as_ref().and_then(|kept| kept.get(&shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// Resets the observer after a recovery that lost committed entries and left one replica of each shard. From now
-    /// on, replicas are compared with `model`.
+    /// Resets the observer after a disaster recovery, which may lose committed entries and leaves one replica of each
+    /// shard. From now on, replicas are compared with the reference `model`.
     pub(crate) fn begin_incarnation(&mut self, map: &ShardMap, model: Model) {
         // The map already reflects all configuration changes in the surviving logs, so they must not be applied again.
         let last = |shard| LogIndex(model.next(shard).0 - 1);

@@ -24,8 +24,8 @@ use crate::{
 };
 
 impl World {
-    /// Reports a node's event loop turn to the checkers. Roles are reported before messages, applied entries before
-    /// responses, and the new replica states last.
+    /// Reports to the checkers what a node did in one iteration of its event loop. Raft roles are reported before
+    /// messages, applied entries before responses, and the new replica states last.
     pub(crate) fn observe_turn(&mut self, node: usize, outputs: &[Output]) {
         if self.is_rolled_back(node) {
             return;

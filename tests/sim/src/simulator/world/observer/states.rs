@@ -107,7 +107,7 @@ impl World {
         self.report_fact(&Fact::ReportedDigest { place, index, digest });
     }
 
-    /// Reports the digests of all replica states that the node's last turn changed.
+    /// Reports to the checkers the state digest of every replica that changed in the node's last event loop iteration.
     pub(crate) fn observe_digests(&mut self, node: usize) {
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         let shards: Vec<_> = process.node.changed_shards().to_vec();

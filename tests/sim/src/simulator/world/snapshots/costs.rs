@@ -13,33 +13,35 @@ use kv_core::{
 use super::reading::OpenSnapshot;
 use crate::simulator::world::{DISK_BYTES, World};
 
-/// Minimum ratio of the time that is left to writers to the time for which snapshot readers pause writes.
+/// After a node pauses writes to take a snapshot, it must let writes run for at least this many times the length of
+/// that pause.
 const WRITERS_SHARE: u64 = 19;
 /// Maximum time for which a node may pause writes for snapshot readers, in microseconds. A node may detect the timeout
 /// one tick late.
 const HOLD_MICROS_MAX: u64 = 1_000_000;
-/// Upper bound on the number of bytes by which a node's memtables and snapshot pins grow between two ticks.
+/// Upper bound on how much a node's memory use for memtables and open snapshots grows between two ticks, in bytes.
 const TICK_BYTES_MAX: usize = 128 << 10;
-/// Lower bound on the time until any snapshot timeout fires, in simulated microseconds. It holds even on a clock that
-/// runs fast and jumps.
+/// Lower bound on the time that must pass before an open snapshot can time out, in simulated microseconds. The bound
+/// holds even if a node's clock runs fast and jumps.
 const TIMEOUT_MICROS_MIN: u64 = IDLE_MICROS_MAX / 6;
 
-/// Tracks the write pauses that snapshots cause, and the events that can justify losing a snapshot.
+/// Tracks the write pauses that opening snapshots causes, and the events that allow a node to invalidate an open
+/// snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Costs {
     holds: BTreeMap<usize, Holds>,
-    /// For each kind of snapshot loss, the last time at which any node had a valid cause for it.
+    /// For each reason why an open snapshot can be invalidated, the last time at which that reason applied on any node.
     causes: BTreeMap<Loss, u64>,
 }
 
-/// Tracks how long one process pauses writes for snapshot readers, measured on the process's own clock with jumps
-/// removed.
+/// Tracks how long a node's process pauses writes so that snapshots can be opened. Time is measured on that process's
+/// clock, ignoring clock jumps.
 #[derive(Debug, Default)]
 struct Holds {
     last_turn: Time,
     now: u64,
-    /// The earliest time at which the next write pause may begin. By then, writers have had their share of time for the
-    /// previous pause.
+    /// The earliest time at which the node may pause writes for a snapshot again. By then, writes have run long enough
+    /// to make up for the previous pause.
     repaid_at: u64,
 }
 
@@ -56,8 +58,8 @@ impl Holds {
         self.last_turn = time;
     }
 
-    /// Records a write pause of `micros` for snapshot readers that ends in this turn. Fails if the pause began too
-    /// early or lasted too long.
+    /// Records that the node just resumed writes after pausing them for `micros` to take a snapshot. Fails if the pause
+    /// lasted too long, or began too soon after the previous one.
     fn held(&mut self, micros: u64, tick_micros: u64) -> Result<(), String> {
         let early_micros = (self.repaid_at + micros).saturating_sub(self.now);
         if early_micros > 0 || micros > HOLD_MICROS_MAX + tick_micros {
@@ -69,8 +71,8 @@ impl Holds {
 }
 
 impl World {
-    /// Inspects a node before it processes `inputs`. Records possible causes of snapshot loss, and checks that snapshot
-    /// pins stay within the memory budget.
+    /// Inspects a node before it processes `inputs`. Records any condition that would allow it to invalidate an open
+    /// snapshot, and checks that the state retained for open snapshots stays within the memory budget.
     pub(crate) fn watch_pins(&mut self, node: usize, inputs: &[Input]) {
         if self.plan.snapshots.readers == 0 {
             return;
@@ -108,7 +110,8 @@ impl World {
         }
     }
 
-    /// Inspects a node's output. Checks the duration of write pauses, and records possible causes of snapshot loss.
+    /// Inspects a node's output. Checks how long the node paused writes for snapshots, and records any event that would
+    /// allow it to invalidate an open snapshot.
     pub(crate) fn watch_cuts(&mut self, node: usize, output: &Output) {
         let Costs { holds, causes } = &mut self.readers.costs;
         match output {
@@ -130,8 +133,8 @@ impl World {
         }
     }
 
-    /// Returns whether the loss of a snapshot has a valid cause. `is_last` marks the run's final snapshot, which
-    /// encounters no faults.
+    /// Returns whether the cluster was entitled to invalidate an open snapshot for the reason `loss`. `is_last` is true
+    /// for the run's final snapshot, which is taken after fault injection has ended.
     pub(super) fn has_cause(&self, loss: Loss, reading: &OpenSnapshot, is_last: bool) -> bool {
         let has_happened = self.readers.costs.causes.get(&loss).is_some_and(|at| *at >= reading.called);
         match loss {

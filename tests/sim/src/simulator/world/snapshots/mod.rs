@@ -57,7 +57,7 @@ pub(crate) struct Reader {
     range: KeyRange,
     needs_cut: bool,
     keep_micros: u64,
-    /// Whether this reader takes the run's final snapshot, which must succeed during the quiet phase.
+    /// Whether this reader takes the run's final snapshot, which must succeed because fault injection has ended.
     is_last: bool,
     reading: Option<OpenSnapshot>,
 }
@@ -155,8 +155,8 @@ impl World {
         self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
-    /// Chooses a random replica that considers itself the leader responsible for opening the reader's snapshot. Returns
-    /// its node index and shard.
+    /// Chooses where to send the reader's request to open a snapshot: a random replica that believes it leads the
+    /// responsible shard. Returns the replica's node index and shard.
     fn draw_leader(&mut self, reader: &Reader) -> Option<(usize, ShardId)> {
         let position = reader.range.arc().first;
         let fits = |status: ShardStatus| {
@@ -259,8 +259,8 @@ impl World {
         *self.counts.operations.entry(("snapshot", what)).or_default() += 1;
     }
 
-    /// Checks, during the quiet phase, that a snapshot of all keys can be read to the end, and that no pins remain
-    /// afterwards.
+    /// Checks, after fault injection has ended, that a snapshot of all keys can be read to the end, and that no node
+    /// retains any snapshot state afterwards.
     pub(super) fn end_snapshots(&mut self) {
         if self.plan.snapshots.readers == 0 || self.plan.members.newest() < Level::SNAPSHOTS {
             return;

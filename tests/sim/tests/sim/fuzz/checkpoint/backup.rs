@@ -57,7 +57,8 @@ fn the_records_of_a_backup() {
     });
 }
 
-/// Verifies the file as one shard of a backup, reads its entries, and checks that it doesn't differ from itself.
+/// Verifies a checkpoint file as if it were one shard of a backup, and reads its entries. Also checks that diffing the
+/// backup against itself finds no differences.
 fn restore(file: &[u8]) -> Result<String, String> {
     let (_, Footer { header, digest }) = footer(file).unwrap();
     let shard = BackupShard { arc: header.arc, time: LogTime(5), digest, files: vec!["f".to_owned()] };

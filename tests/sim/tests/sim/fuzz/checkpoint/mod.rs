@@ -34,16 +34,16 @@ use crate::fuzz::{bounded, mode, sized};
 const SHARD: ShardId = ShardId(1);
 const REPLICA: ReplicaId = ReplicaId(7);
 const SET: &str = "r7/set-1";
-/// Memory limit for loading checkpoint files, as a multiple of the input size. It exceeds 2 because blocks are read
-/// ahead into a buffer, a block that crosses the end of the buffer is copied into a new buffer while its parts still
-/// exist, and a slice of records is held while it is inserted into the key index. For files of many MiB, the worker
-/// never holds more than one block (at most 8 MiB), one slice of 256 records, and the footer.
+/// Memory limit for loading checkpoint files, as a multiple of the input size. It exceeds 2 for three reasons: blocks
+/// are read ahead into a buffer, a block that crosses the end of that buffer is copied while its parts are still in
+/// memory, and a batch of records is held while it is inserted into the key index. For files of many MiB, the worker
+/// never holds more than one block (at most 8 MiB), one batch of 256 records, and the footer.
 ///
-/// A compressed block counts with its uncompressed size, to the extent that [`logical_bytes`] allows.
+/// For compressed blocks, the input size includes the uncompressed size, as computed by [`logical_bytes`].
 const MEMORY_FACTOR: u64 = 4;
 
-/// Splits a fuzz input into checkpoint files, applies the fix-ups selected by its flags, and names each file to match
-/// its contents.
+/// Splits a fuzz input into checkpoint files, and names each file to match its contents. If the input's flags request
+/// it, also corrects the files' checksums and digests.
 fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
     let (what, mut rest) = mode(input);
     let mut files = Vec::new();

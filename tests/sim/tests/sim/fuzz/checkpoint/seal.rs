@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_128;
 pub(super) const COMPRESSED_FLAG: u32 = 1 << 31;
 /// Maximum size of the records in one block of a checkpoint file, in bytes.
 pub(super) const BLOCK_BYTES_MAX: u32 = 8 * 1024 * 1024;
-/// Maximum uncompressed block size, in bytes, for which a file's digest is still fixed up. All seeds are far below
-/// this.
+/// Maximum uncompressed block size, in bytes, up to which the fuzz target corrects the digest of a mutated checkpoint
+/// file. The blocks in all seed inputs are far smaller.
 const SEALED_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 /// The location of a block in a checkpoint file, parsed without verifying its checksum.
@@ -108,8 +108,8 @@ fn records(file: &[u8], end: usize) -> Option<Vec<(Bytes, Option<Bytes>)>> {
     Some(records)
 }
 
-/// Fixes up the digests in a chain of checkpoint files. Each file's digest also covers the records of the files before
-/// it.
+/// Corrects the digests of a base checkpoint file and its deltas, so that they match the files' contents. Each file's
+/// digest also covers the records of the preceding files.
 pub(super) fn seal_digests(files: &mut [Vec<u8>]) -> Option<()> {
     let mut state = BTreeMap::new();
     let mut before: Option<Footer> = None;

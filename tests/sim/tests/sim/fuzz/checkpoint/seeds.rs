@@ -26,9 +26,11 @@ use super::{
 
 /// Compression block size in bytes, small enough that a file with a few records has several blocks.
 pub(super) const BLOCK_BYTES: usize = 256;
-/// Flags byte for a fuzz input whose files get valid checksums and digests, and are loaded as a replica's own.
+/// Flags byte that makes the fuzz target correct the checksums and digests of the input's checkpoint files, and load
+/// them as a replica does at startup.
 pub(super) const OWN_FILES: u8 = 3;
-/// Flags byte for a fuzz input whose files get valid checksums and digests, and are received from a peer.
+/// Flags byte that makes the fuzz target correct the checksums and digests of the input's checkpoint files, and treat
+/// them as received from a peer.
 const FILES_OF_A_PEER: u8 = 7;
 /// Number of records in the compressed block of a forged base file.
 const FORGED_RECORDS: u64 = 4;
@@ -68,8 +70,8 @@ pub(super) fn input(mode: u8, files: &[Vec<u8>]) -> Vec<u8> {
     input
 }
 
-/// Writes three checkpoints with the given levels, and returns the replica's files after each. Values grow by
-/// `value_bytes` with each checkpoint.
+/// Writes three checkpoints at the given feature levels, and returns the contents of the replica's files after each
+/// checkpoint. Values grow by `value_bytes` from one checkpoint to the next.
 fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
     let files = Files::default();
     let mut worker = worker(&files).with_compression(BLOCK_BYTES);
@@ -100,7 +102,8 @@ fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
     chains
 }
 
-/// Returns forged base files, each paired with a substring that the result of loading it must contain.
+/// Returns hand-crafted base checkpoint files, most of them invalid. Each is paired with a substring that must appear
+/// in the outcome of loading it.
 ///
 /// The zstd frames in these files have no content checksum, so mutations of a frame reach the record decoder.
 pub(super) fn forged_bases() -> Vec<(Vec<u8>, &'static str)> {
@@ -133,8 +136,9 @@ pub(super) fn forged_bases() -> Vec<(Vec<u8>, &'static str)> {
     ]
 }
 
-/// Builds a base file with one compressed block that declares `length` uncompressed bytes. In format 2, the footer is
-/// consistent with that length. The checksums and the digest are left blank, to be fixed up later.
+/// Builds a base checkpoint file with one compressed block that claims to hold `length` uncompressed bytes. If `level`
+/// selects file format 2, the footer is consistent with that length. The checksums and the digest are left blank, to be
+/// filled in later.
 fn forged_base(level: Level, length: u32, frame: &[u8]) -> Vec<u8> {
     let has_format_2 = level >= Level::COMPRESSION;
     let mut file = if has_format_2 { b"kvckpt\x02b".to_vec() } else { b"kvckpt\x01b".to_vec() };

@@ -32,7 +32,8 @@ use super::{
 };
 use crate::fuzz::{bounded, mode, sized, with_mode};
 
-/// Index plan with sections so small that an uncompressed section holds two records, or one large record.
+/// Key index parameters that divide a file into very small sections. An uncompressed section holds two records, or one
+/// large record.
 const PLAN: IndexPlan = IndexPlan { section_bytes: 160, ..AMPLE_PLAN };
 const KEYS: u64 = 16;
 /// Size in bytes of the hash at the end of a checkpoint file, and of the checksum at the end of a stored index.
@@ -79,14 +80,14 @@ impl Chain {
         Self { disk, store, hashes, records }
     }
 
-    /// Returns the genuine stored index of a file, without its checksum.
+    /// Returns the key index that was stored for the given checkpoint file, unmodified but without its checksum.
     fn index(&self, file: usize) -> Bytes {
         let stored = self.store.stored_index(REPLICA, self.hashes[file]).unwrap();
         stored.slice(..stored.len() - HASH_BYTES)
     }
 
-    /// Starts a worker with `index` as the stored index of the given file, reads the records, and describes the
-    /// outcome.
+    /// Starts a checkpoint worker with `index` in place of the given file's stored key index, reads all records, and
+    /// describes the outcome.
     fn start_with(&self, file: usize, index: &[u8]) -> String {
         let disk = self.disk.fork();
         let store = self.store.fork();
@@ -119,8 +120,8 @@ impl Chain {
     }
 }
 
-/// Returns the memtable for the base file. It has runs of compressible and incompressible values, and a session record,
-/// which startup reads.
+/// Returns the memtable for the base file. It has runs of compressible and incompressible values, as well as a session
+/// record, because sessions are read at startup.
 fn base_table() -> Memtable {
     let mut random = fastrand::Rng::with_seed(1);
     let mut table = Memtable::default();

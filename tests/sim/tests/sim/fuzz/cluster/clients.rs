@@ -23,7 +23,7 @@ struct PendingRequest {
     shard: ShardId,
     /// The requested consistency if the request is a read, or `None` if it is a write.
     read: Option<Consistency>,
-    /// The newest revision that any client knew of when the request was sent.
+    /// The newest revision of the shard's key that any client had observed when this request was sent.
     known: Revision,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Clients {
     pub(super) read: BTreeMap<RequestId, Revision>,
     registers: BTreeMap<ShardId, Register>,
     judged: BTreeSet<ShardId>,
-    /// Number of read responses that passed the full consistency checks.
+    /// Number of read responses that were checked for linearizability or bounded staleness, and passed.
     pub(super) reads_judged: u64,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct Clients {
 struct Register {
     /// The write that produced each revision, as far as responses have revealed it.
     written_by: BTreeMap<Revision, RequestId>,
-    /// Each increase of the newest acknowledged or linearizably read revision, with the time at which it occurred.
+    /// The history of the newest revision that clients have observed through an acknowledged write or a linearizable
+    /// read. Each element is an increase of that revision, with the time at which it occurred.
     known: Vec<(Time, Revision)>,
 }
 
@@ -76,7 +77,8 @@ impl Register {
 }
 
 impl Clients {
-    /// Enables the full consistency checks for this shard's responses from now on.
+    /// Starts checking this shard's responses for linearizability and bounded staleness. Requests that were sent
+    /// earlier are not checked.
     pub(super) fn judge(&mut self, shard: ShardId) {
         self.judged.insert(shard);
         // Earlier responses may have been affected by lies.

@@ -29,8 +29,9 @@ use super::{
 };
 use crate::fuzz::{mode, samples, sized, topics, with_mode};
 
-/// Input flag that delivers the commands as committed log entries. If it is set, the two lower bits select the shard.
-/// Otherwise they select the lying node's response to two-phase commit steps.
+/// Fuzz input flag that delivers the commands as committed log entries instead of requests. With this flag, the two
+/// lowest bits of the flags byte select the shard. Without it, they select how the malicious node responds to two-phase
+/// commit messages.
 const COMMITTED: u8 = 4;
 /// Input flag that sends writes with async durability.
 const ASYNC: u8 = 8;
@@ -85,8 +86,8 @@ fn start() -> Cluster {
     cluster
 }
 
-/// Sends a command as the kind of request that would carry it to a leader. Commands that no request can carry are
-/// skipped.
+/// Sends `command` to a shard's leader, wrapped in the matching kind of request. Does nothing if no request can carry
+/// this command.
 fn request(cluster: &mut Cluster, command: Command, flags: u8) {
     match command {
         Command::Write(write) => {
@@ -116,7 +117,8 @@ fn request(cluster: &mut Cluster, command: Command, flags: u8) {
     }
 }
 
-/// Makes the lying node respond to honest coordinators' two-phase commit steps before the addressed shards can.
+/// Makes the malicious node send forged responses to the honest nodes' two-phase commit requests, before the real
+/// recipients can respond.
 fn answer_steps(cluster: &mut Cluster, flags: u8) {
     for (_, message) in std::mem::take(&mut cluster.driver.hooks.sent) {
         let PeerMessage::Step { number, step, .. } = message else { continue };
@@ -132,8 +134,8 @@ fn answer_steps(cluster: &mut Cluster, flags: u8) {
     }
 }
 
-/// Makes the lying node claim leadership in the next term and commit one entry per command, followed by a checkpoint
-/// mark.
+/// Makes the malicious node claim leadership in the next term, and commit one log entry per command, followed by an
+/// entry that triggers a checkpoint.
 fn commit(cluster: &mut Cluster, shard: ShardId, commands: &[Command]) {
     for node in HONEST {
         let (_, _, log_term, last, _) = cluster.true_values(node, shard);
@@ -174,8 +176,9 @@ fn grant(key: &Key) -> GrantedLock {
     GrantedLock { key: key.clone(), revision: Revision(1), is_written: true, entry: None }
 }
 
-/// Returns sample commands: the two-phase commit steps of a transaction with a key in each shard, a write that
-/// conflicts with its lock, and the whole transaction with its keys in both orders.
+/// Returns sample commands for a transaction that has a key in each shard. They include each step of its two-phase
+/// commit, a write that conflicts with one of its locks, and the whole transaction as a single command, once for each
+/// order of its keys.
 pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
     let put = |key: &Key| Mutation { key: key.clone(), put: Some((Value::default(), Lifetime::Forever)) };
     let transaction = Transaction { mutations: EVERYWHERE.keys.values().map(put).collect(), ..Transaction::default() };

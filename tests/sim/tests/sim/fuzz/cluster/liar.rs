@@ -32,7 +32,8 @@ impl Script<'_> {
         usize::from(self.byte()) % count
     }
 
-    /// Reads a number from the script that is small, close to `near`, a power of 256, or close to an integer limit.
+    /// Generates a number from the fuzz input. The number is either small, close to `near`, a power of 256, or close to
+    /// an integer limit.
     pub(super) fn number(&mut self, near: u64) -> u64 {
         let byte = self.byte();
         let by = u64::from(byte & 7);
@@ -49,7 +50,8 @@ impl Script<'_> {
 }
 
 impl Cluster {
-    /// Runs one step of the fuzz script. The lying node sends nothing that could harm the `spared` shard.
+    /// Reads the next action from the fuzz script and performs it. The malicious node sends nothing that could harm the
+    /// `spared` shard.
     pub(super) fn step(&mut self, script: &mut Script, spared: Option<&SparedShard>) {
         let node = HONEST[script.below(2)];
         let shard = ShardId(script.below(self.map().shards.len()) as u64);
@@ -114,11 +116,11 @@ impl Cluster {
         }
     }
 
-    /// Writes to a shard, and then reads from a follower that doesn't know yet that the write is committed. The lying
-    /// node may send a message between the follower's ReadIndex request and the leader's response.
+    /// Writes to a shard, and then reads from a follower that doesn't know yet that the write is committed. The
+    /// malicious node may send a forged message between the follower's ReadIndex request and the leader's response.
     ///
-    /// A script could perform these steps individually, but rarely does so in this order. The sequence exposes bugs
-    /// that let a replica which is lagging, or is notified that it is, serve reads as if it were up to date.
+    /// A fuzz script could perform these actions individually, but rarely does so in this order. The sequence exposes
+    /// bugs in which a lagging replica serves reads as if it were up to date, even after being notified that it lags.
     fn read_at_lagging_follower(
         &mut self,
         shard: ShardId,
@@ -239,8 +241,8 @@ impl Cluster {
         }
     }
 
-    /// Generates a forged report of checkpoint digests that the lying node never had, at both real and arbitrary log
-    /// indexes.
+    /// Generates a forged report of checkpoint digests for the malicious node to send. The report refers to both real
+    /// and arbitrary log indexes.
     fn marks_lie(&self, node: NodeId, shard: ShardId, script: &mut Script) -> MarkReport {
         let status = self.driver.nodes[&node].shard_status(shard);
         let near = status.as_ref().map_or(0, |status| status.checkpoint.unwrap_or(status.applied).0);
