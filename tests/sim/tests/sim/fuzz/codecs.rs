@@ -46,9 +46,9 @@ pub(crate) const COMMAND_MEMORY_FACTOR: u64 = 2 * size_of::<Command>() as u64;
 /// Memory limit for decoding a shard map, as a multiple of the input size. The smallest shard row is encoded in 4
 /// bytes.
 pub(crate) const MAP_MEMORY_FACTOR: u64 = size_of::<ShardRow>() as u64 / 4;
-/// Memory limit for decoding a checkpoint footer, as a multiple of the input size. The smallest Raft configuration is
-/// encoded in 8 bytes. The footer's terms need less memory: each expands from 2 bytes to 16, and there are at most
-/// 4,096 of them.
+/// Memory limit for decoding a checkpoint footer, as a multiple of the input size. The worst case is a list of the
+/// smallest Raft configurations, each encoded in 8 bytes. The footer's list of Raft terms needs less memory: each term
+/// expands from 2 bytes to 16, and there are at most 4,096.
 pub(crate) const FOOTER_MEMORY_FACTOR: u64 = size_of::<(LogIndex, Configuration)>() as u64 / 8;
 /// Memory limit for decoding a session, as a multiple of the input size. The smallest stored outcome is encoded in 17
 /// bytes and takes about 64 in memory, or three times that while its vector grows. A session written by a real shard
@@ -178,8 +178,8 @@ enum DecodedBootstrap {
 }
 
 impl DecodedBootstrap {
-    /// Asserts that re-encoding this value yields exactly `bytes`. A mismatch means that the decoder ignores a hash at
-    /// some nesting level, some bits of a flag, or trailing bytes.
+    /// Asserts that re-encoding this value yields exactly `bytes`. A mismatch means that the decoder ignored part of
+    /// its input, such as a checksum, some flag bits, or trailing bytes.
     fn check(self, bytes: &Bytes) -> String {
         let (again, record, summary) = match self {
             Self::Record(record) => (record.encode(), Some(record), "a record".to_owned()),

@@ -92,7 +92,8 @@ fn refusal(error: &ReadError, bytes: &[u8]) -> String {
     error.what.chars().take(16).collect()
 }
 
-/// Checks a run and renders all its reports, as `kv-test check` does. Returns the report's headline.
+/// Checks a recorded history and renders it in every report format, as `kv-test check` does. Returns the headline of
+/// the text report.
 fn judge(run: &Run) -> String {
     let judged = checkers::judge(run);
     let mut outcome = Outcome::default();

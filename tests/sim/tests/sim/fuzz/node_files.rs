@@ -16,8 +16,8 @@ use super::{checkpoint::disk::Files, mode, samples, seal, sized, with_mode};
 
 const PATHS: [&str; 4] = [IDENTITY_PATH, MAP_PATH, USERS_PATH, STARTS_PATH];
 const CLUSTER: ClusterId = ClusterId(7);
-/// Size in bytes of each of the two halves of the file that records a node's starts. A fuzz input supplies the
-/// beginning of one half.
+/// Size in bytes of one half of the file that records a node's start history. The file has two halves, and a fuzz input
+/// supplies the first bytes of each.
 const HALF_BYTES: usize = 4_096;
 
 #[test]

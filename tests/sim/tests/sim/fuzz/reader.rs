@@ -42,7 +42,8 @@ fn step(reader: &mut Reader, what: u8) -> Option<ReadValue> {
     }
 }
 
-/// Performs the read operation selected by `what` on a byte slice. This is the reference implementation for `step`.
+/// Performs the read operation selected by `what` on a byte slice. This is the reference implementation that the real
+/// `Reader` is compared with.
 fn plain_step(rest: &mut &[u8], what: u8) -> Option<ReadValue> {
     let few = usize::from(what >> 4);
     match what & 15 {

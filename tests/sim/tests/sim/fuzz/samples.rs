@@ -51,8 +51,8 @@ pub(super) fn commands() -> Vec<Command> {
     ]
 }
 
-/// Returns sample commands that require at least level 2: membership changes, splits, recoveries and the newer data
-/// commands.
+/// Returns sample commands that require at least cluster feature level 2: membership changes, splits, recoveries, and
+/// the data commands that level 1 doesn't support.
 pub(super) fn cluster_commands() -> Vec<Command> {
     let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
     let newcomer = JoiningNode {

@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{bounded, mode, samples, sized, with_mode};
 
-/// Memory limit for decoding a watch token or scan partition, as a multiple of the input size. The smallest position in
-/// a token is encoded in 10 bytes and takes about 90 in memory.
+/// Memory limit for decoding a watch token or scan partition, as a multiple of the input size. The smallest stream
+/// position in a watch token is encoded in 10 bytes, and takes about 90 bytes in memory.
 const MEMORY_FACTOR: u64 = 10;
 
 /// Fuzzes the watch token and scan partition decoders. The first input byte selects the decoder, and the target appends

@@ -22,8 +22,8 @@ use kv_judge::fuzz::Target;
 
 use crate::fuzz::{bounded, codecs::COMMAND_MEMORY_FACTOR, mode, sized, with_mode};
 
-/// The time, revision and level at which all topic commands run. All records have the same revision, so that no
-/// consumer group is treated as restored from a backup.
+/// The time, revision and feature level at which all of the test's topic commands run. Using one revision for all
+/// records keeps consumer groups from being treated as restored from a backup.
 const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9), level: Level::NEWEST };
 /// Memory limit for decoding a topic record, as a multiple of the input size. The smallest offset range is encoded in 2
 /// bytes and takes 16 in memory.
@@ -43,8 +43,8 @@ fn entry(bytes: &[u8]) -> Entry {
     Entry { revision: MOMENT.revision, value: Value::new(bytes.to_vec()).unwrap() }
 }
 
-/// Returns one topic command of each kind. Applying the first three leaves messages that are settled, dead-lettered,
-/// pending and undelivered.
+/// Returns one topic command of each kind. After the first three are applied, the queue has a message in each of these
+/// states: settled, dead-lettered, pending and undelivered.
 pub(super) fn commands(token: u64) -> [TopicCommand; 17] {
     let time = Ttl::from_millis(300).unwrap();
     let verdicts = (0..).zip([Verdict::Release, Verdict::Done, Verdict::RetryAfter(time), Verdict::Extend(time)]);
@@ -87,8 +87,9 @@ fn plan(command: &TopicCommand, entries: &Entries) -> Plan {
     plan
 }
 
-/// Asserts that the number of writes is bounded and that every written record decodes. The bound allows a sweep and the
-/// command itself each to write a message, its pin and a slot for each of 128 offsets.
+/// Asserts that a topic command plans a bounded number of writes, and that every written record decodes. The bound
+/// allows three records (the message, its reference count and its timer or retry entry) for each of 128 offsets, once
+/// for the command and once for the cleanup of old messages.
 fn check_writes(writes: &[PlannedWrite]) {
     assert!(writes.len() <= 8 * OFFSETS_MAX + 6, "{} writes", writes.len());
     for write in writes {
@@ -114,8 +115,8 @@ fn decode(key: &Key, record: Entry) -> Result<(), CodecError> {
     }
 }
 
-/// Applies planned writes to `entries`. Each record gets the revision that its contents refer to, so that no consumer
-/// group is treated as restored from a backup.
+/// Applies planned writes to `entries`. Every record gets the same fixed revision at which the commands run, because a
+/// mismatch would make a consumer group appear to have been restored from a backup.
 fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
     for write in writes {
         match write {
@@ -138,7 +139,8 @@ fn expire(entries: &Entries, keys: &[Key]) -> Vec<PlannedWrite> {
     writes
 }
 
-/// Returns the state of a queue after each of the first three sample commands, and the token of the claimed deliveries.
+/// Applies the first three sample commands to a queue. Returns the queue's records after each command, and the token
+/// that identifies the claimed deliveries.
 fn queues() -> (Vec<Entries>, u64) {
     let limits = Limits { messages_max: 8, attempts_max: 1, drops_oldest: true, is_queue: true, ..Limits::default() };
     let mut entries =
@@ -195,7 +197,8 @@ fn topic_records() {
     });
 }
 
-/// Returns a queue that contains every kind of record added in levels 4 and 5, and the token of one of its deliveries.
+/// Returns the records of a queue that uses every kind of record added in cluster feature levels 4 and 5, and the token
+/// of one of its deliveries.
 fn queue_with_timers() -> (Entries, u64) {
     let head = Head { limits: Limits { is_queue: true, ..Limits::default() }, ..Head::default() };
     let mut entries = Entries::from([(partition().head().clone(), entry(&head.encode()))]);
@@ -243,7 +246,7 @@ fn queue_with_timers() -> (Entries, u64) {
     (entries, token)
 }
 
-/// Fuzzes the topic records added in levels 4 and 5. The first input byte selects the record's key.
+/// Fuzzes the topic records added in cluster feature levels 4 and 5. The first input byte selects the record's key.
 #[test]
 fn topic_timers() {
     let (queue, token) = queue_with_timers();
@@ -269,8 +272,8 @@ fn topic_timers() {
     });
 }
 
-/// Fuzzes a batch of topic commands, the decision on such a command, or a message key, selected by the first input
-/// byte.
+/// Fuzzes three decoders: for a batch of topic commands, for the transaction result of a topic command, and for a
+/// message key. The first input byte selects the decoder.
 #[test]
 fn topic_commands() {
     let (queues, token) = queues();

@@ -56,8 +56,9 @@ impl World {
         self.log.append(&batch)
     }
 
-    /// Behaves like a node with a full disk: appends empty blocks, and truncates the Raft log for as long as the WAL
-    /// requests it. Each truncation covers less than a segment, so the WAL alone determines when shrinking stops.
+    /// Shrinks the WAL as a node with a full disk would, by appending empty blocks and truncating the Raft log until
+    /// the WAL stops requesting truncation. Each truncation frees less than a segment, so only the WAL determines when
+    /// shrinking stops.
     fn shrink(&mut self) -> Result<LogReport, LogError> {
         loop {
             let report = self.append(Vec::new(), true)?;

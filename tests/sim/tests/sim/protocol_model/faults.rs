@@ -29,78 +29,97 @@ struct FaultCase {
 
 faults! {
     // Locks and Prepare.
-    /// Locks don't include the transaction's digest, so a second request with the same sequence number mistakes the
-    /// first request's lock for its own.
+    /// Injected bug: locks don't include the transaction's digest, so a second request with the same sequence number
+    /// mistakes the first request's lock for its own.
     LockHasNoDigest in ONE_NUMBER => WrongValue,
-    /// A lock treats a delete as if it didn't write, because a delete has no new value.
+    /// Injected bug: a lock for a delete is treated as if it wrote nothing, because a delete has no new value.
     DeleteIsNoAction in ONE_PRIMARY => WrongValue,
 
     // Coordinators.
-    /// A coordinator gives up and releases its locks without the primary shard's decision.
+    /// Injected bug: a transaction coordinator gives up and releases its locks, without waiting for the primary shard's
+    /// decision.
     CoordinatorDropsLocks in CROSSING => FalseCompare,
-    /// A coordinator reports an abort to the client after a rejected Prepare, without sending a Resolve.
+    /// Injected bug: after a Prepare is rejected, the coordinator reports an abort to the client without first having
+    /// the primary shard record the abort with a Resolve.
     CoordinatorReportsAbort in ONE_PRIMARY => CommittedAndAborted,
-    /// A second coordinator responds to the client with the values that its own, later Prepares read.
+    /// Injected bug: a second coordinator of a committed transaction returns the values that its own Prepare requests
+    /// read, instead of the values from the time of the commit.
     CoordinatorReportsOwnReads in READ_ONLY => WrongAnswer,
-    /// A coordinator commits its locks because the transaction's outcome is "committed", even though they aren't on the
-    /// commit list.
+    /// Injected bug: a coordinator commits its locks because the transaction's outcome is "committed", even though the
+    /// primary shard doesn't list those particular locks as committed.
     CommittedMeansCommit in ONE_PRIMARY => WrongValue,
-    /// A coordinator drops its locks because the transaction's outcome is "forgotten", even though they are on the
-    /// commit list.
+    /// Injected bug: a coordinator discards its locks because the transaction's outcome is no longer known, even though
+    /// the primary shard lists those locks as committed.
     ForgottenMeansDrop in ONE_PRIMARY => WrongValue,
-    /// The primary shard's leader responds to a Decide before the entry reaches a quorum, and the entry is then lost.
+    /// Injected bug: the primary shard's leader reports its commit decision before the log entry reaches a quorum, and
+    /// the entry is then lost.
     FinishBeforeCommit in ONE_PRIMARY => WrongValue,
 
     // Decide.
-    /// Decide commits a transaction that the primary shard already aborted.
+    /// Injected bug: the Decide step commits a transaction that the primary shard already aborted.
     DecideIgnoresAbort in ONE_PRIMARY => CommittedAndAborted,
-    /// Decide treats a transaction whose outcome was evicted as a new transaction.
+    /// Injected bug: the Decide step treats a transaction as new if its recorded outcome was evicted.
     ForgottenIsUndecided in ONE_PRIMARY => CommittedTwice,
-    /// Decide doesn't check for locks on the primary shard's own keys.
+    /// Injected bug: the Decide step commits a transaction without checking whether its keys in the primary shard are
+    /// locked.
     DecideIgnoresLocks in READ_ONLY => WrongAnswer,
-    /// Decide responds with "aborted" because a key is locked, but doesn't record that outcome.
+    /// Injected bug: the Decide step responds with "aborted" because a key is locked, but doesn't record that outcome.
     BusyIsNotRemembered in CROSSING => CommittedAndAborted,
-    /// Decide checks only that the shard owns the primary key, and commits without writing another of its keys that a
-    /// split moved away.
+    /// Injected bug: the Decide step checks only that the shard still owns the transaction's primary key. If a split
+    /// moved another of the transaction's keys away, it commits without writing that key.
     DecideSkipsMovedKey in OWN_KEY_MOVES => WrongValue,
-    /// Decide records "aborted" because a split moved a key, even though the transaction already committed.
+    /// Injected bug: the Decide step records "aborted" because a split moved a key, even though the transaction already
+    /// committed.
     MovedKeyUndoesOutcome in OWN_KEY_MOVES => CommittedAndAborted,
 
     // Resolve and recovery.
-    /// Resolve responds with "drop" for an undecided transaction's lock, but doesn't record the abort.
+    /// Injected bug: the Resolve step lets the lock of an undecided transaction be discarded, but doesn't record the
+    /// transaction as aborted.
     ResolveRemembersNothing in ONE_PRIMARY => WrongValue,
-    /// Resolve returns no decision for a transaction that the primary shard has no record of.
+    /// Injected bug: if the primary shard has no record of a transaction, the Resolve step returns no decision instead
+    /// of aborting the transaction.
     ResolveWaitsForDecide in ONE_PRIMARY => LockStays,
-    /// A deposed leader that is unaware of the commit responds to Resolve from its stale state.
+    /// Injected bug: a deposed leader answers a Resolve request from its stale state, unaware that the transaction
+    /// committed.
     ResolveFromMemory in ONE_PRIMARY => WrongValue,
-    /// A shard responds to Resolve after a split moved the transaction's primary key to another shard.
+    /// Injected bug: a shard still answers a Resolve request after a split moved the transaction's primary key to
+    /// another shard.
     FormerPrimaryAnswers in PRIMARY_KEY_MOVES => WrongValue,
-    /// Recovery examines only locks and not commit lists, so a lost Forget is never resent.
+    /// Injected bug: transaction recovery examines only held locks, and not the primary shard's list of committed
+    /// locks. If the Forget request that cleans up that list is lost, it is never resent.
     RecoverySkipsLists in ONE_PRIMARY => ListStays,
 
     // Finish, Forget and the commit list.
-    /// Finish releases any lock that its transaction holds on the key, regardless of the lock's revision.
+    /// Injected bug: the Finish step releases any lock that its transaction holds on the key, regardless of the lock's
+    /// revision.
     FinishIgnoresRevision in ONE_PRIMARY => WrongValue,
-    /// Forget removes all of a key's locks from the commit list, regardless of their revision.
+    /// Injected bug: the Forget step removes all of a key's locks from the primary shard's list of committed locks,
+    /// regardless of their revision.
     ForgetIgnoresRevision in ONE_PRIMARY => WrongValue,
-    /// A leader that hasn't applied the Prepare yet reports that the lock was already released.
+    /// Injected bug: a leader that hasn't applied a transaction's Prepare yet reports that the transaction's lock was
+    /// already released.
     GoneFromMemory in ONE_PRIMARY => WrongValue,
-    /// The commit list names shards instead of locks, so after a split one half can clear the list entry for the locks
-    /// of both halves.
+    /// Injected bug: the primary shard tracks committed locks per shard instead of individually. After a shard splits,
+    /// either resulting shard can then clear the entry that covers the locks of both.
     ListNamesShards in FOREIGN_SHARD_SPLITS => WrongValue,
-    /// The primary shard discards a transaction's commit list together with its outcome.
+    /// Injected bug: when the primary shard evicts a transaction's outcome, it also discards its list of that
+    /// transaction's committed locks.
     ListGoesWithSession in ONE_PRIMARY => WrongValue,
-    /// A split moves the primary key to another shard without moving its commit list.
+    /// Injected bug: a split moves a transaction's primary key to another shard, but leaves behind the list of that
+    /// transaction's committed locks.
     ListStaysBehind in PRIMARY_KEY_MOVES => WrongValue,
 
     // Single writes and reads.
     /// A single-key write or an expiry modifies a locked key.
     WriteIgnoresLock in ONE_PRIMARY => WrongValue,
-    /// A leader acknowledges a write before applying it, even though a Prepare for the same key precedes it in the log.
+    /// Injected bug: a leader acknowledges a write before applying it, even though an earlier entry in the log locks
+    /// the same key for a transaction.
     EarlyAcknowledgement in ONE_PRIMARY => WrongValue,
-    /// A read returns the old value immediately, even though the key has a write lock.
+    /// Injected bug: a read returns the old value immediately, instead of waiting for the key's write lock to be
+    /// released.
     ReadDoesNotWait in ONE_PRIMARY => StaleRead,
-    /// A waiting read completes as soon as the transaction commits, before Finish writes the new value.
+    /// Injected bug: a read that is waiting for a lock completes as soon as the transaction commits, before the Finish
+    /// step writes the new value.
     ReadWaitsOnlyForCommit in ONE_PRIMARY => StaleRead,
 }
 

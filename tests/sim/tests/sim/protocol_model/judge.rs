@@ -48,8 +48,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks the outcome that the primary shard returns to the client. A committed outcome may belong to another
-    /// request with the same sequence number.
+    /// Checks the transaction outcome that the primary shard returns to the client. A "committed" outcome is also
+    /// accepted if it belongs to another request with the same sequence number.
     pub(super) fn judge_answer(&self, state: &mut State, txn: usize, outcome: Outcome) -> CheckResult {
         state.fates[txn].reported_aborted |= outcome == Outcome::Aborted;
         let Outcome::Committed(reads) = outcome else { return Ok(()) };
@@ -59,7 +59,7 @@ impl Model {
         ensure(is_true, Violation::WrongAnswer)
     }
 
-    /// Checks the invariants of a state, both as it is and as transaction recovery would leave it.
+    /// Checks the invariants of a model state, and checks that transaction recovery would succeed from that state.
     pub(super) fn judge_state(&self, state: &State) -> CheckResult {
         for fate in &state.fates {
             ensure(!(fate.committed.is_some() && fate.reported_aborted), Violation::CommittedAndAborted)?;
@@ -68,7 +68,7 @@ impl Model {
         self.judge_recovery(state)
     }
 
-    /// Checks that each key either has the same value as in the ideal store, or has a lock on a commit list that will
+    /// Checks that each key either has the same value as in the reference store, or has a committed lock that will
     /// write that value.
     fn judge_values(&self, state: &State) -> CheckResult {
         for (at, key) in state.keys.iter().enumerate() {
@@ -79,9 +79,9 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that recovery succeeds if all coordinators crash in this state. It must be able to release each lock
-    /// while the other locks remain, which shows that there is no deadlock and that every read terminates. It must also
-    /// be able to release all locks in sequence, leaving correct values and empty commit lists.
+    /// Checks that transaction recovery succeeds if all coordinators crash in this state. Recovery must be able to
+    /// release each lock while the other locks remain, which shows that there is no deadlock and that every read
+    /// terminates. Releasing all locks in sequence must leave correct values, and no lock still listed as committed.
     fn judge_recovery(&self, state: &State) -> CheckResult {
         let mut end = *state;
         for key in 0..KEYS {
@@ -112,7 +112,8 @@ impl Model {
     }
 }
 
-/// Updates `value_was_true` for the waiting read, if any, after a step from `before` to `after`.
+/// Tracks whether the waiting read, if any, would be correct to return its key's current value. Updates
+/// `value_was_true` after the model moves from state `before` to state `after`.
 pub(super) fn follow_read(before: &State, after: &mut State) {
     if let Some(read) = &mut after.read {
         let (old, new) = (&before.keys[usize::from(read.key)], &after.keys[usize::from(read.key)]);

@@ -31,7 +31,8 @@ impl Model {
         Ok(state)
     }
 
-    /// Applies a Prepare in a non-primary shard, which locks either all of the requested keys or none of them.
+    /// Applies a transaction's Prepare request in a shard other than its primary shard. The request locks either all of
+    /// `keys` or none of them.
     fn prepare(&self, state: &mut State, txn: usize, shard: usize, mut keys: [bool; KEYS]) {
         let uses = &self.scenario.transactions[txn].uses;
         for at in 0..KEYS {
@@ -64,8 +65,8 @@ impl Model {
         }
     }
 
-    /// Applies a Decide in the primary shard, which commits or aborts the transaction if it is still undecided. The
-    /// response carries the outcome and a verdict for each lock.
+    /// Applies a Decide request in the transaction's primary shard, committing or aborting the transaction if it is
+    /// still undecided. The response has the outcome, and says for each lock whether to commit or discard it.
     fn decide(&self, state: &mut State, txn: usize, shard: usize, locks: NamedLocks) -> CheckResult {
         if self.primary(state, txn) != shard {
             return Ok(());
@@ -117,8 +118,9 @@ impl Model {
         self.judge_answer(state, txn, outcome)
     }
 
-    /// Commits a transaction in its primary shard: updates that shard's own keys and adds the write locks to the commit
-    /// list. Returns the values read, which for locked keys are those that the Prepares read and the Decide carries.
+    /// Commits a transaction in its primary shard: updates the keys in that shard, and lists the write locks in other
+    /// shards as committed. Returns the values that the transaction read. For keys in other shards, these are the
+    /// values read when the keys were locked.
     fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> CheckResult<Reads> {
         self.judge_commit(state, txn)?;
         let map = self.map(state);
@@ -137,8 +139,8 @@ impl Model {
         }))
     }
 
-    /// Applies a Resolve in the primary shard, which aborts the transaction if it is still undecided, even if the
-    /// shard's own keys are locked. The response is the same as for Decide.
+    /// Applies a Resolve request in the transaction's primary shard. If the transaction is still undecided, this aborts
+    /// it, even if its keys in that shard are locked. The response has the same form as for a Decide request.
     pub(super) fn resolve(&self, state: &mut State, txn: usize, shard: usize, lock: Option<LockName>) -> CheckResult {
         let is_primary = self.primary(state, txn) == shard;
         if !is_primary && !self.has(Fault::FormerPrimaryAnswers) {
@@ -242,8 +244,9 @@ impl Model {
         judge::judge_read(read.value_was_true)
     }
 
-    /// Discards a transaction's recorded outcome, as happens when the primary shard evicts the session or the client
-    /// raises the session's floor. The commit list is retained.
+    /// Discards a transaction's recorded outcome, as happens when the primary shard evicts the client's session, or
+    /// when the client reports that it no longer needs the outcome. The shard keeps its list of the transaction's
+    /// committed locks.
     fn drop_outcome(&self, state: &mut State, txn: usize) {
         state.sessions[self.primary(state, txn)][self.scenario.transactions[txn].number] = Outcome::Forgotten;
         if self.has(Fault::ListGoesWithSession) {
@@ -251,8 +254,8 @@ impl Model {
         }
     }
 
-    /// Applies the next shard split. Locks move with their keys, and commit lists move with their primary keys. Both
-    /// halves get a full copy of the session.
+    /// Applies the next shard split. Locks move with their keys, and a transaction's list of committed locks moves with
+    /// its primary key. Both resulting shards get a full copy of the client's session.
     fn split(&self, state: &mut State) {
         let old = self.map(state);
         state.splits_done += 1;

@@ -34,8 +34,8 @@ pub(super) struct Scenario {
     /// The single-key writes, as (key, value) pairs. Each is applied once. Writing [`ABSENT`] represents a delete or an
     /// expiry.
     pub(super) writes: &'static [(usize, Value)],
-    /// Maximum number of times that a key can be locked, after which it ignores further Prepares. This is the only
-    /// limit on how often a message is delivered.
+    /// Maximum number of times that a key can be locked. Further Prepare requests for that key are ignored. The model
+    /// has no other limit on how often a message is delivered.
     pub(super) locks_per_key: u8,
 }
 

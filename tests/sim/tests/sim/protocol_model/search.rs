@@ -32,8 +32,8 @@ pub(super) struct Trace {
 type Parents = HashMap<u64, u64>;
 
 impl Model {
-    /// Explores all reachable states, and returns a trace for the first violation that `is_wanted` accepts. Any other
-    /// violation only prunes the execution in which it occurs.
+    /// Explores all reachable states, and returns a trace for the first violation that `is_wanted` accepts. Other
+    /// violations aren't reported, but the search doesn't continue past them.
     pub(super) fn search(&self, is_wanted: impl Fn(Violation) -> bool) -> Result<Coverage, Trace> {
         let first = hash_of(&State::first());
         let mut parents = Parents::from([(first, first)]);

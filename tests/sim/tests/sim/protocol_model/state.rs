@@ -8,9 +8,9 @@ use super::scenario::{INITIAL, KEYS, LOCKS_MAX, SHARDS_MAX, TRANSACTIONS_MAX, Va
 
 pub(super) const KEY_NAMES: [char; KEYS] = ['a', 'b', 'c'];
 
-/// The revision that a Prepare assigned to a lock. Together with the key's position, it identifies the lock. The model
-/// numbers each key's locks from 1, so it assumes that a key never gets two locks with the same revision, even across a
-/// split.
+/// The revision that a lock got when it was acquired. The key's hash position and this revision together identify the
+/// lock. The model numbers each key's locks from 1, so it assumes that a key never gets two locks with the same
+/// revision, even across a split.
 pub(super) type Revision = u8;
 
 /// For each key, the value that a transaction read, or `None` if it doesn't read that key.
@@ -76,9 +76,11 @@ pub(super) struct ModelLock {
     pub(super) transaction: u8,
     /// The value that the Prepare read when it took the lock, if the transaction reads the key.
     pub(super) read: Option<Value>,
-    /// Whether the lock is on its primary shard's commit list. In a split, the list moves with the primary key.
+    /// Whether the transaction's primary shard lists this lock as committed. In a split, that list moves with the
+    /// transaction's primary key.
     pub(super) is_listed: bool,
-    /// Whether a Finish that commits this lock is in flight. `may_drop` is the equivalent for a Finish that drops it.
+    /// Whether a Finish message that commits this lock is in flight. `may_drop` is the equivalent for a Finish message
+    /// that discards the lock.
     pub(super) may_commit: bool,
     pub(super) may_drop: bool,
 }
@@ -113,8 +115,8 @@ pub(super) enum Outcome {
     /// The transaction aborted because a comparison failed, a key was locked or moved by a split, or a Resolve arrived
     /// before the Decide.
     Aborted,
-    /// The outcome is no longer known, because the shard evicted the session or the session's floor passed the sequence
-    /// number.
+    /// The outcome is no longer known, because the shard evicted the session, or the client reported that it no longer
+    /// needs the outcome for this sequence number.
     Forgotten,
 }
 
@@ -123,7 +125,7 @@ pub(super) enum Outcome {
 pub(super) struct WaitingRead {
     pub(super) key: u8,
     pub(super) revision: Revision,
-    /// Whether the key's current value matched the ideal store at some point since the read began. Used only by the
+    /// Whether the key's current value matched the reference store at some point since the read began. Used only by the
     /// checker.
     pub(super) value_was_true: bool,
 }

@@ -16,8 +16,8 @@ pub(super) struct LockName {
     pub(super) revision: Revision,
 }
 
-/// The locks that a Decide carries: a revision for each key outside the primary shard. The transaction's remaining keys
-/// are treated as belonging to the primary shard.
+/// The locks that a coordinator lists when it asks the primary shard to decide a transaction: a revision for each key
+/// outside that shard. The transaction's remaining keys are treated as belonging to the primary shard.
 pub(super) type NamedLocks = [Option<Revision>; KEYS];
 
 /// A state transition of the transaction model, in which a shard applies a log entry or serves a read. The sender chose
@@ -97,7 +97,8 @@ impl Model {
         steps.extend(choices.into_iter().map(|locks| Step::Decide { txn, shard: primary, locks }));
     }
 
-    /// Appends the Resolve, Finish and Forget steps for one lock, which a coordinator or recovery may send.
+    /// Appends to `steps` the Resolve, Finish and Forget messages that a coordinator or transaction recovery may send
+    /// for one lock.
     fn lock_steps(&self, state: &State, name: LockName, steps: &mut Vec<Step>) {
         let lock = state.keys[name.key].lock(name.revision);
         let txn = lock.owner();
@@ -119,8 +120,8 @@ impl Model {
         }
     }
 
-    /// Returns whether the model has to track Finish messages for this lock. A Finish for a released lock has no
-    /// effect, and omitting such messages eliminates most of the model's states.
+    /// Returns whether the model has to track Finish messages, which commit or discard a lock, for this lock. They have
+    /// no effect once the lock is released, and omitting them then eliminates most of the model's states.
     pub(super) fn needs_verdicts(&self, key: &Key, revision: Revision) -> bool {
         key.holds(revision) || self.has(Fault::FinishIgnoresRevision)
     }

@@ -9,7 +9,8 @@ use super::{
     scenario::{A, ABSENT, B, C, DELETE, INITIAL, READ, Scenario, UNUSED, put, require, transaction},
 };
 
-/// A scenario in which both transactions have the primary key a, so their locks on b share one commit list.
+/// A scenario in which two transactions both have `a` as their primary key and both lock key `b`, so their committed
+/// locks are tracked in the same list.
 pub(super) const ONE_PRIMARY: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), UNUSED]), transaction(1, [put(3), DELETE, UNUSED])],
     maps: &[[0, 1, 1]],
@@ -29,7 +30,7 @@ pub(super) const CROSSING: Scenario = Scenario {
     locks_per_key: 4,
 };
 
-/// A scenario in which the primary shard of T0 splits, and the primary key a moves to the new shard.
+/// A scenario in which the first transaction's primary shard splits, and its primary key `a` moves to the new shard.
 pub(super) const PRIMARY_KEY_MOVES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), put(2)]), transaction(1, [UNUSED, put(3).and_read(), READ])],
     maps: &[[0, 0, 1], [2, 0, 1]],
@@ -37,7 +38,8 @@ pub(super) const PRIMARY_KEY_MOVES: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// A scenario in which the primary shard of T0 splits, and its non-primary key b moves to the new shard.
+/// A scenario in which the first transaction's primary shard splits. Its primary key stays, but its key `b` moves to
+/// the new shard.
 pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), DELETE.and_read(), put(2)]),
@@ -48,8 +50,8 @@ pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// A scenario in which a split separates the two keys that T0 locks in its non-primary shard. Until the split, that
-/// shard holds all keys of T1.
+/// A scenario in which the first transaction locks two keys in a shard other than its primary shard, and a split
+/// separates those keys. Until the split, that shard holds all keys of the second transaction.
 pub(super) const FOREIGN_SHARD_SPLITS: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), put(2), DELETE]),
@@ -79,8 +81,8 @@ pub(super) const ONE_NUMBER: Scenario = Scenario {
     ..ONE_PRIMARY
 };
 
-/// A scenario in which two requests with the same sequence number have different primary keys. After the split, each
-/// half may commit one of them.
+/// A scenario in which two requests with the same sequence number have different primary keys. After a split separates
+/// those keys, each of the two resulting shards may commit one of the requests.
 const ONE_NUMBER_TWO_PRIMARIES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), UNUSED, put(2)]), transaction(0, [UNUSED, put(3), put(3).and_read()])],
     maps: &[[0, 0, 1], [0, 2, 1]],
@@ -88,8 +90,8 @@ const ONE_NUMBER_TWO_PRIMARIES: Scenario = Scenario {
     locks_per_key: 3,
 };
 
-/// Checks all states of the scenario and returns the number of states. The small tests assert that number, so that the
-/// model can't shrink unnoticed.
+/// Checks all reachable states of the scenario, and returns how many there are. The tests of small scenarios assert
+/// this count, so that the explored state space can't shrink unnoticed.
 #[track_caller]
 fn walk(scenario: Scenario) -> usize {
     let coverage = match (Model { scenario, fault: None }).search(|_| true) {

@@ -75,8 +75,8 @@ const HONEST: [NodeId; 2] = [NodeId(1), NodeId(2)];
 /// Maximum memory that one run may use for the three nodes and all in-flight messages, in bytes. A run with honest
 /// nodes uses about 300 KiB.
 const HELD_BYTES_MAX: u64 = 1024 * 1024;
-/// The Raft term at and above which a shard isn't expected to recover. Replicas that accepted such terms may be so far
-/// apart that they reject each other's messages.
+/// A shard whose Raft term reaches this value isn't expected to recover. The terms of its replicas may then be so far
+/// apart that the replicas reject each other's messages.
 const HEALABLE_TERM_MAX: u64 = 1 << 31;
 /// Maximum number of ticks in which a healthy shard must accept a write and return it in a read, after the lying node
 /// stops.
@@ -146,7 +146,7 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
 struct RunTotals {
     runs: Cell<u64>,
     plain_lies: Cell<u64>,
-    /// Number of runs with a shard that the lies must not affect, indexed by `SpareReason`.
+    /// Number of fuzz runs that included a shard which forged messages must not affect, indexed by `SpareReason`.
     spared: [Cell<u64>; 3],
     reads_judged: Cell<u64>,
     healed: Cell<u64>,

@@ -31,7 +31,7 @@ pub(super) type Lies = BTreeMap<(NodeId, LieSubject), u64>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LieSubject {
     One(Option<ShardId>),
-    /// The forged message lists several shards, and is rejected as a whole because of one of them.
+    /// The forged message refers to several shards. It is rejected as a whole if it is invalid for any of them.
     Several,
 }
 
@@ -66,7 +66,7 @@ impl OutstandingRequests {
     }
 }
 
-/// Counts the messages that no honest node would send among the inputs that a node is about to handle.
+/// Examines the inputs that a node is about to handle, and counts the messages that no honest node would send.
 pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, inputs: &[Input]) -> Lies {
     let mut lies = Lies::new();
     for input in inputs {
@@ -97,8 +97,8 @@ pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, in
     lies
 }
 
-/// Asserts that the turn that produced `outputs` rejected and counted each of the forged messages in `lies`. Returns
-/// the number of those messages.
+/// Asserts that `outputs` shows that the node rejected and counted every forged message in `lies`. Returns the number
+/// of those messages.
 pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
     let refused = |whose: &NodeId, about: Option<Option<ShardId>>| {
         let is_theirs = |output: &&Output| match output {
@@ -124,8 +124,8 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
     received().map(|(_, sent)| sent).sum()
 }
 
-/// Returns `false` if a forged message concerns a shard whose replica on this node is out of service. A replica that is
-/// out of service before or after a turn doesn't have to validate that turn's messages.
+/// Returns whether the replica that a forged message addresses is in service. A replica that is out of service, either
+/// before or after an event loop turn, doesn't have to validate that turn's messages.
 fn is_in_service(at: &Node, about: LieSubject) -> bool {
     let LieSubject::One(Some(shard)) = about else { return true };
     !at.shard_status(shard).is_some_and(|status| status.quarantined)

@@ -9,8 +9,8 @@ use kv_core::{
 
 use super::{liar::Script, world::Cluster};
 
-/// Generates a leadership confirmation round from the script: the round `asked` that a node really started, a similar
-/// round, or an arbitrary one.
+/// Generates the id of a ReadIndex round from the fuzz input. The id is either `asked`, which a node really used, a
+/// similar id, or an arbitrary one.
 fn round(asked: Option<LeadershipRound>, script: &mut Script) -> LeadershipRound {
     let LeadershipRound { run, number } = asked.unwrap_or(LeadershipRound { run: 1, number: 0 });
     let run = if script.byte() < 240 { run } else { script.number(run) };

@@ -12,7 +12,8 @@ use super::{
     world::{Cluster, EVERYWHERE, IN_PAIRS},
 };
 
-/// Maximum number of ticks in which a shard that the lies must not affect has to accept a write, or to serve reads.
+/// Maximum number of ticks that a shard may take to accept a write or to serve reads, if it is supposed to be
+/// unaffected by forged messages.
 const SPARED_TICKS: usize = 10;
 /// Maximum staleness that a client accepts for follower reads, in microseconds.
 const AGE_MICROS_MAX: u64 = 1_000_000;
@@ -22,9 +23,9 @@ const AGE_MICROS_MAX: u64 = 1_000_000;
 pub(super) enum SpareReason {
     /// The lying node sends no messages about the shard.
     Silent,
-    /// The lying node holds a replica of the shard, but sends only harmless lies about it.
+    /// The malicious node holds a replica of the shard, but only forges messages that can't harm that shard.
     Harmless,
-    /// The lying node holds no replica of the shard, so all its lies about the shard must be harmless.
+    /// The malicious node holds no replica of the shard, so nothing that it sends may affect that shard.
     Foreign,
 }
 
@@ -65,8 +66,8 @@ impl SparedShard {
         status.map(|status| (status.term, status.leader)).collect()
     }
 
-    /// Returns the part of a forged message that the lying node can send without affecting this shard, or `None` if the
-    /// whole message must be dropped.
+    /// Removes from a forged message anything that could legitimately affect this shard, and returns the rest. Returns
+    /// `None` if the whole message must be dropped.
     pub(super) fn harmless_part(
         &self,
         to: NodeId,
@@ -100,8 +101,8 @@ impl SparedShard {
         }
     }
 
-    /// Asserts that the lies didn't affect the shard, whatever they did to other shards. It must have the same leader,
-    /// accept a write, serve reads, and leave no request unanswered.
+    /// Asserts that the forged messages didn't affect this shard, whatever they did to other shards. The shard must
+    /// keep its leader, accept a write, serve reads, and leave no request unanswered.
     pub(super) fn check(&self, cluster: &mut Cluster) {
         let shard = self.shard;
         let stands = Self::leadership(shard, cluster);
@@ -137,9 +138,9 @@ impl SparedShard {
     }
 }
 
-/// Returns whether a message is harmless to the shard whatever numbers it contains. That holds for requests that any
-/// member may send, for snapshot transfer messages other than offers, and for ReadIndex responses unless the lying node
-/// is the leader.
+/// Returns whether a forged message is harmless to the shard, regardless of its field values. This is true of requests
+/// that any member may send, and of snapshot transfer messages other than the initial offer. It is also true of
+/// ReadIndex responses, unless the malicious node leads the shard.
 fn asks_only(message: &PeerMessage, shard: ShardId, at: &Cluster) -> bool {
     match message {
         PeerMessage::ReadProbe { .. }

@@ -42,8 +42,8 @@ const TURN_INPUTS_MAX: usize = 4_096;
 const UNREAD_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of messages that a delayed link holds before it delivers them.
 const HELD_BACK_MAX: usize = 64;
-/// Maximum number of bytes that clients may write while a link is delayed. A replica that falls behind the retained
-/// Raft log would need checkpoint files, which don't exist in this test.
+/// Maximum number of bytes that clients may write while a link is delaying messages. The limit keeps the delayed
+/// replica from needing a Raft snapshot, whose checkpoint files don't exist in this test.
 const HELD_WRITTEN_BYTES_MAX: usize = 4 * 1024;
 /// Maximum size, in bytes, of a message that is recorded for the lying node to alter and replay.
 const KEPT_BYTES_MAX: usize = 4 * 1024;
@@ -84,11 +84,11 @@ pub(super) struct Wiretap {
     /// The nodes' most recent messages with their recipients, kept for the lying node to alter and replay.
     pub(super) sent: VecDeque<(NodeId, PeerMessage)>,
     pub(super) clients: Clients,
-    /// The last leadership confirmation round that each node started.
+    /// The most recent ReadIndex round that each node started in order to confirm its leadership.
     pub(super) asked: BTreeMap<NodeId, LeadershipRound>,
     /// The number of the last ReadIndex request that each follower sent, by node and shard.
     pub(super) probes: BTreeMap<(NodeId, ShardId), u64>,
-    /// The ReadIndex requests that each node sent in its last turn, which are still unanswered.
+    /// The still unanswered ReadIndex requests that each node sent in its last event loop turn.
     fresh_probes: BTreeMap<NodeId, FreshProbes>,
     /// The sender and receiver of the link whose Raft messages are delayed until the next tick, if any.
     held_link: Option<(NodeId, NodeId)>,
@@ -105,7 +105,8 @@ pub(super) struct Wiretap {
     pub(super) refused: BTreeMap<MessageRefusal, u64>,
     /// The replicas that are out of service, each with the reason.
     pub(super) quarantined: BTreeMap<(NodeId, ShardId), String>,
-    /// Number of obviously forged messages that were delivered. Each was verified to be rejected and counted.
+    /// Number of delivered messages that no honest node could have sent. The test verified that the receiver rejected
+    /// and counted each of them.
     pub(super) plain_lies: u64,
 }
 
@@ -145,8 +146,8 @@ impl Hooks for Wiretap {
         }
     }
 
-    /// Fakes the checkpoint jobs that need files. Snapshots offered by peers can be staged, and half of them pass
-    /// verification.
+    /// Fakes the checkpoint jobs that would need real files. Any Raft snapshot that a peer offers can be received, and
+    /// half of these snapshots pass verification.
     fn do_file_job(&mut self, job: CheckpointJob, store: &MemoryTrees) -> Option<CheckpointEvent> {
         Some(match job {
             CheckpointJob::Load { shard, replica, install: Some(Install { index, term, .. }), .. } => {
@@ -296,7 +297,8 @@ impl Cluster {
         self.push_input(to, Input::Peer { from, message });
     }
 
-    /// Runs one round of turns if the queued inputs of node `to` exceed the size limit, regardless of who sent them.
+    /// Lets the nodes process their queued inputs once, if the queue of node `to` exceeds the size limit. Inputs from
+    /// all senders count towards that limit.
     fn drain_full_inbox(&mut self, to: NodeId) {
         let bytes = |input: &Input| match input {
             Input::Peer { message, .. } => size_of::<Input>() + message.estimated_bytes(),
@@ -406,9 +408,9 @@ impl Cluster {
         first > last.map(|last| last + 1)
     }
 
-    /// Returns the real values from which plausible forged messages are derived: the ids of the shard's replicas on
-    /// `node` and on the lying node, and then the term, last index and commit index on `node`. A missing replica has id
-    /// 0, and the other numbers default to 1.
+    /// Returns the real values from which plausible forged messages are derived. In order, they are the shard's replica
+    /// id on `node`, its replica id on the malicious node, and the term, last index and commit index on `node`. For a
+    /// missing replica, the id is 0 and the other numbers are 1.
     pub(super) fn true_values(&self, node: NodeId, shard: ShardId) -> (ReplicaId, ReplicaId, u64, u64, u64) {
         let replica = |node| self.row(shard).and_then(|row| row.replica_on(node)).unwrap_or(ReplicaId(0));
         let status = self.driver.nodes.get(&node).and_then(|node| node.shard_status(shard));

@@ -8,7 +8,7 @@ use super::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Violation {
-    /// The cut includes a log entry that its shard hasn't committed.
+    /// The snapshot or backup includes a log entry that its shard hasn't committed.
     Uncommitted,
     /// The cut includes one of the transaction's two writes, but not the other.
     Torn,

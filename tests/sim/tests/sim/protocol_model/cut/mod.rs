@@ -35,7 +35,8 @@ mod tests;
 
 use scenario::{Fault, Scenario};
 
-/// A model of the cut protocol for one scenario, optionally with one rule deliberately weakened.
+/// A model of the protocol that gives snapshots and backups a consistent cut across shards. It runs one scenario,
+/// optionally with one rule deliberately weakened.
 struct Model {
     scenario: Scenario,
     fault: Option<Fault>,

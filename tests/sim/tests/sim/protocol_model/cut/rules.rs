@@ -7,7 +7,8 @@ use super::{
 };
 
 impl Model {
-    /// Lets a second client share the cut, which is allowed only if it arrives before the first `Hold` is sent.
+    /// Lets a second client share the snapshot or backup cut that the first client requested. The second client must
+    /// arrive before any shard is asked to pause writes with `Hold`.
     pub(super) fn join(&self, state: &mut State) -> Option<()> {
         require(!state.is_called(Operation::SecondCaller) && !state.is_answered(Operation::FirstCaller))?;
         require(state.participants().next().is_none() || self.has(Fault::CallerJoinsLate))?;
@@ -38,8 +39,8 @@ impl Model {
         Some(())
     }
 
-    /// Returns whether the shard's leader is at level 5 while the meta shard's leader is not. Such a leader responds to
-    /// the backup client's `Hold` immediately.
+    /// Returns whether the shard's leader is at feature level 5 while the meta shard's leader is not. In that case, the
+    /// shard's leader responds to a backup client's `Hold` request immediately.
     fn waits_for_no_cut(&self, shard: usize) -> bool {
         self.scenario.modes[0].is_direct() && !self.scenario.modes[shard].is_direct()
     }
@@ -48,8 +49,8 @@ impl Model {
         require(std::mem::take(&mut state.shards[shard].leader.is_holding))
     }
 
-    /// Makes the shard's leader discard its cut state, or routes the cut's messages to its successor from now on.
-    /// Responses that it already sent remain in flight.
+    /// Makes a shard abandon the snapshot or backup cut in progress: either its leader discards its state for the cut,
+    /// or the cut's messages go to the new leader from now on. Responses that were already sent remain in flight.
     pub(super) fn abandon(state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.ticket == 1)?;
@@ -59,8 +60,8 @@ impl Model {
         Some(())
     }
 
-    /// Re-elects the deposed leader, with its successor's log. The new term must invalidate its participation in the
-    /// cut.
+    /// Re-elects the deposed leader, which now has its successor's log. Because its term has changed, it must no longer
+    /// take part in a snapshot or backup cut that it joined earlier.
     pub(super) fn reelect(&self, state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.ticket == 0 || self.has(Fault::AnyTermPasses))?;
@@ -70,8 +71,8 @@ impl Model {
         Some(())
     }
 
-    /// Completes the hold phase once the leaders of all shards in the shard map have responded to `Hold`. The map may
-    /// not include a split's child yet.
+    /// Ends the first phase of a snapshot or backup cut, once the leader of every shard in the shard map has responded
+    /// to the `Hold` request to pause writes. A shard that was just split off may not be in the map yet.
     pub(super) fn collect_holds(&self, state: &mut State) -> Option<()> {
         require(!state.is_hold_answered || self.has(Fault::ReleaseLeavesTwice))?;
         for shard in 0..state.shards.len() {
@@ -97,7 +98,8 @@ impl Model {
         self.scenario.modes[0].is_direct() && leader.stage == Stage::AwaitsMark && is_applied
     }
 
-    /// Handles the client's `Mark` request in a direct backup: appends a checkpoint mark and makes it the cut index.
+    /// Handles the `Mark` request of a client that coordinates a backup itself. The leader appends a checkpoint entry
+    /// to its log, and the backup captures the shard at that entry's index.
     pub(super) fn mark(&self, state: &mut State, shard: usize) -> Option<()> {
         let leader = state.shards[shard].addressee();
         require(state.is_hold_answered && leader.stage == Stage::AwaitsMark && self.has_held(shard, leader))?;
@@ -108,8 +110,8 @@ impl Model {
         Some(())
     }
 
-    /// Returns whether the leader's hold on writes is still valid. Except on an older node, an expired hold remains
-    /// valid if nothing was proposed since.
+    /// Returns whether the leader's write pause for a snapshot or backup is still valid. A pause that timed out remains
+    /// valid if nothing was proposed since, unless the node runs an older release.
     fn has_held(&self, shard: usize, leader: &Leader) -> bool {
         match self.scenario.modes[shard] {
             Mode::OlderBackup => leader.is_holding,
@@ -117,7 +119,8 @@ impl Model {
         }
     }
 
-    /// Releases a leader's hold on writes, when `Release` arrives or, in a direct backup, the client's `Prove`.
+    /// Makes a leader resume the writes that it paused for a snapshot or backup. The trigger is the `Release` message
+    /// or, if the backup client coordinates the shards itself, that client's `Prove` request.
     pub(super) fn release(&self, state: &mut State, shard: usize) -> Option<()> {
         require(state.is_hold_answered)?;
         if self.scenario.modes[shard].is_direct() {
@@ -135,8 +138,8 @@ impl Model {
         Some(())
     }
 
-    /// Confirms a leader's leadership with a ReadIndex round that started after the release. An older node commits an
-    /// empty entry instead, which gives the same guarantee.
+    /// Confirms that a shard's leader still leads, with a ReadIndex round that started after it resumed writes. A node
+    /// on an older release commits an empty entry instead, which gives the same guarantee.
     pub(super) fn confirm_leadership(&self, state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.addressee().stage == Stage::Released)?;
@@ -146,8 +149,8 @@ impl Model {
         Some(())
     }
 
-    /// Makes a leader report its state at the cut index. For a snapshot, it must first confirm its leadership, but it
-    /// responds to a backup's `Mark` without doing so.
+    /// Makes a leader report its shard's state as of the log index at which it paused writes. For a snapshot, the
+    /// leader must first confirm its leadership. For a backup, it responds to the `Mark` request without doing so.
     pub(super) fn report(&self, state: &mut State, shard: usize) -> Option<()> {
         let is_snapshot = self.scenario.modes[shard] == Mode::Snapshot;
         let leader = *state.shards[shard].addressee();
@@ -167,7 +170,8 @@ impl Model {
         Some(())
     }
 
-    /// Makes a leader respond to a backup client's `Prove` request, once it has confirmed its leadership.
+    /// Makes a leader respond to a backup client's request for leadership confirmation (`Prove`), once that
+    /// confirmation has succeeded.
     pub(super) fn answer_confirmation(&self, state: &mut State, shard: usize) -> Option<()> {
         let needed = if self.has(Fault::ConfirmationOvertakesRelease) { Stage::Held } else { Stage::Confirmed };
         require(!state.shards[shard].is_confirmed && state.shards[shard].addressee().stage >= needed)?;

@@ -16,44 +16,51 @@ pub(super) enum Key {
 pub(super) struct Scenario {
     /// The keys that each shard owns initially.
     pub(super) shards: &'static [&'static [Key]],
-    /// The mode in which each shard's leader takes part in the cut. The first leader also represents the meta shard's
-    /// leader.
+    /// The protocol variant that each shard's leader uses for the snapshot or backup. The first element also applies to
+    /// the meta shard's leader.
     pub(super) modes: [Mode; 3],
-    /// The keys that each read covers. A read is either a get or a snapshot within one hash tag.
+    /// The keys that each read covers. A read is either a get, or a snapshot of keys that share a hash tag and
+    /// therefore a shard.
     pub(super) reads: &'static [&'static [Key]],
     /// The keys that are written with async puts, which are acknowledged as soon as they are proposed.
     pub(super) async_puts: &'static [Key],
     /// The keys that a split moves to a new shard. Empty if the scenario has no split.
     pub(super) split: &'static [Key],
     pub(super) deposes_a_leader: bool,
-    /// Whether the first shard's leader may discard its cut state and then receive `Hold` a second time.
+    /// Whether the first shard's leader may abandon the snapshot or backup in progress, and then receive a duplicate of
+    /// the `Hold` request to pause writes.
     pub(super) repeats_hold: bool,
     pub(super) has_second_caller: bool,
 }
 
-/// The protocol variant with which a shard's leader takes part in a cut.
+/// The variant of the protocol that a shard's leader follows to establish a consistent cut across shards for a snapshot
+/// or backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Snapshot,
-    /// A backup at level 5. `Hold` appends a checkpoint mark, whose index becomes the cut index. After `Release` is
-    /// sent, the client fetches the states with `Mark`, and then the result of each leader's checks with `Prove`.
+    /// A backup at cluster feature level 5. On `Hold`, each leader pauses writes and appends a checkpoint entry, at
+    /// whose index the backup captures the shard. After `Release` is sent to resume writes, the client fetches the
+    /// shard states with `Mark`, and then the result of each leader's checks with `Prove`.
     Backup,
-    /// A backup below level 5, driven directly by the client. `Hold` stops all proposals and waits until the log is
-    /// applied, `Mark` appends only the checkpoint mark, and `Prove` releases the hold.
+    /// A backup below cluster feature level 5, which the client coordinates itself with three requests. `Hold` stops
+    /// all proposals and waits until the log is applied, `Mark` appends only a checkpoint entry, and `Prove` resumes
+    /// writes.
     DirectBackup,
-    /// A client-driven backup on an older node, whose hold blocks only `Decide`, `Forget` and splits. If the hold
-    /// expires, the node's cut fails.
+    /// A client-coordinated backup on a node that runs an older release. Its write pause blocks only shard splits and
+    /// the two-phase commit steps `Decide` and `Forget`. If the pause times out, that node's part of the backup fails.
     OlderBackup,
 }
 
-/// A deliberately weakened rule of the cut protocol, which the checker must detect.
+/// A deliberately weakened rule in the protocol that gives snapshots and backups a consistent cut across shards. The
+/// checker must detect the resulting violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     ReadsIgnoreTheCutIndex,
     ReadsIgnoreLocks,
     ReadsIgnoreSplits,
     ReleaseLeavesEarly,
-    /// The meta shard's leader runs a second cut for the same backup, after it responded to the client's `Hold`.
+    /// Injected bug: the meta shard's leader pauses and resumes the shards' writes a second time for the same backup,
+    /// after it already responded to the client's `Hold` request.
     ReleaseLeavesTwice,
     GrownLogPasses,
     AnyTicketPasses,
@@ -66,7 +73,8 @@ pub(super) enum Fault {
     GapInTheRingPasses,
     NoLockCommits,
     EveryLockCommits,
-    /// A leader responds to the client's `Prove` before it has received `Release`.
+    /// Injected bug: a leader responds to the backup client's request for leadership confirmation (`Prove`) before it
+    /// has received the `Release` message that resumes writes.
     ConfirmationOvertakesRelease,
 }
 

@@ -96,8 +96,8 @@ impl Model {
         Some(())
     }
 
-    /// Completes a waiting read. A get is served from any applied state at or after its read index, and a snapshot
-    /// within one hash tag pins such a state.
+    /// Completes a waiting read once the shard has applied its read index. A get may be served from any state from that
+    /// index on, and so may a snapshot of keys that share a hash tag.
     pub(super) fn answer_read(&self, state: &mut State, read: usize) -> Option<()> {
         let Read::Waiting { shard, index } = state.reads[read] else { return None };
         let keys = self.scenario.reads[read];

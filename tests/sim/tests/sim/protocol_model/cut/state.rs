@@ -9,9 +9,10 @@ pub(super) struct State {
     pub(super) shards: [Shard; 3],
     pub(super) reads: [Read; 2],
     pub(super) was_leader_deposed: bool,
-    /// Whether the hold phase is complete, meaning that `Release` was sent or, in a direct backup, the client's `Mark`.
+    /// Whether all shards have paused writes and the next phase has begun. That phase begins when `Release` is sent or,
+    /// if the backup client coordinates the shards itself, when it sends `Mark`.
     pub(super) is_hold_answered: bool,
-    /// For each operation that was invoked, a bitset of the operations that had completed by then.
+    /// For each invoked operation, a bitset of the operations that had completed before its invocation.
     pub(super) called_after: [Option<u8>; OPERATIONS],
     /// Bitset of the operations that have completed.
     pub(super) answered: u8,
@@ -22,13 +23,16 @@ pub(super) struct Shard {
     pub(super) leader: Leader,
     /// A deposed leader that still considers itself the leader. If there is one, it receives the cut's messages.
     pub(super) deposed: Option<Leader>,
-    /// The number of `Hold` requests that the shard accepted, which is also its newest ticket.
+    /// Number of `Hold` requests to pause writes that the shard accepted. The count also serves as the ticket that
+    /// identifies the latest pause.
     pub(super) ticket: u8,
-    /// The ticket that the `Release` message for this shard carries.
+    /// The ticket in the `Release` message for this shard, which identifies the write pause that the message is meant
+    /// to end.
     pub(super) echoed_ticket: u8,
     /// The shard state that the coordinator or the backup client received, if any.
     pub(super) reported: Option<Log>,
-    /// Whether the coordinator or the backup client also received confirmation that the leader's checks passed.
+    /// Whether the coordinator or the backup client received confirmation that this shard's leader passed its checks,
+    /// including that it is still the leader.
     pub(super) is_confirmed: bool,
 }
 
@@ -48,7 +52,8 @@ pub(super) struct Leader {
 pub(super) enum Stage {
     #[default]
     Free,
-    /// The leader is holding writes for a direct backup, and hasn't appended the checkpoint mark yet.
+    /// The leader has paused writes for a client-coordinated backup, and is waiting for the client's request to append
+    /// a checkpoint entry.
     AwaitsMark,
     Held,
     Released,
@@ -79,14 +84,15 @@ pub(super) enum Entry {
     PutZ,
     /// Prepares the transaction by locking key `B`.
     Prepare,
-    /// Commits the transaction: writes key `A`, and adds the lock on `B` to the commit list.
+    /// Commits the transaction: writes key `A`, and records that the lock on key `B` is committed and still has to be
+    /// applied.
     Decide,
     Abort,
     /// Writes and unlocks key `B` after the transaction committed.
     Finish,
     /// Unlocks key `B` after the transaction aborted.
     Unlock,
-    /// Removes the transaction's lock from the commit list.
+    /// Removes the primary shard's record of the transaction's committed lock, after the lock's write was applied.
     Forget,
     Split,
     Mark,
@@ -101,7 +107,8 @@ pub(super) enum Operation {
     SecondCaller,
 }
 
-/// A state transition of the cut model. A `usize` payload is the index of a shard or of a read.
+/// A state transition in the model of the snapshot and backup protocol. A `usize` payload is the index of a shard or of
+/// a read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
     Propose(Entry, Key),
@@ -140,7 +147,8 @@ impl State {
         self.answered & operation.bit() != 0
     }
 
-    /// Returns the shards that take part in the cut, that is, those that accepted a `Hold`.
+    /// Returns the shards that take part in the snapshot or backup, that is, those that accepted a `Hold` request to
+    /// pause writes.
     pub(super) fn participants(&self) -> impl Iterator<Item = &Shard> {
         self.shards.iter().filter(|shard| shard.ticket > 0)
     }
