@@ -33,7 +33,7 @@ use crate::options::Options;
 /// The key of a large value, which attackers read to provoke large responses.
 pub(crate) const LARGE_KEY: &str = "large";
 const LARGE_BYTES: usize = 1024 * 1024;
-/// Deadline for the calls of honest clients. Within it, the client retries failed attempts transparently.
+/// Deadline for each call by a well-behaved client. Failed attempts are retried transparently until the deadline.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum number of in-flight calls from the client that measures latency.
 const IN_FLIGHT_MAX: u32 = 512;
@@ -65,8 +65,8 @@ pub(crate) struct HonestClients {
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers {
     results: Mutex<NewcomerResults>,
-    /// Describes the first read that didn't return the newcomer's own write. Such a read fails the run, even outside a
-    /// measurement window or with `--no-times`.
+    /// Describes the first case in which a short-lived client didn't read back the value that it had just written. This
+    /// fails the run, even outside a measurement window or with `--no-times`.
     wrong_read: OnceLock<String>,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct NewcomerResults {
 }
 
 impl Newcomers {
-    /// Returns the results collected since the last call, and resets them.
+    /// Returns the short-lived clients' latencies and errors since the last call, and clears them.
     fn take(&self) -> NewcomerResults {
         std::mem::take(&mut *self.lock())
     }
@@ -114,7 +114,7 @@ impl Newcomers {
 }
 
 impl HonestClients {
-    /// Populates the keys, then starts all the honest clients.
+    /// Writes the initial keys, then starts all the well-behaved clients that run during an attack.
     pub(crate) async fn start(
         cluster: &LocalCluster,
         attacked: usize,
@@ -166,7 +166,8 @@ impl HonestClients {
         Ok(Self { load, client, judged, recorder, path, newcomers, newcomer_task })
     }
 
-    /// Measures the load and the short-lived clients for one window of the given `length`.
+    /// Measures the fixed-rate load and the short-lived clients for a period of `length`, and returns the results of
+    /// both.
     pub(crate) async fn window(&self, length: Duration) -> (load::Window, NewcomerResults) {
         let _before = self.newcomers.take();
         let window = self.load.window(length).await;
@@ -174,8 +175,8 @@ impl HonestClients {
     }
 
     /// Stops the clients, reads back every key of the recorded workloads, and checks the history. Returns a message for
-    /// each problem: a violated or undecided guarantee, a kind of failed call, keys that couldn't be read, or a new
-    /// client that didn't read its own write.
+    /// each problem: a guarantee that was violated or couldn't be checked, calls that failed, keys that couldn't be
+    /// read, or a short-lived client that didn't read its own write.
     pub(crate) async fn judge(mut self) -> Result<Vec<String>, String> {
         self.newcomer_task.abort();
         self.load.stop().await;

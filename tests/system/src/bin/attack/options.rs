@@ -28,11 +28,11 @@ pub(crate) struct Options {
     /// Seed for all random choices.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Operations per second of the client that measures latency: half puts, half gets.
+    /// Request rate of the client that measures latency, in operations per second. Half are puts and half are gets.
     #[arg(long, default_value_t = 300)]
     pub(crate) rate: u32,
-    /// Don't fail because of p99 latency, elections or new clients that time out. Use this on slow or busy machines.
-    /// Each attack is then extended by more windows, for up to 10 s, until a new client is served.
+    /// Don't fail because of high p99 latency, leader elections, or new clients that time out. Use this on slow or busy
+    /// machines. With this flag, each attack continues for up to 10 s more until a new client is served.
     #[arg(long)]
     pub(crate) no_times: bool,
     /// The kv-server binary to attack. By default it is built with cargo. If this program was not started by cargo, it

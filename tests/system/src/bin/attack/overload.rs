@@ -20,13 +20,15 @@ use crate::{
 
 /// The concurrency levels (numbers of in-flight calls) that are tried in order to find the peak goodput.
 const OUTSTANDING: [u32; 6] = [32, 64, 128, 256, 512, 1_024];
-/// The search for the peak continues as long as each step multiplies goodput by more than this factor.
+/// The search for peak goodput keeps raising the concurrency as long as each increase multiplies goodput by more than
+/// this factor.
 const GOODPUT_GAIN_MIN: f64 = 1.05;
 /// Concurrency under overload, as a multiple of the concurrency at peak goodput.
 const OVERLOAD_FACTOR: u32 = 10;
 /// Minimum goodput under overload, as a fraction of the peak goodput.
 const GOODPUT_SHARE_MIN: f64 = 0.9;
-/// Maximum number of in-flight calls per client. This is below the limit for a single stream to a node.
+/// Maximum number of in-flight calls per client. This is below the number of calls that a client's stream to a node can
+/// carry.
 const CALLS_PER_CLIENT_MAX: u32 = 512;
 /// How long the load runs before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(2);

@@ -9,15 +9,15 @@ use crate::attacker::Tally;
 /// Factor by which the honest clients' p99 latency may grow under attack. See also `P99_FLOOR_MS`.
 const P99_GROWTH_FACTOR: f64 = 2.0;
 /// Increase in p99 latency that is always tolerated under attack, in milliseconds, even if it exceeds
-/// `P99_GROWTH_FACTOR`. Attackers and honest clients share two cores with the cluster. A process that gets a core keeps
-/// it for a scheduler time slice (about 3 ms), and the kernel handles the attackers' packets on any process's time. The
-/// server can't avoid these delays.
+/// `P99_GROWTH_FACTOR`. It covers delays that the server can't avoid, because the attackers and the well-behaved
+/// clients share two cores with the cluster. A process keeps a core for a scheduler time slice (about 3 ms), and the
+/// kernel may interrupt any process to handle the attackers' packets.
 const P99_FLOOR_MS: f64 = 2.0;
 /// Maximum growth of the attacked node's resident memory. The node allows 256 MiB for responses that clients haven't
 /// read, and each of 10,000 connections takes about 20 KiB including buffers.
 const RESIDENT_GROWTH_MAX_BYTES: u64 = 512 * MIB;
-/// Maximum number of extra open files on the node after an attack. Some slack is needed because WAL segments,
-/// checkpoints and honest clients also change the count.
+/// Maximum number of files that a node may have open after an attack, beyond those it had before. Some slack is needed
+/// because WAL segments, checkpoints and well-behaved clients also change the count.
 const FILES_LEFT_MAX: u64 = 24;
 const MIB: u64 = 1024 * 1024;
 
@@ -39,11 +39,13 @@ pub(crate) struct Line {
     pub(crate) quiet: PhaseStats,
     /// Measurements taken while the attack was running.
     pub(crate) attacked: PhaseStats,
-    /// Resident memory of the attacked node before the attack. `resident_peak_bytes` is the peak during it.
+    /// Resident memory of the attacked node before the attack, in bytes. `resident_peak_bytes` is the peak during the
+    /// attack.
     pub(crate) resident_before_bytes: u64,
     pub(crate) resident_peak_bytes: u64,
-    /// Number of files that the attacked node had open before the attack. The next fields are the peak count, the count
-    /// after the last round, and the longest time that the count took to return to about this baseline.
+    /// Number of files that the attacked node had open before the attack. `files_peak` is the peak count, and
+    /// `files_after` the count after the last round. `files_back_secs` is the longest time that the count took to
+    /// return to about this baseline.
     pub(crate) files_before: u64,
     pub(crate) files_peak: u64,
     pub(crate) files_after: u64,
@@ -61,19 +63,20 @@ pub(crate) struct Line {
 /// Statistics for all the measurement windows of one phase: either the baseline or the attack.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct PhaseStats {
-    /// Number of successful calls. The next fields count failed calls by error name, gets that didn't find their key,
-    /// and calls that were due but not yet started.
+    /// Number of successful calls. Failed calls are counted by name in `errors`, gets that didn't find their key in
+    /// `not_found`, and calls that were due but not yet started in `waiting`.
     pub(crate) operations: u64,
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) not_found: u64,
     pub(crate) waiting: u64,
-    /// Put latency, measured from the time each call was scheduled. `get` is measured the same way.
+    /// Latency of puts, measured from the time at which each call was scheduled to start. The `get` field is measured
+    /// the same way.
     pub(crate) put: Latency,
     pub(crate) get: Latency,
     /// The p99 latency of each measurement window, in milliseconds.
     pub(crate) rounds_p99_ms: Vec<f64>,
-    /// Number of short-lived clients (newcomers) that were served. The next fields hold the errors of those that
-    /// failed, and the latencies of those that succeeded.
+    /// Number of short-lived clients that were served. Their latencies are in `newcomer_p50_ms` and
+    /// `newcomer_worst_ms`, and the errors of those that weren't served are in `newcomers_failed`.
     pub(crate) newcomers: u64,
     pub(crate) newcomers_failed: Vec<String>,
     pub(crate) newcomer_p50_ms: f64,
@@ -91,8 +94,9 @@ pub(crate) struct Latency {
 }
 
 impl Line {
-    /// Checks the requirements and adds any violations to `broken`. If `judges_times` is false, skips the checks that a
-    /// busy machine can fail: newcomer timeouts, elections and p99 latency.
+    /// Checks whether the cluster withstood the attack, and adds any violations to `broken`. If `judges_times` is
+    /// false, skips the checks that can fail on a busy machine: timeouts of new clients, leader elections and p99
+    /// latency.
     pub(crate) fn judge(&mut self, judges_times: bool) {
         let mut broken = Vec::new();
         let attacked = &self.attacked;

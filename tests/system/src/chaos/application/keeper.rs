@@ -69,7 +69,7 @@ impl SupervisedCommand {
         Ok(Self { keeper: spawned?, socket, status: None, _capture: capture })
     }
 
-    /// Returns the process id of the keeper that supervises the command.
+    /// Returns the id of the supervisor process that runs the command.
     pub(super) fn id(&self) -> u32 {
         self.keeper.id()
     }

@@ -41,7 +41,8 @@ enum State {
     Running(SupervisedCommand),
     /// The copy was killed by a nemesis, which will restart it.
     Killed,
-    /// The copy's command has not started yet or has exited. Its background processes may still be running.
+    /// This copy of the application hasn't started yet, or its command has exited. Background processes that the
+    /// command started may still be running.
     Idle {
         _supervised: Option<SupervisedCommand>,
     },
@@ -119,7 +120,7 @@ impl Application {
         self.directory.join(copy.map_or("verify.output".to_owned(), |copy| format!("command-{copy}.output")))
     }
 
-    /// Returns the number and the keeper's process id of each running copy of the application.
+    /// Returns the running copies of the application, each as its copy number and the id of its supervisor process.
     pub(crate) fn running(&self) -> Vec<(usize, u32)> {
         let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &mut *state.borrow_mut() {
             State::Running(supervised) => supervised.exit_status().is_none().then(|| (copy, supervised.id())),

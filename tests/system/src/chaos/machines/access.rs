@@ -55,8 +55,8 @@ impl Access {
         files.map(|(flag, file)| format!("--tls-{flag}={}", certificates.join(file).display())).into()
     }
 
-    /// Returns a builder for an admin client, with no endpoints set. With TLS, it ignores `KV_TOKEN`, which is meant
-    /// for a different cluster.
+    /// Returns a builder for an admin client, with no endpoints set. With TLS, the client ignores `KV_TOKEN`, because
+    /// any token in the user's environment is meant for a different cluster.
     pub(crate) fn admin(&self) -> ClientBuilder {
         let Self::Secure { certificates, .. } = self else { return Client::builder() };
         let file = |name| certificates.join(name);
@@ -65,7 +65,8 @@ impl Access {
             .tls(Tls::new(file("ca.pem")).certificate(file("user-admin.pem"), file("user-admin.key")))
     }
 
-    /// Returns the cluster URL for a client that has no certificate of its own.
+    /// Returns the URL with which a client connects to `endpoints` without a client certificate. With TLS, the URL
+    /// includes the path of the CA certificate.
     pub(crate) fn url(&self, endpoints: &[String]) -> String {
         let Self::Secure { certificates, .. } = self else { return endpoints.join(",") };
         let authority = certificates.join("ca.pem").display().to_string();

@@ -29,8 +29,9 @@ use crate::chaos::application::processes::has_connection;
 /// Maximum number of bytes forwarded at a time. This is also all that a proxy buffers in each direction of a
 /// connection.
 const PIECE_BYTES: usize = 32 * 1024;
-/// Delay after forwarding the first chunk that a stall held back. By then the sender has usually closed the connection,
-/// and the receiver would discard a request that arrived together with the close.
+/// When a stalled connection resumes, how long the proxy waits after forwarding the first delayed chunk. The sender has
+/// usually closed the connection by then, and the receiver would discard a request that arrived together with the
+/// close.
 const RELEASE_GAP: Duration = Duration::from_millis(200);
 
 /// How a proxy fault affects the connections of an application copy or a node.
@@ -41,14 +42,16 @@ pub(crate) enum Effect {
     /// Requests are delivered, but responses are lost. A connection hangs as soon as a response arrives, and is closed
     /// when the fault ends.
     AnswersLost,
-    /// Like `Partitioned`, except that connections opened during the fault are not affected.
+    /// Traffic on existing connections is held back until the fault ends, as with `Partitioned`. Connections that are
+    /// opened during the fault are not affected.
     Stall,
 }
 
 /// An active fault in the client proxies, which affects the connections of one process tree.
 #[derive(Debug)]
 pub(crate) struct Fault {
-    /// Id of the target process. The fault affects its connections and those of its descendants.
+    /// Id of the process that the fault targets. The fault affects the connections of this process and of its
+    /// descendants.
     keeper: u32,
     effect: Effect,
     /// Number of times that this fault held back a chunk of data.
@@ -88,7 +91,7 @@ impl ClientProxies {
         self.addresses.get(&target).copied()
     }
 
-    /// Starts a fault on the connections of the process `keeper` and its descendants.
+    /// Starts injecting `effect` into the connections of the process with id `keeper` and of its descendants.
     pub(crate) fn begin(&self, keeper: u32, effect: Effect) -> Arc<Fault> {
         let fault = Arc::new(Fault { keeper, effect, held: AtomicU64::new(0) });
         self.faults.send_modify(|faults| faults.push(Arc::clone(&fault)));
@@ -109,8 +112,8 @@ struct Connection {
     faults: watch::Receiver<Vec<Arc<Fault>>>,
     /// The faults that were active when the connection was opened.
     earlier_faults: Vec<Arc<Fault>>,
-    /// Caches, by process id, whether that process or one of its descendants owns this connection. A lookup takes
-    /// milliseconds, so it is only done when a fault needs it.
+    /// A cache that maps a process id to whether that process or one of its descendants owns this connection. Finding
+    /// the owner takes milliseconds, so it is only done when a fault needs it.
     owners: Mutex<BTreeMap<u32, bool>>,
 }
 

@@ -56,7 +56,8 @@ pub(crate) struct Setup {
     pub(crate) disks: bool,
     /// Whether nodes get their wall clock from libfaketime.
     pub(crate) clocks: bool,
-    /// Whether every WAL sync is replaced by a no-op that reports success. Power cuts must expose this deliberate bug.
+    /// Whether every WAL sync is replaced by a no-op that reports success. This is a deliberate bug, which the
+    /// simulated power cuts must expose.
     pub(crate) fake_syncs: bool,
     /// Whether the nodes require TLS and authentication.
     pub(crate) secure: bool,
@@ -291,7 +292,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the cluster id of the node on machine `node`, or 0 while it is joining.
+    /// Returns the node id that the cluster assigned to the node on machine `node`, or 0 while that node is joining.
     pub(crate) fn id(&self, node: usize) -> u64 {
         self.nodes[node - 1].id
     }

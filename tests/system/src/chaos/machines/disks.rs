@@ -130,7 +130,8 @@ pub(crate) fn clear_leftovers() {
     }
 }
 
-/// Returns the mount points in `mounts` of node disks whose run directory is abandoned, according to `is_left`.
+/// Parses the mount table `mounts`, and returns the mount points of the node disks that abandoned runs left behind.
+/// `is_left` decides whether a run's directory is abandoned.
 fn leftovers(mounts: &str, is_left: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
     let loops = mounts.lines().filter(|line| line.starts_with("/dev/loop"));
     let places = loops.filter_map(|line| Some(PathBuf::from(line.split(' ').nth(1)?)));

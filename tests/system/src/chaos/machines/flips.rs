@@ -73,8 +73,9 @@ pub(crate) fn flip_somewhere(files: &[PathBuf], random: &mut fastrand::Rng) -> R
 /// Flips a bit in the middle of the newest non-empty WAL segment, so that the corrupted block is in use and is followed
 /// by other blocks. Returns `None` if the WAL is empty.
 ///
-/// Every sector starts with the number of the segment that it was written for, which is also the file name. Sectors
-/// left from an earlier use of the file, and discarded segments, are skipped because corrupting them is harmless.
+/// A sector is in use if it starts with the segment number that is also the file's name. Other sectors are left over
+/// from an earlier use of the file or belong to a discarded segment. They are skipped, because corrupting them is
+/// harmless.
 pub(crate) fn flip_in_the_log(files: &[PathBuf]) -> Result<Option<Flip>, String> {
     for path in files.iter().rev() {
         let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();

@@ -36,9 +36,10 @@ const WAITING_MAX: usize = 64;
 /// The faults that currently apply to a proxied link from one node to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Link {
-    /// Number of active faults that block data sent by the dialling node. Data flows again when this drops to 0.
+    /// Number of active faults that block data sent by the node that opened the connection. Data flows again when this
+    /// drops to 0.
     pub(crate) outbound_blocks: u32,
-    /// Number of active faults that block data sent back to the dialling node.
+    /// Number of active faults that block data sent back to the node that opened the connection.
     pub(crate) inbound_blocks: u32,
     /// Delay added before each chunk of data is forwarded.
     pub(crate) delay: Duration,
@@ -110,7 +111,8 @@ impl Links {
         self.change((to, from), |link| link.inbound_blocks = link.inbound_blocks.saturating_sub(1));
     }
 
-    /// Applies `change` to the link that `from` uses to dial `to`, if that link exists.
+    /// Applies `change` to the faults on the proxied link that carries connections from node `from` to node `to`, if
+    /// that link exists.
     pub(crate) fn change(&self, (from, to): (usize, usize), change: impl FnOnce(&mut Link)) {
         if let Some(link) = self.links.get(&(from, to)) {
             link.send_modify(change);
@@ -146,7 +148,8 @@ fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sende
     }
 }
 
-/// Forwards data between `near` and `far` until either side closes the connection or the link is cut.
+/// Forwards data between the connecting node (`near`) and the target node (`far`), until either side closes the
+/// connection or a fault cuts the link.
 async fn proxy_connection(near: StdStream, far: StdStream, seen: watch::Receiver<Link>, touched: Arc<AtomicU64>) {
     let cuts = seen.borrow().cuts;
     let asynchronous = |stream: StdStream| {

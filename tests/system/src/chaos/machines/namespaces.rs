@@ -31,8 +31,8 @@ pub(crate) struct Network {
     nodes: usize,
     /// The first three octets of the /24 subnet that all addresses are in.
     network: String,
-    /// Serializes changes to firewall rules. iptables looks up a rule and then deletes it by position, so concurrent
-    /// deletions could miss their rule.
+    /// Serializes changes to firewall rules. iptables looks up a rule and then deletes it by position, so a concurrent
+    /// deletion could shift the rule in between.
     rules: Arc<Mutex<()>>,
 }
 
@@ -157,8 +157,8 @@ impl Network {
         run(self.command(rule.node, &program).args(["-w", what]).args(&rule.words))
     }
 
-    /// Returns the number of packets dropped by `rule` and any identical rules. Those are included because the kernel
-    /// counts each packet against the first rule that matches.
+    /// Returns the number of packets dropped by `rule` and by any identical rules. Identical rules are included because
+    /// the kernel counts each packet only against the first rule that matches.
     pub(crate) fn dropped(&self, rule: &Rule) -> Result<u64, String> {
         let program = Tool::Iptables.path().ok_or_else(|| Tool::Iptables.missing().unwrap_or_default())?;
         let listed = capture_output(self.command(rule.node, &program).args(["-w", "-nvxL"]).args(&rule.words[..1]))?;

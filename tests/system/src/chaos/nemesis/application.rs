@@ -24,12 +24,12 @@ const PARTITIONED_MS: std::ops::Range<u64> = 1_000..7_000;
 /// How long responses to a copy of the application are lost, in milliseconds. This is longer than the 5 s for which a
 /// client retries a write before it returns an error.
 const ANSWERS_LOST_MS: std::ops::Range<u64> = 5_500..7_000;
-/// When a paused copy of the application is resumed, how long each level of its process tree runs before the parent
-/// processes are resumed.
+/// Delay between resuming one level of a paused application's process tree and resuming the level above it. Child
+/// processes are resumed before their parents.
 const HEAD_START: Duration = Duration::from_millis(300);
 
-/// Returns the application copies that are running and not paused, in random order, each with the process id of its
-/// keeper.
+/// Returns the copies of the application that are running and not paused, in random order. Each is given as its copy
+/// number and the id of its supervisor process.
 fn unpaused_copies(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
     let mut copies = world.application.get().map(|application| application.running()).unwrap_or_default();
     copies.retain(|(copy, _)| !world.paused_copies.borrow().contains(copy));
@@ -45,7 +45,7 @@ struct PausedCopies {
     from_micros: u64,
 }
 
-/// Pauses all copies of the application but one, then alternates which of the two groups is paused. Each pause
+/// Pauses all copies of the application but one, then repeatedly swaps the paused and the running copies. Each pause
 /// therefore hits every copy that was just working, including the holder of any lock or job, while other copies are
 /// available to take over.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -99,11 +99,11 @@ async fn resume(world: &World, PausedCopies { copies, processes, from_micros }: 
     }
 }
 
-/// Returns whether `nemesis` must wait for the current application pause to finish, so that the application is working
-/// again when the next pause starts.
+/// Returns whether `nemesis` must delay its fault until the current pause of the application's copies is over. This
+/// gives the application time to recover before the next pause starts.
 ///
-/// Faults in the application are only allowed in the first third of a pause, because it may then have to wait for a
-/// lock's TTL. The cluster recovers faster, so its faults are allowed in the first two thirds.
+/// Faults that target the application may only start in the first third of a pause, because the application may then
+/// have to wait for a lock to expire. The cluster recovers faster, so cluster faults may start in the first two thirds.
 pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
     let Some((began, length)) = world.pause.get() else { return false };
     let hits_copies = matches!(nemesis, Nemesis::AppKill | Nemesis::AppCut | Nemesis::AppAnswers);
@@ -111,7 +111,8 @@ pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
     began.elapsed() > time_for_faults
 }
 
-/// Sends SIGSTOP to all descendants of the `keepers` processes, and returns their ids grouped by depth.
+/// Sends SIGSTOP to all descendants of the supervisor processes in `keepers`. Returns the ids of the stopped processes,
+/// grouped by depth in the process tree.
 fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
     let mut stopped = Vec::new();
     // Repeat until no new processes appear, since a process may fork just before it stops.

@@ -14,11 +14,12 @@ use crate::{
     workloads::drill::Drill,
 };
 
-/// Cool-down after a backup drill, because five extra nodes put a heavy load on a small machine.
+/// Delay after each backup and restore test, because the five extra nodes that it starts put a heavy load on a small
+/// machine.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Takes a backup, restores it to a new cluster and checks the data. Returns whether the drill got as far as the
-/// restore. While other faults are active, a backup may fail, but must never be incorrect.
+/// Takes a backup, restores it to a new cluster and checks the data. Returns whether a restore was attempted. While
+/// other faults are active, a backup may fail, but must never be incorrect.
 pub(super) async fn drill(world: &World) -> Result<bool, String> {
     let (server, directory, has_older) = {
         let cluster = world.cluster.borrow();

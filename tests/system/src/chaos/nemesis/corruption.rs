@@ -33,17 +33,18 @@ use crate::{
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the cluster to become healthy after the corrupted node is restarted.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
-/// One in this many bit flips targets the WAL, as long as no node is permanently down yet.
+/// A bit flip targets the WAL with a probability of 1 in this number, as long as no node is permanently down.
 const LOG_FLIP_ONE_IN: u8 = 6;
-/// Number of times that a node with a corrupt WAL is started. Repeating the start checks that the first refusal didn't
-/// change anything.
+/// Number of attempts to start a node with a corrupt WAL, all of which must fail. Trying again checks that the first
+/// failed start didn't change anything.
 const REFUSALS: u32 = 2;
 /// Exit code of a node whose data directory no longer belongs to it, for example because it was wiped.
 const EXIT_DATA_DIRECTORY: i32 = 3;
 /// Exit code of a node that detects corrupt data.
 const EXIT_CORRUPT: i32 = 4;
 
-/// A node that was killed so that its files can be tampered with. It is always chosen from the same minority of nodes.
+/// A node that was killed so that its files can be tampered with. Victims are only chosen from a fixed minority of the
+/// nodes, so that a quorum always stays intact.
 struct Victim<'a> {
     world: &'a World,
     reservation: NodeReservation<'a>,
@@ -146,8 +147,8 @@ pub(super) async fn index_lost(world: &World, random: &mut fastrand::Rng) -> Res
 }
 
 impl<'a> Victim<'a> {
-    /// Reserves and kills a random node from the fixed minority. Returns `None` if that node is unavailable or the run
-    /// is stopping.
+    /// Reserves and kills a random node, chosen from the fixed minority of nodes whose files may be corrupted. Returns
+    /// `None` if that node is unavailable or the run is stopping.
     async fn kill(world: &'a World, random: &mut fastrand::Rng) -> Option<Self> {
         let sole_fault = world.sole_fault().await;
         if world.is_stopping.get() {
@@ -162,7 +163,8 @@ impl<'a> Victim<'a> {
         Some(Self { world, reservation, sole_fault, data, from })
     }
 
-    /// Returns whether this has been the only fault so far, so that no other fault can explain a failure.
+    /// Returns whether no other fault has affected the cluster since the victim node was killed. If so, any failure can
+    /// be attributed to this fault.
     fn is_sole_fault(&self) -> bool {
         self.sole_fault.still_holds(self.world) && self.world.permanently_down.borrow().is_empty()
     }
@@ -216,8 +218,8 @@ impl<'a> Victim<'a> {
         }
     }
 
-    /// Restarts the victim node. If no other fault is active, checks that it becomes ready in time, and serves every
-    /// key of its shards from its own replicas.
+    /// Restarts the victim node. If no other fault is active, checks that the node becomes ready in time, and that its
+    /// own replicas serve every key of its shards.
     async fn restart_and_check(self) -> Result<(), String> {
         let world = self.world;
         let node = self.reservation.node;

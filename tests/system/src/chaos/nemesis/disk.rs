@@ -11,8 +11,8 @@ use crate::chaos::{
 
 /// The server's default disk reserve. A node rejects writes when it has less free space than this.
 const RESERVE_BYTES: u64 = 256 * 1024 * 1024;
-/// How far free space may exceed the target for the disk to still count as full. The file system needs some blocks for
-/// the filler file's metadata.
+/// Tolerance when filling a disk: it counts as full if its free space is at most this many bytes above the target. The
+/// file system needs some blocks for the filler file's metadata.
 const SLACK_BYTES: u64 = 16 * 1024 * 1024;
 /// How long the disk stays full, in milliseconds.
 const FULL_MS: std::ops::Range<u64> = 3_000..10_000;

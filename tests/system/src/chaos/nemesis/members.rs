@@ -120,7 +120,7 @@ fn has_all_replicas(layout: &Layout) -> bool {
     layout.shards.iter().all(|shard| shard.replicas.len().min(shard.planned_nodes().len()) >= REPLICAS)
 }
 
-/// Reserves a random node for removal, if the cluster can currently afford to lose one.
+/// Reserves a random node for removal. Returns `None` if the cluster can't currently afford to lose a node.
 async fn reserve_removable_node<'a>(
     world: &'a World,
     random: &mut fastrand::Rng,
@@ -131,8 +131,8 @@ async fn reserve_removable_node<'a>(
     Some((taken, change, layout))
 }
 
-/// Requests the removal of a node. If `is_lost` is true, the node is killed first. Otherwise it must exit on its own
-/// once it is removed. Returns the node's id and a description of how it left.
+/// Requests the removal of a node from the cluster. If `is_lost` is true, the node is killed first. If it is false, the
+/// node must exit on its own once it is removed. Returns the node's id and a description of how it left.
 async fn remove_node(
     world: &World,
     change: &mut Change<'_>,
@@ -191,8 +191,8 @@ fn start_as_joiner(world: &World, node: usize) -> Result<(), String> {
     cluster.spawn(node)
 }
 
-/// Waits until the shard map has a member at the machine's address that wasn't in `before`, then records and returns
-/// its id.
+/// Waits until a new member, which isn't in the layout `before`, appears at the address of machine `node`. Records and
+/// returns that member's id.
 async fn until_member(world: &World, change: &mut Change<'_>, node: usize, before: &Layout) -> Result<NodeId, String> {
     let address = world.cluster.borrow().addresses(node).client.to_string();
     loop {

@@ -139,8 +139,8 @@ impl Nemesis {
         Self::SlowNode,
     ];
 
-    /// Returns all nemeses. This includes `Stall`, which is not part of `--nemesis all` because its proxies can't be
-    /// combined with network namespaces.
+    /// Returns all fault injectors. Unlike `--nemesis all`, this includes `Stall`, whose proxies can't be combined with
+    /// network namespaces.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         Self::OF_CLUSTER.into_iter().chain([Self::Stall]).chain(Self::OF_APPLICATION)
     }
@@ -275,8 +275,8 @@ impl Nemesis {
         self.requirements().iter().find_map(|need| need.unavailable_reason(namespaces))
     }
 
-    /// Injects the nemesis's fault once, holds it, and undoes it. Returns `false` if there was nothing to do or the
-    /// fault had no effect, in which case it is not counted.
+    /// Injects this nemesis's fault once, keeps it active for a while, and undoes it. Returns `false` if there was
+    /// nothing to do or the fault had no effect. Such a fault is not counted.
     async fn round(self, world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
         match self {
             Self::Kill => process::kill(world, random).await,

@@ -29,7 +29,8 @@ fn between(one: &[usize], other: &[usize]) -> Pairs {
     pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
 }
 
-/// Records a network fault if it stopped any traffic, and returns whether it did.
+/// Records a network fault in the history, provided that it blocked some traffic. Returns whether the fault was
+/// recorded.
 fn record(world: &World, name: &str, from: u64, nodes: &[usize], stopped: u64, detail: String) -> bool {
     if stopped > 0 {
         let what = if world.network.is_some() { "packets dropped" } else { "times bytes were held back" };
@@ -105,8 +106,8 @@ pub(super) async fn one_way(world: &World, random: &mut fastrand::Rng) -> Result
     Ok(record(world, "one-way", from, &[one], stopped, format!("node {one} {what}")))
 }
 
-/// Partitions the cluster into two halves, except for one node that can still reach both. Returns whether any traffic
-/// was blocked.
+/// Partitions the cluster into two groups of nodes, plus one bridge node that can still reach both groups. Returns
+/// whether any traffic was blocked.
 pub(super) async fn bridge(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = shuffled(world, random);
     let (shared, others) = (nodes[0], &nodes[1..]);

@@ -81,7 +81,8 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(true)
 }
 
-/// Kills all running nodes that no other nemesis has reserved, simultaneously, then restarts them after random delays.
+/// Simultaneously kills all running nodes that no other fault injector has reserved, then restarts them after random
+/// delays.
 pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let taken = world.reserve_all();
     let nodes: Vec<_> = taken.iter().map(|taken| taken.node).collect();
@@ -103,10 +104,10 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     Ok(true)
 }
 
-/// Pauses a node with SIGSTOP for a while. The fault only counts if none of its threads ran during the pause.
+/// Pauses a node with SIGSTOP for a while. The fault only counts if none of the node's threads ran during the pause.
 ///
-/// Half of the time, this targets the node that leads the most shards. If that pause lasts at least `FREEZE`, it also
-/// measures how long each of those shards takes to accept a write again.
+/// Half of the time, the target is the node that leads the most shards. If that node is paused for at least `FREEZE`,
+/// this also measures how long each of those shards takes to accept a write again.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     let (busy, led) = if random.bool() { busiest(world, &world.status().await?) } else { (None, Vec::new()) };
@@ -154,8 +155,8 @@ fn cpu_time_if_stopped(process: u32) -> Option<Duration> {
     if is_stopped(process) == Ok(true) { cpu(process).ok() } else { None }
 }
 
-/// Starves a random node of CPU by repeatedly stopping and briefly resuming it. The fault only counts if the node was
-/// observed as stopped, and used some CPU time, but no more than was possible while it was allowed to run.
+/// Starves a random node of CPU by repeatedly stopping it and briefly resuming it. The fault only counts if the node
+/// was observed to be stopped, and its CPU usage was above zero but no higher than the brief running periods allow.
 pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };

@@ -14,8 +14,8 @@ use crate::chaos::{machines::client_proxies::Effect, world::World};
 const SLOW_MS: std::ops::Range<u64> = 2_000..10_000;
 /// Delay added to each chunk of data on a slow link, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 2..400;
-/// How long connections stall, in milliseconds. A node replaces an unresponsive connection after 3 s, and the rest of
-/// the stall must be longer than the deduplication window of the `publishes` workload.
+/// How long connections stall, in milliseconds. A node replaces an unresponsive connection after 3 s. The stall must
+/// continue beyond that point for longer than the deduplication window of the `publishes` workload's topic.
 const STALL_MS: std::ops::Range<u64> = 10_000..12_000;
 /// Number of times that all connections are closed in one round of the `cut` nemesis.
 const CUTS: std::ops::Range<u32> = 1..12;
@@ -41,8 +41,8 @@ pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bo
     Ok(late > 0)
 }
 
-/// Stalls the open connections that a random node uses to forward calls, then delivers the delayed data. Raft
-/// connections and new connections are not affected.
+/// Stalls the open connections over which a random node forwards client calls to other nodes, and later delivers the
+/// delayed data. Raft connections and new connections are not affected.
 pub(super) async fn stall(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(node) = random.choice(world.nodes()) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(node) else { return Ok(false) };

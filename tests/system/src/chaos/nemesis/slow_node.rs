@@ -18,11 +18,11 @@ const DELAY_MS: std::ops::Range<u64> = 80..200;
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks of the shards' leaders.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the disk stays slow after the leadership transfers, in milliseconds.
+/// How long a node's disk stays slow after the node has transferred its leaderships away, in milliseconds.
 const STAYS_SLOW_MS: std::ops::Range<u64> = 500..5_000;
 
-/// Delays every sync on the node that leads the most shards, and checks that it transfers its leaderships in time.
-/// Returns whether any sync was delayed.
+/// Delays every disk sync on the node that leads the most shards, and checks that the node transfers its leaderships
+/// away in time. Returns whether any sync was delayed.
 pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     let (victim, led) = busiest(world, &world.status().await?);
@@ -57,8 +57,8 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     Ok(true)
 }
 
-/// Returns whether the cluster's level supports slow node detection and no node is currently marked as slow, so that
-/// any node can take over leaderships.
+/// Returns whether a node that becomes slow can be expected to transfer its leaderships away. That requires a cluster
+/// feature level with slow node detection, and that no node is already marked as slow.
 fn can_spare_a_leader(layout: &Layout) -> bool {
     layout.level >= Level::SLOW_NODES.0 && layout.nodes.iter().all(|node| !node.is_slow)
 }

@@ -9,12 +9,12 @@ use crate::chaos::world::{
     changes::{self, Change},
 };
 
-/// Delay after a split, per existing shard. Shards are never merged, and each one slows down membership changes, so
-/// this limits a ten-minute run to about 50 shards.
+/// The delay after a split is this duration times the number of shards, which limits a ten-minute run to about 50
+/// shards. The limit is needed because shards are never merged, and each one slows down membership changes.
 const PAUSE_PER_SHARD: Duration = Duration::from_millis(300);
 
-/// Splits the shard that owns a random ring position. The fault counts once the shard's arc has shrunk and the new
-/// shard operates independently.
+/// Splits the shard that owns a random position on the hash ring. The fault counts once that shard's hash range has
+/// shrunk and the new shard operates independently.
 pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let position = random.u64(..);

@@ -17,7 +17,7 @@ const LOG_SYNC: &str = "fdatasync";
 const EXIT_DISK: i32 = 6;
 /// Maximum time to wait for a node to exit while its syncs are failing.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Extra time for a node to exit, in case a sync failed just before the first timeout expired.
+/// Extra time to wait for a node to exit, in case one of its syncs failed just before `EXIT_TIMEOUT` expired.
 const FINAL_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long syncs stay slow, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 3_000..10_000;

@@ -17,7 +17,7 @@ use crate::chaos::world::{World, changes::Change};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the cluster to become healthy after a node restarts with a different binary.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the cluster waits before raising its level after an upgrade, to leave time for a rollback.
+/// How long the cluster waits after an upgrade before it raises its feature level, to leave time for a rollback.
 const LEVEL_RAISE_DELAY: Duration = Duration::from_secs(60);
 
 /// Restarts one node with the newer server binary, or occasionally rolls one back to the older binary. Does nothing
@@ -68,7 +68,7 @@ pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Re
     Ok(true)
 }
 
-/// Waits until the cluster's level reaches the newest one that this build supports.
+/// Waits until the cluster reaches the newest feature level that this build supports.
 async fn wait_for_level_raise(world: &World) -> Result<(), String> {
     let mut change = Change::new(world).after(LEVEL_RAISE_DELAY);
     let aim = format!("the cluster has level {}", Level::NEWEST);

@@ -20,7 +20,7 @@ use crate::{honest::LARGE_KEY, kinds::Port};
 const MIB: usize = 1024 * 1024;
 /// Payload size of the DATA frames that carry messages. Every HTTP/2 server accepts frames of this size.
 const FRAME_BYTES: usize = 16 * 1024;
-/// Flow control window for data from the server, large enough that it never fills up.
+/// HTTP/2 flow control window for data from the server, in bytes. It is large enough never to fill up.
 const WINDOW_BYTES: u32 = 1 << 30;
 /// Number of responses that each connection requests and never reads.
 const UNREAD_RESPONSES: u32 = 200;
@@ -72,8 +72,9 @@ async fn complete_handshake(mut stream: TcpStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends a message of nearly the maximum size on every stream, but withholds its last byte. Flow control is ignored:
-/// the server extends its windows as it reads, and data that it doesn't accept waits on the sending side.
+/// Sends a message of nearly the maximum size on every stream, but withholds each message's last byte. This ignores
+/// HTTP/2 flow control: the server extends its windows as it reads, and any data that it doesn't accept stays queued at
+/// the sender.
 pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let length = message_bytes_max(crowd.port) - 1024;
@@ -101,8 +102,8 @@ pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Re
     }
 }
 
-/// Starts an oversized message on one stream after another. Depending on the attacker's `number`, the length prefix
-/// either exceeds the limit by 1 MiB or claims 4 GiB.
+/// Opens one stream after another, and starts an oversized message on each. If `number` is even, the length prefix
+/// claims 4 GiB. If it is odd, the prefix exceeds the server's limit by 1 MiB.
 pub(super) async fn big_messages(crowd: &AttackState, stream: TcpStream, number: usize) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let send = async {

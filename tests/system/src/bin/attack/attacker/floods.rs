@@ -91,8 +91,8 @@ fn repeating(one: &[u8]) -> PieceGenerator {
     Box::new(move || piece.clone())
 }
 
-/// Returns a generator that calls `each` to append the frames for one new stream after another. The flood stops when it
-/// runs out of stream ids.
+/// Returns a generator of flood data that keeps opening new HTTP/2 streams, calling `each` to append the frames for
+/// each stream. The generator stops when it runs out of stream ids.
 fn on_new_streams(mut each: impl FnMut(u32, &mut Vec<u8>) + 'static) -> PieceGenerator {
     let mut stream = 1;
     Box::new(move || {

@@ -42,13 +42,13 @@ pub(super) fn handshake(window_bytes: u32) -> Vec<u8> {
     [PREFACE, &frame(SETTINGS, 0, 0, &settings)].concat()
 }
 
-/// First byte of an HPACK literal field that the server does not add to its dynamic table. `INDEXED` starts a field
-/// that it does add.
+/// First byte of an HPACK literal field that the server must not add to its dynamic table. The counterpart for fields
+/// that are added is `INDEXED`.
 const UNINDEXED: u8 = 0;
 const INDEXED: u8 = 0x40;
 
-/// An HPACK block that repeats the headers of the most recent [`indexed_call_headers`] by referring to their header
-/// table indexes.
+/// An HPACK block that repeats the headers most recently encoded by [`indexed_call_headers`], by referring to their
+/// entries in the header table.
 pub(super) const SAME_CALL_HEADERS: [u8; 6] = [0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
 
 /// Encodes the request headers of a gRPC call to `path`, without using the connection's HPACK dynamic table.
@@ -90,8 +90,8 @@ pub(super) fn streaming(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Batch" }
 }
 
-/// Returns the path of the gRPC method to send single-message requests to. This is a unary method on the client port,
-/// but the streaming `Exchange` method on the peer port.
+/// Returns the path of the gRPC method that attacks use for requests with a single message. On the client port, this is
+/// the unary `Put` method. On the peer port, it is the streaming `Exchange` method.
 pub(super) fn single(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Put" }
 }

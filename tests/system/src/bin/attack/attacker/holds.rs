@@ -13,7 +13,7 @@ use super::{
     frames::{ACK, HEADER_BYTES, PING, PREFACE, SETTINGS, frame, handshake},
 };
 
-/// Flow control window that held connections advertise.
+/// HTTP/2 flow control window, in bytes, that an attacker advertises on the connections that it holds open.
 const WINDOW_BYTES: u32 = 65_535;
 /// Delay between bytes when data is sent one byte at a time.
 const BYTE_INTERVAL: Duration = Duration::from_secs(1);

@@ -34,8 +34,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for all connections to open. After that, the attacker reports `ready` even if the server
 /// accepted fewer.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before a closed connection is replaced. The kernel's cost of setting up connections is not what is being
-/// tested.
+/// Delay before an attacker replaces a closed connection. Without it, the test would measure the kernel's cost of
+/// setting up connections.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// Connection and traffic counters of the attacker process.
