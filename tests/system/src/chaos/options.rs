@@ -26,8 +26,8 @@ pub(crate) struct Options {
     /// List the nemeses, show whether each can run on this machine, and exit.
     #[arg(long)]
     pub(crate) list: bool,
-    /// How long to inject faults, in seconds. Defaults to 60, to as long as COMMAND runs if one is given, or to 70 with
-    /// --application-faults.
+    /// How long to inject faults, in seconds. Defaults to 60 without COMMAND. With COMMAND, faults continue for as long
+    /// as it runs, or for 70 seconds with --application-faults.
     #[arg(long)]
     secs: Option<u64>,
     /// Stop after this many faults, even if there is time left.
@@ -49,8 +49,8 @@ pub(crate) struct Options {
     /// Also check bank transfers and counters, watches, locks with fencing, and key expiry.
     ///
     /// These four workloads check invariants rather than linearizability. Their calls don't appear in the history or
-    /// its HTML report, and --tasks, --pause-ms, --keys and the check of --patient don't apply to them. Can't be used
-    /// with release 0.1.0 as --older, which doesn't support these operations.
+    /// its HTML report. The options --tasks, --pause-ms and --keys don't apply to them, and --patient doesn't check
+    /// their calls. Can't be used if --older is release 0.1.0, which doesn't support these operations.
     #[arg(long)]
     pub(crate) data: bool,
     /// Also check publishing to, subscribing to and consuming from topics. Can't be used with --older.
@@ -62,12 +62,14 @@ pub(crate) struct Options {
     pub(crate) publishes: bool,
     /// Also check that each snapshot reflects a single point in time.
     ///
-    /// There are three checks: the sum over 5,000 accounts is constant, a single order explains all snapshots, gets and
-    /// writes, and sequentially written keys have no gaps. As a control, plain scans must fail each check. Backups must
-    /// pass the check for gaps too, unless the `backup` nemesis is taking its own. Can't be used with --older.
+    /// There are three checks: the total balance of 5,000 accounts is constant, all snapshots, gets and writes fit into
+    /// a single order, and sequentially written keys have no gaps. As a control, scans without a snapshot must fail
+    /// each check. Backups are also checked for gaps, unless the `backup` nemesis is enabled. Can't be used with
+    /// --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) snapshots: bool,
-    /// Number of concurrent client tasks. When combined with other workloads, `transactions` gets five extra tasks.
+    /// Number of concurrent client tasks. The `transactions` workload gets five extra tasks if it runs alongside other
+    /// workloads.
     #[arg(long, value_name = "N", default_value_t = 12)]
     pub(crate) tasks: usize,
     /// Average delay between a task's calls, in milliseconds.
@@ -120,7 +122,8 @@ pub(crate) struct Options {
     /// recovered.
     #[arg(long, value_name = "SCRIPT", requires = "command")]
     pub(crate) verify: Option<String>,
-    /// Run several copies of COMMAND, and pause, kill and disconnect them. Also cause async writes to be lost.
+    /// Run several copies of COMMAND, and pause, kill and disconnect them. Also isolate shard leaders, so that
+    /// acknowledged async writes are lost.
     ///
     /// This adds the nemeses isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is restarted, so
     /// COMMAND should keep working until the Unix time in KV_TEST_END.
@@ -130,8 +133,8 @@ pub(crate) struct Options {
     /// --application-faults.
     #[arg(long, value_name = "N", requires = "command", value_parser = clap::value_parser!(u8).range(1..=64))]
     copies: Option<u8>,
-    /// Lengths of the successive pauses of COMMAND's copies, in seconds. At least one should exceed your lock TTLs and
-    /// visibility timeouts, which default to 15 and 30 s.
+    /// How long to pause the copies of COMMAND, in seconds, with one value per pause. At least one pause should exceed
+    /// your lock TTLs and queue visibility timeouts, which default to 15 and 30 s respectively.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "17,17,32")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) app_pause_secs: Vec<u64>,

@@ -54,8 +54,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for connecting to a node with TLS. It is longer than without, because on a busy machine, clients that time
 /// out too early overload the nodes with new handshakes.
 const SECURE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that a nemesis is given to inject its first fault, in milliseconds, on top of the longest delay between faults.
-/// In a longer run, it is an error if a nemesis injected none.
+/// Time that each fault injector is allowed for its first fault, in milliseconds, on top of the longest delay between
+/// faults. If a run lasts longer than that, an injector that produced no fault is an error.
 const TURN_MS: u64 = 20_000;
 /// Interval at which the workloads switch to a fresh set of keys, in seconds.
 const KEY_SECS: u64 = 20;
@@ -141,7 +141,7 @@ fn remove_data(directory: &Path) {
     }
 }
 
-/// Returns the number of spare machines that `nemeses` need for joining nodes.
+/// Returns the number of spare machines that `nemeses` need in order to add nodes to the cluster.
 fn spares(nemeses: &[Nemesis]) -> usize {
     if nemeses.contains(&Nemesis::Join) { 2 } else { 0 }
 }
@@ -297,8 +297,9 @@ fn connection_info(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
     }
 }
 
-/// Checks that every nemesis injected at least one fault, since the run would otherwise prove nothing about it. Short
-/// runs, and runs with a fault limit or a user command, only print the idle nemeses.
+/// Checks that every nemesis injected at least one fault, since the run proves nothing about a fault that never
+/// occurred. If the run is short, has a fault limit or runs a user command, such nemeses are only printed and cause no
+/// error.
 fn check_all_faults_injected(options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
     let faults = world.faults.borrow();
     let idle = nemeses.iter().filter(|nemesis| !faults.contains_key(nemesis.name()));

@@ -89,7 +89,8 @@ impl Report {
         Ok(())
     }
 
-    /// Appends a completed run to the campaign file, if any, and checks that every workload had an acknowledged write.
+    /// Appends a record of the completed run to the `--campaign` file, if one was given. Also checks that every
+    /// workload had at least one acknowledged write.
     fn close(&mut self, options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
         self.run.final_reads_from().ok_or("the run has no final reads")?;
         if let Some(path) = &options.campaign {

@@ -12,7 +12,7 @@ use crate::workloads::Workload;
 
 /// Deadline for workload calls when `--patient` is given.
 pub(super) const LONG_DEADLINE: Duration = Duration::from_secs(10);
-/// Fraction of its deadline that a failed call must have taken to count as having timed out.
+/// A failed call counts as having timed out if it ran for at least this fraction of its deadline.
 const DEADLINE_SHARE: f64 = 0.9;
 
 /// The longest delays that clients experienced during a run.
@@ -45,8 +45,8 @@ impl fmt::Display for LongestWaits {
     }
 }
 
-/// Looks for calls that failed before the deadline `time`, or for a reason other than a timeout. Returns a message with
-/// their count and the first one, or `None` if there are none.
+/// Finds calls that failed before the deadline `time`, or for a reason other than a timeout. Returns a message that
+/// gives the number of such calls and describes the first, or `None` if there are none.
 pub(crate) fn find_early_failures(operations: &[Operation], time: Duration) -> Option<String> {
     let failed: Vec<_> = operations.iter().filter(|operation| has_failed_early(operation, time)).collect();
     failed.first().map(|first| format!("{} calls failed though they had {time:?}, first {first}", failed.len()))

@@ -25,8 +25,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of whether a fault command or the fault thread has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A handle to the thread that injects the user's faults, one after another. Dropping it waits until the current fault
-/// has been ended.
+/// A handle to the thread that injects the user's faults, one after another. Dropping the handle blocks until the
+/// current fault has been undone.
 pub(super) struct Faults {
     /// Dropping this sender signals the fault thread to stop.
     running: Option<Sender<()>>,
@@ -42,15 +42,16 @@ impl Faults {
         Self { running: Some(running), thread }
     }
 
-    /// Waits until the fault thread has finished. If that happens before [`Self::stop`] is called, a command failed.
+    /// Waits until the fault injection thread has exited. It only exits before [`Self::stop`] is called if one of the
+    /// user's fault commands failed.
     pub(super) async fn ended(&self) {
         while !self.thread.as_ref().is_some_and(JoinHandle::is_finished) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends the current fault and stops the fault thread. Returns an error if a command failed, or if the run ended
-    /// before every fault was injected.
+    /// Undoes the current fault and stops the fault injection thread. Returns an error if one of the user's fault
+    /// commands failed, or if the run ended before every fault was injected.
     pub(super) async fn stop(mut self) -> Result<(), String> {
         self.running = None;
         if self.thread.is_some() {

@@ -52,15 +52,16 @@ use kv_judge::{
 pub(crate) struct Arguments {
     /// The history file to check.
     file: PathBuf,
-    /// The value of each register before its first write, such as 0, nil or '"none"'. Defaults to nil, but a history
-    /// that is only valid with 0 is then reported as undecided.
+    /// The value of each register before its first write, such as 0, nil or '"none"'. Without this option, nil is
+    /// assumed, and a history that would only be valid with an initial value of 0 is reported as undecided.
     #[arg(long, value_name = "VALUE", value_parser = initial, allow_hyphen_values = true)]
     initial: Option<register::InitialValue>,
     /// Order the entries by their :time, for example if the file concatenates the logs of several processes. All
     /// processes must have used the same clock.
     #[arg(long)]
     by_time: bool,
-    /// Trust the order of the lines even if their :time contradicts it, for example if each process has its own clock.
+    /// Trust the order of the lines even if their :time fields contradict that order, for example because each process
+    /// has its own clock.
     #[arg(long, conflicts_with = "by_time")]
     by_line: bool,
     /// Write a report with diagrams to this HTML file.
@@ -72,9 +73,10 @@ pub(crate) struct Arguments {
     /// With --edn: export only this key, in the format of Knossos's cas-register model.
     #[arg(long, requires = "edn")]
     key: Option<String>,
-    /// First run workloads on this cluster, and record the history in FILE. Give the addresses as you would for kv,
-    /// with ?tls=ca.pem for TLS and a token in KV_TOKEN. If you omit the addresses, KV_ENDPOINTS or KV_CONTEXT must be
-    /// set. The workloads only write and delete new keys, which start with the workload's name and a slash.
+    /// Run workloads on this cluster, and record their history in FILE before checking it. Give the addresses as you
+    /// would for the kv command, with ?tls=ca.pem for TLS and a token in KV_TOKEN. If you omit the addresses,
+    /// KV_ENDPOINTS or KV_CONTEXT must be set. The workloads only write and delete new keys, which start with the
+    /// workload's name and a slash.
     #[arg(long, num_args = 0..=1, value_name = "ADDRESSES", group = "live", conflicts_with = "generate")]
     cluster: Option<Vec<String>>,
     /// Like --cluster, but take the addresses and the token from this kv context.
@@ -261,8 +263,8 @@ fn judge_jepsen(history: JepsenHistory, arguments: &Arguments, outcome: &mut Out
     Ok(())
 }
 
-/// Prints several partial reports, followed by the overall verdict. Only that last line is labelled `verdict`, so that
-/// one part's "ok" can't be mistaken for it.
+/// Prints the report for each part of a history, followed by the overall verdict. Only the overall verdict is labelled
+/// `verdict`, so that one part's "ok" can't be mistaken for the final result.
 fn print_parts(parts: &[(&str, String)], outcome: &Outcome) {
     for (part, report) in parts {
         print(&format!("{part}\n{}\n\n", report.replacen("\nverdict", "\nresult ", 1).trim_end()));

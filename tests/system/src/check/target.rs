@@ -29,8 +29,8 @@ struct Context {
     token: Option<String>,
 }
 
-/// An entry in the `.clusters` file next to the contexts file. It records the id of the cluster that responded at a
-/// context's endpoints.
+/// The id of the cluster that responded at the endpoints of a saved connection context. These entries are stored in the
+/// `.clusters` file, next to the file that `kv context` writes.
 #[derive(Deserialize)]
 struct KnownCluster {
     endpoints: String,
@@ -67,7 +67,8 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
     }
 }
 
-/// Loads the named context from the contexts file. If the id of its cluster is known, pins the endpoints to that id.
+/// Loads the named connection context from the file that `kv context` writes. If the id of the context's cluster is
+/// known, adds it to the endpoints, so that the client only connects to that cluster.
 fn load_context(name: &str) -> Result<Context, String> {
     let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
     let path = variable("KV_CONTEXTS").or_else(|| Some(settings? + "/kv/contexts.toml"));

@@ -18,12 +18,12 @@ pub struct SyscallInjector {
     trace: PathBuf,
 }
 
-/// The markers that strace appends to the trace lines of calls that it tampered with.
+/// The markers that strace appends to a trace line if it injected an error or a delay into that system call.
 const MARKS: [&str; 2] = ["(INJECTED)", "(DELAYED)"];
 
 impl SyscallInjector {
-    /// Attaches strace to `process`. It applies `injection` to the system calls listed in `calls`, and logs all of
-    /// those calls to the file `trace`. This returns without waiting for strace to attach.
+    /// Attaches strace to `process`, without waiting for the attach to complete. strace applies `injection` to the
+    /// system calls listed in `calls`, and logs all of those calls to the file `trace`.
     ///
     /// # Errors
     /// Fails if strace can't be started.
@@ -40,7 +40,8 @@ impl SyscallInjector {
         Ok(Self { strace: Process::spawn(&mut command)?, trace })
     }
 
-    /// Detaches from the process, and returns the number of tampered system calls whose name contains `call`.
+    /// Detaches strace from the process. Returns the number of system calls that it injected an error or a delay into,
+    /// counting only those whose name contains `call`.
     #[must_use]
     pub fn detach(self, call: &str) -> usize {
         let trace = self.trace.clone();

@@ -36,7 +36,7 @@ pub struct Caller {
 /// Describes a put or delete for a `Caller` to perform and record.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// The key to write, without the caller's suffix.
+    /// The key to write, without the run-specific suffix that `Caller` appends.
     pub key: String,
     /// The value to put, or `None` to delete the key. No two puts in a run may write the same value.
     pub value: Option<String>,
@@ -72,7 +72,7 @@ impl Caller {
         Self { suffix: suffix.to_owned(), ..self }
     }
 
-    /// Returns the key that is actually used in the store for `key`, by appending the suffix.
+    /// Returns the name under which `key` is stored in the cluster, which is `key` followed by the run's key suffix.
     pub(super) fn stored(&self, key: &str) -> String {
         format!("{key}{}", self.suffix)
     }

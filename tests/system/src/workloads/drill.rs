@@ -35,11 +35,11 @@ pub struct Drill {
 }
 
 impl Drill {
-    /// Takes a backup while concurrent transactions write keys under `prefix`, which must not have been used before.
-    /// Only the two newest backups are kept in `store`.
+    /// Takes a backup while concurrent transactions write keys under `prefix`. The prefix must not have been used
+    /// before. Only the two newest backups are kept in `store`.
     ///
     /// # Errors
-    /// Fails if one of the initial transactions or the backup fails.
+    /// Fails if the backup fails, or if one of the transactions that must precede it fails.
     pub async fn back_up(client: &Client, store: &Store, prefix: &str) -> backup::Result<Self> {
         let next = Cell::new(0);
         let acknowledged = RefCell::new(BTreeSet::new());

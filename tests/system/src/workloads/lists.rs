@@ -18,7 +18,7 @@ use super::{Caller, SharedState};
 pub(super) const PREFIX: &str = "transactions/";
 /// Average number of appends per key after which the tasks switch to a fresh set of keys. This keeps the lists short.
 const APPENDS_PER_KEY: u64 = 32;
-/// Maximum number of steps in a transaction.
+/// Maximum number of reads and appends in one transaction.
 const STEPS_MAX: usize = 4;
 
 /// The client API used to execute a transaction. Only `Interactive` can write.
@@ -106,7 +106,8 @@ impl Caller {
     }
 }
 
-/// Runs one attempt of an interactive transaction. Returns the entry that each step read.
+/// Runs one attempt of an interactive transaction that performs the reads and appends in `steps`. Returns the entry
+/// that was read for each of them.
 async fn interact(txn: Txn, keys: &[String], steps: &[Step]) -> Result<Vec<Option<Entry>>> {
     let mut entries = Vec::new();
     for (key, step) in keys.iter().zip(steps) {

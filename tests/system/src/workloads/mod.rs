@@ -164,7 +164,7 @@ struct SharedState {
     config: LoadConfig,
     recorder: Recorder,
     is_stopping: AtomicBool,
-    /// All keys that the run has tried to write, without their suffix.
+    /// All keys that the run has tried to write, without the run-specific suffix that they have in the store.
     keys: Mutex<BTreeSet<String>>,
     /// The next unique list element for the `transactions` workload to append.
     elements: AtomicI64,
@@ -218,7 +218,7 @@ impl Load {
         Ok(())
     }
 
-    /// Registers a key that was written by another client, so that the final reads include it.
+    /// Registers a key that was written outside these workloads, so that it is also read back at the end of the run.
     pub fn also_written(&self, key: &str) {
         self.common.written(key);
     }
@@ -230,8 +230,8 @@ impl Load {
         takes_any.then(|| self.common.snapshots.load(Ordering::Relaxed))
     }
 
-    /// Returns the keys written so far by single-key puts and deletes. Recorded gets may only read these keys, not the
-    /// lists of the `transactions` workload.
+    /// Returns the keys written so far by single-key puts and deletes. This excludes the lists of the `transactions`
+    /// workload, which must not be read with gets that are recorded in the history.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
         self.all_keys().into_iter().filter(|key| !key.starts_with(lists::PREFIX)).collect()

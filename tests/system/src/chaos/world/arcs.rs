@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use kv_client::admin::Layout;
 use kv_core::{ring, types::ShardId};
 
-/// All shards seen so far, keyed by the ring position at which their arc starts. A shard keeps its start position when
-/// it is split.
+/// All shards seen so far, keyed by the start of their range on the hash ring. When a shard is split, its range keeps
+/// the same start.
 #[derive(Debug, Default)]
 pub(crate) struct Arcs(BTreeMap<u64, ShardId>);
 

@@ -21,7 +21,7 @@ use tokio::{
 
 use super::World;
 
-/// Maximum time for a cluster change to complete, measured from the most recent fault.
+/// Maximum time for a membership change or shard split to complete, measured from the most recent fault.
 const FAULT_FREE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval between polls of the cluster layout.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,8 +31,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Coordinates the membership changes that nemeses have in progress.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// Held while a node is leaving. During that time shards may have only two replicas, and couldn't survive the loss
-    /// of a disk.
+    /// A lock that is held while a node is leaving the cluster. During that time, shards may have only two replicas,
+    /// and couldn't survive the loss of a disk.
     pub(crate) leaving: Mutex<()>,
     /// Nodes whose member state a nemesis is currently changing. Other nemeses must not request changes to them.
     requested: RefCell<BTreeSet<usize>>,
@@ -41,28 +41,29 @@ pub(crate) struct Changes {
 /// Tracks one membership or shard change while a nemesis waits for it to complete.
 pub(crate) struct Change<'a> {
     world: &'a World,
-    /// The node that this change has reserved, if any.
+    /// The node that this membership change has reserved, if any. No other change may target that node.
     node: Option<usize>,
-    /// The run's total fault count at the last poll, and the time at which it last increased.
+    /// The total number of faults in the run as of the last poll, and the time at which that number last increased.
     last_fault: (u64, Instant),
-    /// Maximum time that the change may take after the most recent fault.
+    /// Maximum time that the membership change or split may take, measured from the most recent fault.
     time_limit: Duration,
-    /// Number of requests sent so far. It is used to send each request to a different node than the previous one.
+    /// Number of requests sent so far, used to pick the node for the next request in round-robin order.
     operations: usize,
     /// The error from the most recent request, if it failed.
     refused: Option<String>,
 }
 
-/// Returns the cluster layout if membership changes and splits are currently possible: the cluster's level supports
-/// them, no node is permanently down, and the run isn't stopping.
+/// Returns the cluster layout if membership changes and splits are currently possible: the cluster's feature level
+/// supports them, no node is permanently down, and the run isn't stopping.
 pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     let layout = world.layout().await.ok()?;
     let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;
     (has_level && world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
 }
 
-/// Records a completed change as a fault, and returns whether it completed. Unless a node is permanently down, a change
-/// that failed or timed out is recorded as a missed deadline and stops the run, because the membership is then unknown.
+/// Records the outcome of a membership change or split, and returns whether it succeeded. A successful change is
+/// recorded as an injected fault. A change that failed or timed out is recorded as a missed deadline, and stops the run
+/// because the membership is then unknown. Failures are ignored if a node is permanently down.
 pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done: Result<String, String>) -> bool {
     match done {
         Ok(detail) => {
@@ -102,7 +103,7 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
 }
 
 impl<'a> Change<'a> {
-    /// Starts tracking a change that doesn't reserve any node.
+    /// Starts tracking a cluster change that doesn't target a particular node, such as a shard split.
     pub(crate) fn new(world: &'a World) -> Self {
         Self {
             world,
@@ -114,14 +115,14 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Extends the change's time limit by `pause`, to allow for a deliberate delay in the cluster.
+    /// Extends the time limit of this cluster change by `pause`, for changes that the cluster deliberately delays.
     pub(crate) fn after(mut self, pause: Duration) -> Self {
         self.time_limit += pause;
         self
     }
 
-    /// Starts tracking a change to `node`, and reserves the node for it. Returns `None` if another change to that node
-    /// is in progress.
+    /// Starts tracking a membership change for `node`, and reserves the node so that no other change can target it.
+    /// Returns `None` if another change to that node is in progress.
     pub(crate) fn of(world: &'a World, node: usize) -> Option<Self> {
         let mut change = Self::new(world);
         change.node = Some(world.changes.requested.borrow_mut().insert(node).then_some(node)?);
@@ -156,7 +157,8 @@ impl<'a> Change<'a> {
         Ok(layout)
     }
 
-    /// Sends a single request to change a node's member state to `standing`. Returns whether the cluster accepted it.
+    /// Requests that a node's membership state be changed to `standing`, such as draining or leaving, without retrying.
+    /// Returns whether the cluster accepted the request.
     pub(crate) async fn request(&mut self, node: NodeId, standing: v1::Standing) -> bool {
         let nodes = self.world.nodes();
         self.operations += 1;

@@ -5,10 +5,11 @@ use std::time::Duration;
 /// The failover times that were measured during a run.
 #[derive(Debug, Default)]
 pub(crate) struct Failovers {
-    /// One entry per kill of the busiest node, with the time until a write succeeded for each shard that the node led.
+    /// Failover times after killing the node that led the most shards. For each kill, holds the time that each of those
+    /// shards took to accept a write again.
     pub(crate) kills: Vec<Vec<Duration>>,
-    /// One entry per pause (SIGSTOP) of the busiest node, with the time until a write succeeded for each shard that the
-    /// node led.
+    /// Failover times after pausing the node that led the most shards with SIGSTOP. For each pause, holds the time that
+    /// each of those shards took to accept a write again.
     pub(crate) freezes: Vec<Vec<Duration>>,
     /// One entry per slow disk fault, with the time from when the node's syncs became slow until it no longer led any
     /// shard.

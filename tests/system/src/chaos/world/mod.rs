@@ -48,12 +48,13 @@ use crate::{
 
 /// Deadline for a probe, a write that measures how long a shard takes to accept writes again.
 const PROBE_DEADLINE: Duration = Duration::from_secs(20);
-/// Maximum time to wait for a healthy cluster before injecting a fault. The fault's effect is only checked in isolation
-/// if the cluster was healthy beforehand.
+/// Maximum time to wait for a healthy cluster before injecting a fault. Checks that attribute a failure to that one
+/// fault only run if the cluster was healthy beforehand.
 const SOLE_FAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of replicas that every shard must have.
 pub(crate) const REPLICAS: usize = 3;
-/// Base for the client numbers of probes, which keeps them distinct from the workloads' client numbers.
+/// Offset for the client numbers that identify probe writes in the history, so that they don't collide with the
+/// workloads' client numbers.
 const PROBES_FROM: u64 = 100_000;
 /// Interval at which a waiting nemesis checks whether the run is stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,7 +65,7 @@ pub(crate) struct World {
     pub(crate) application: OnceCell<Application>,
     /// The numbers of the application copies that are currently paused.
     pub(crate) paused_copies: RefCell<Vec<usize>>,
-    /// Start time and length of the current application pause, if there is one.
+    /// Start time and length of the current pause of the user's application, or `None` if no copy of it is paused.
     pub(crate) pause: Cell<Option<(Instant, Duration)>>,
     pub(crate) cluster: RefCell<Cluster>,
     pub(crate) links: Links,
@@ -73,11 +74,11 @@ pub(crate) struct World {
     /// The admin client, used for probe writes and for querying the cluster status.
     pub(crate) client: Client,
     pub(crate) load: RefCell<Option<Load>>,
-    /// The invariant-checking workloads, such as those of `--data`, while they are running. Their results are then
-    /// stored in `findings`.
+    /// The running workloads that check invariants, such as those enabled by `--data`. When they finish, their results
+    /// are stored in `findings`.
     pub(crate) data: RefCell<Option<DataLoad>>,
     pub(crate) findings: RefCell<Vec<Finding>>,
-    /// The shards and their arcs of the ring, as of the most recent status query.
+    /// The shards and their ranges on the hash ring, as of the most recent status query.
     pub(crate) arcs: RefCell<Arcs>,
     pub(crate) changes: Changes,
     /// Whether the run is stopping, in which case no new faults may start.
@@ -101,7 +102,7 @@ pub(crate) struct World {
     /// Peak resident memory of each node, in bytes.
     pub(crate) resident_bytes_max: RefCell<BTreeMap<usize, u64>>,
     probes: Cell<u64>,
-    /// Number of nemesis rounds that were started, and number that are still in progress.
+    /// Two counts of fault injection attempts: how many were started, and how many are still in progress.
     fault_rounds: Cell<(u64, u64)>,
 }
 
@@ -109,7 +110,8 @@ pub(crate) struct World {
 pub(crate) struct BlockedTraffic {
     rules: Vec<Rule>,
     links: Vec<(usize, usize)>,
-    /// Value of the `Links::touched` counter when the traffic was blocked.
+    /// The proxies' count of traffic disruptions (`Links::touched`) when the block began. It is the baseline for
+    /// measuring the block's effect.
     touched: u64,
 }
 
@@ -119,8 +121,8 @@ pub(crate) struct NodeReservation<'a> {
     pub(crate) node: usize,
 }
 
-/// Tracks whether a fault is the only one affecting the cluster. Holds the number of nemesis rounds started when the
-/// fault began, or `None` if the cluster was already unhealthy.
+/// Tracks whether a fault is the only one affecting the cluster. Holds the total number of fault injection attempts at
+/// the time this fault began, or `None` if the cluster was already unhealthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SoleFault(Option<u64>);
 
@@ -206,7 +208,7 @@ impl World {
         self.fault_rounds.set((begun, now.saturating_sub(1)));
     }
 
-    /// Returns the number of nemesis rounds started so far, including those that had no effect.
+    /// Returns the number of fault injection attempts started so far, including those that had no effect.
     pub(crate) fn faults_begun(&self) -> u64 {
         self.fault_rounds.get().0
     }
@@ -221,8 +223,8 @@ impl World {
         self.fault_rounds.get().1
     }
 
-    /// Checks whether the cluster is healthy before a fault, first waiting for that if no other fault is active. The
-    /// returned token can later show whether the fault was the only one.
+    /// Checks whether the cluster is healthy before a fault is injected. If no other fault is active, first waits for
+    /// the cluster to become healthy. The returned value can later show whether this fault was the only one.
     pub(crate) async fn sole_fault(&self) -> SoleFault {
         let wait = if self.active_faults() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
         SoleFault(self.wait_healthy(wait).await.is_ok().then(|| self.faults_begun()))
@@ -233,8 +235,8 @@ impl World {
         self.record_until(name, from_micros, Some(self.recorder.micros()), nodes, detail);
     }
 
-    /// Counts a fault that ended at `until_micros`, and records it in the history. `None` means that the fault is
-    /// permanent.
+    /// Counts a fault and records it in the history. `until_micros` is the time at which the fault ended, or `None` if
+    /// it is permanent.
     pub(crate) fn record_until(
         &self,
         name: &str,
@@ -310,7 +312,7 @@ impl World {
         }
     }
 
-    /// Opens a gRPC channel to one specific node, for calls that kv-client would reroute or retry.
+    /// Opens a raw gRPC channel to one specific node, for calls that must not be rerouted or retried by kv-client.
     pub(crate) async fn channel(&self, node: usize) -> Result<Channel, String> {
         let address = self.cluster.borrow().addresses(node).client;
         let access = self.cluster.borrow().access.clone();
@@ -380,7 +382,8 @@ impl World {
         until(time, async || self.cluster.borrow_mut().take_exit_status(node).ok_or(())).await.ok()
     }
 
-    /// Creates a recording client with a new client number, for calls outside the workloads.
+    /// Creates a client that records its calls in the history under a new client number. Used for calls that aren't
+    /// part of a workload.
     pub(crate) fn caller(&self) -> Caller {
         self.probes.set(self.probes.get() + 1);
         Caller::new(self.client.clone(), self.recorder.clone(), self.probes.get(), PROBE_DEADLINE)

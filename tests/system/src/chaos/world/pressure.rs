@@ -7,8 +7,8 @@ use kv_judge::checkers::outcome::Kind;
 /// The machine counts as overloaded if tasks were stalled on one resource for at least this percentage of the time.
 const OVERLOADED_PERCENT: f64 = 50.0;
 
-/// Classifies a deadline that the cluster just missed: `Slow` if the machine is overloaded, otherwise `Violation`.
-/// Returns the kind and the message to report.
+/// Decides whether a missed deadline is the cluster's fault. The kind is `Slow` if the machine is overloaded, and
+/// `Violation` if it isn't. Returns that kind and the message to report.
 pub(super) fn blame(what: String) -> (Kind, String) {
     blame_by(what, |resource| fs::read_to_string(format!("/proc/pressure/{resource}")).ok())
 }

@@ -57,8 +57,8 @@ pub(crate) async fn watch(world: &World) {
     }
 }
 
-/// Records a violation for every node that exited without a fault that explains it, and restarts the node unless it has
-/// exited too often.
+/// Records a violation for every node that exited although no injected fault explains the exit. Restarts each such
+/// node, unless it has already exited too often.
 pub(crate) fn handle_unexpected_exits(world: &World) {
     if world.is_interrupted.get() {
         return;

@@ -18,7 +18,7 @@ pub struct Finding {
     pub(super) summary: String,
     evidence: Vec<String>,
     violations: usize,
-    /// Describes a part of the workload that never succeeded, which makes the result inconclusive.
+    /// The reason the result is inconclusive, if some kind of operation in the workload never succeeded.
     pub(super) idle: Option<String>,
     /// The error from the workload's final read, if it failed.
     pub(super) unread: Option<String>,
@@ -76,8 +76,8 @@ impl Finding {
         }
     }
 
-    /// Adds the workload's verdict and problems to the run's `outcome`. The caller must handle [`Self::unread`], whose
-    /// severity depends on the state of the cluster.
+    /// Adds the workload's verdict and problems to the run's `outcome`. A failed final read ([`Self::unread`]) is left
+    /// to the caller, because its severity depends on the state of the cluster.
     pub(crate) fn add_to(&self, outcome: &mut Outcome) {
         outcome.workloads.push((self.workload, self.verdict(), self.summary.clone()));
         for violation in self.violations() {

@@ -22,9 +22,10 @@ const LOCKS: usize = 2;
 const CONTENDERS: usize = 3;
 /// TTL with which every lock is acquired.
 const TTL: Duration = Duration::from_millis(1_500);
-/// One in this many lock holders stalls until its lock has expired.
+/// A lock holder stalls until its lock has expired with a probability of 1 in this number.
 const STALLS_ONE_IN: u32 = 12;
-/// Maximum number of writes that a stalled lock holder attempts while waiting for the fence to reject one.
+/// Maximum number of writes that a stalled lock holder attempts after its lock's TTL has passed. It stops at the first
+/// write that is rejected for its stale fencing token.
 const LATE_WRITES_MAX: usize = 8;
 
 /// The acquisitions and fenced writes that were observed for one lock.
@@ -35,7 +36,7 @@ struct Record {
     writes: Vec<(u64, u64)>,
     acknowledged: usize,
     stalls: usize,
-    /// Number of writes from stalled lock holders that the fence rejected.
+    /// Number of writes from stalled lock holders that were rejected because of a stale fencing token.
     refused: usize,
 }
 
@@ -85,8 +86,8 @@ async fn contend(task: Task, number: usize) -> Record {
 }
 
 impl Contender {
-    /// Acquires the lock with a guard, makes fenced writes, releases it, and then attempts one late write. Returns
-    /// whether the lock was acquired.
+    /// Acquires the lock, makes some fenced writes, and releases the lock. Then attempts one more write with the old
+    /// fencing token. Returns whether the lock was acquired.
     async fn hold(&mut self) -> bool {
         let requested_at = self.task.now();
         let result = self.task.client().lock(&self.lock).ttl(TTL).wait(TTL).await;
@@ -130,7 +131,8 @@ impl Contender {
         true
     }
 
-    /// Writes `token` to the data key in a fenced transaction. Returns whether the fence rejected the write.
+    /// Writes `token` to the key that the lock protects, in a transaction that is conditional on still holding the
+    /// lock. Returns whether that condition failed.
     async fn write(&mut self, fence: &Transaction, token: Revision) -> bool {
         let write = fence.clone().get(&self.data).put(&self.data, token.0.to_string());
         let result = self.task.client().transact(write).await;
@@ -213,8 +215,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds the record of one lock. Each grant is a token, followed by its request time and its response time in
-    /// seconds.
+    /// Builds the observed history of one lock. Each element of `grants` is a fencing token, the time of the request
+    /// and the time of the response, with times in seconds.
     fn record(grants: &[(u64, u64, u64)], writes: &[(u64, u64)]) -> Record {
         let grant = |&(token, asked, got)| Grant {
             token,

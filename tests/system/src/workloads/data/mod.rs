@@ -46,9 +46,10 @@ pub use self::{finding::Finding, publishes::Dialer};
 
 /// Maximum delay between a task's calls, in milliseconds. The average is half of this.
 const PAUSE_MILLIS_MAX: u64 = 100;
-/// How long to retry a call that must succeed. Such calls are only made while the cluster is healthy.
+/// How long to keep retrying a call that the workload can't proceed without. Such calls are only made while the cluster
+/// is healthy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before retrying a call that must succeed.
+/// Delay between attempts of a call that the workload can't proceed without.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A handle to the running workloads that check invariants, such as transfers, watches and locks.
@@ -64,14 +65,16 @@ pub struct DataLoad {
 pub struct WorkloadSelection {
     /// Whether to run the `transfers`, `watches`, `locks` and `deadlines` workloads.
     pub data: bool,
-    /// Whether to run the `topics` workload, which requires newer nodes and permissions on additional keys.
+    /// Whether to run the `topics` workload. It requires nodes that support topics, and permissions on more keys than
+    /// the other workloads need.
     pub topics: bool,
-    /// One dialer per node for the `publishes` workload. If this is empty, that workload doesn't run.
+    /// For each node, a function that opens a gRPC channel to it, for use by the `publishes` workload. If the list is
+    /// empty, that workload doesn't run.
     pub publish_dialers: Vec<Dialer>,
     /// Whether to run the snapshot workloads, which require cluster level 5.
     pub snapshots: bool,
-    /// Whether the snapshot workloads also take backups. That causes any other concurrent backup of the cluster to
-    /// fail.
+    /// Whether the snapshot workloads also take backups. If they do, any other backup of the cluster that runs at the
+    /// same time fails.
     pub backups: bool,
 }
 

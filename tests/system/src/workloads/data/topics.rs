@@ -31,8 +31,8 @@ struct Record {
     /// The offset and value of each message that the subscriber received, by partition.
     log: [Vec<(u64, String)>; PARTITIONS],
     deliveries: Vec<Delivery>,
-    /// The keys at the end of the run: `sent/MESSAGE` for each queued message, and `GROUP/MESSAGE` with the number of
-    /// times that the group counted it.
+    /// The workload's keys and values at the end of the run. There is a key `sent/MESSAGE` for each queued message. A
+    /// key `GROUP/MESSAGE` holds the number of times that a consumer group processed the message.
     keys: BTreeMap<String, Option<i64>>,
     /// Violations that the tasks observed directly while running.
     faults: Vec<String>,
@@ -42,7 +42,8 @@ struct Record {
 struct Publish {
     message: String,
     is_to_queue: bool,
-    /// The partition and offset at which the message was stored, or the outcome of the failed call.
+    /// The partition and offset at which the message was stored or, if the publish failed, whether it may still have
+    /// been applied.
     result: Result<(usize, u64), Outcome>,
 }
 
@@ -55,7 +56,8 @@ struct Delivery {
     answered: Duration,
 }
 
-/// Returns handles to the workload's two topics: the log and the queue.
+/// Returns handles to the workload's two topics: one that a subscriber reads as a log, and one that consumer groups
+/// read as a queue.
 pub(super) fn topics(common: &SharedState, client: &Client) -> [Topic; 2] {
     ["log", "queue"].map(|name| client.topic(common.prefix.replace('/', ".") + name))
 }
@@ -160,7 +162,8 @@ async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<De
     deliveries
 }
 
-/// Reads the log topic into `record`. Whenever no message arrives for a moment, resubscribes from the last position.
+/// Subscribes to the workload's log topic, and adds the received messages to `record`. Whenever no message arrives for
+/// a short time, resubscribes from the last position.
 async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool) {
     let mut start = Start::Oldest;
     let mut drained_at = None;

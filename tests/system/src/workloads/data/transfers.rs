@@ -20,7 +20,7 @@ const ACCOUNTS: usize = 5;
 pub(super) const BALANCE: i64 = 100;
 /// The total balance of a bank's accounts, which must never change.
 const SUM: i64 = BALANCE * ACCOUNTS as i64;
-/// Number of tasks that make transfers in each bank, and also the number that increment each counter.
+/// Number of concurrent tasks that make transfers in each bank. The same number of tasks increment each counter.
 const CONTENDING_TASKS: usize = 2;
 /// Number of counter keys that the workload increments.
 const COUNTERS: usize = 2;
@@ -30,7 +30,7 @@ struct Record {
     audits: Vec<Audit>,
     /// The results of each task's transfers.
     transfers: Vec<Tally>,
-    /// The results of the increments of each counter.
+    /// For each counter, the results of all calls that incremented it.
     counters: Vec<Tally>,
     /// The final value of each key, with `None` for a value that isn't a number, or the error from the final scan.
     end: Result<BTreeMap<String, Option<i64>>, String>,
@@ -49,7 +49,7 @@ struct Audit {
 #[derive(Debug, Default)]
 struct Tally {
     key: String,
-    /// The new value of the key returned by each acknowledged call.
+    /// For each acknowledged increment, the new value that the call returned.
     sums: Vec<i64>,
     unknown: usize,
 }
@@ -230,8 +230,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds a record with one audit, one acknowledged transfer, and a counter that has one increment with an unknown
-    /// outcome.
+    /// Builds a workload record for the checker. It has one read of all balances, one acknowledged transfer, and one
+    /// counter, whose increments include one with an unknown outcome.
     fn record(balances: [Option<i64>; 2], transfers: i64, sums: &[i64], counter: i64) -> Record {
         Record {
             audits: vec![Audit { bank: 0, at: Duration::ZERO, balances: balances.to_vec() }],

@@ -14,12 +14,14 @@ use super::Source;
 use crate::workloads::data::{Finding, Task, number};
 
 const COUNTERS: [&str; 4] = ["a", "b", "{tag}c", "{tag}d"];
-/// The key prefix that each snapshot reader covers. The first two span shards, and may share a consistent cut. The
-/// third stays within one hash tag, so it needs no cut.
+/// The key prefix that each snapshot reader covers. The first two readers span shards, so their snapshots need a
+/// consistent cut across shards, which they may share. The third reads keys with one hash tag, which are all in one
+/// shard.
 const PREFIXES: [&str; 3] = ["", "", "{tag}"];
 /// Number of tasks that read single counters with gets.
 const GETTERS: usize = 2;
-/// Delay between a reader's passes over all counters, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
+/// Number of times that a reader sleeps between two passes over all counters. Each sleep lasts a random time of up to
+/// `PAUSE_MILLIS_MAX` ms.
 const READ_PAUSES: usize = 6;
 
 type Transaction = cycles::Transaction<&'static str>;
@@ -37,8 +39,8 @@ pub(crate) async fn run(mut task: Task) -> Finding {
     task.complete(finding)
 }
 
-/// Creates the history entry for a call that started at `invoked` and just completed. The caller fills in its reads and
-/// writes.
+/// Creates the history entry for a call that started at `invoked` and just completed. The entry's lists of reads and
+/// writes are left empty, to be filled in afterwards.
 fn answered(task: &Task, what: &str, invoked: Duration) -> Transaction {
     Transaction {
         name: format!("{what} at {invoked:.6?}"),
@@ -55,8 +57,8 @@ fn version(value: &[u8]) -> u64 {
     number(value).map_or(0, i64::unsigned_abs)
 }
 
-/// Increments `counter` until the workload stops, and returns the acknowledged increments. The checker doesn't need
-/// those with an unknown outcome.
+/// Increments `counter` until the workload stops, and returns the acknowledged increments. Increments with an unknown
+/// outcome are omitted, because the checker doesn't need them.
 async fn write(mut task: Task, counter: &'static str) -> Vec<Transaction> {
     let mut history = Vec::new();
     while task.continue_after_pauses(2).await {

@@ -17,11 +17,12 @@ use kv_client::{Client, Entry, KeyEntry, Keys, Result, Snapshot};
 
 use super::Finding;
 
-/// Number of inconsistent plain scans after which a reader stops running them as a control, since they cost as much as
-/// snapshots.
+/// Scans without a snapshot serve as a control, to show that the check can fail. A reader stops running them once this
+/// many were inconsistent, because they cost as much as snapshots.
 const WRONG_SCANS_MAX: usize = 10;
 
-/// What a reader reads from: a snapshot, or the live data as a control.
+/// The source of a workload's reads: either a snapshot, or the live data, which serves as a control to show that the
+/// check can fail.
 enum Source {
     Snapshot(Snapshot),
     Plain(Client),
@@ -43,7 +44,8 @@ impl Source {
     }
 }
 
-/// The results of checking all successful reads of one kind, such as snapshots or plain scans.
+/// The results of the consistency check for all successful reads of one kind, such as snapshot scans or scans of the
+/// live data.
 #[derive(Debug, Default)]
 struct CheckedReads {
     count: usize,
@@ -52,8 +54,8 @@ struct CheckedReads {
 }
 
 impl CheckedReads {
-    /// Records the result of a read, which is `Ok(Some(_))` if it was inconsistent. Reads that returned an error are
-    /// ignored.
+    /// Records the result of checking one read: `Ok(None)` if it was consistent, or `Ok(Some(description))` if it
+    /// wasn't. Reads that returned an error are ignored.
     fn add(&mut self, read: Result<Option<String>>) {
         if let Ok(flaw) = read {
             self.count += 1;

@@ -19,12 +19,14 @@ use crate::workloads::data::{Finding, Task, number};
 
 /// Number of tasks that each write their own sequence of keys.
 const WRITERS: usize = 2;
-/// Number of a writer's most recently acknowledged keys that a reader checks, in addition to all later keys. Backups
-/// are checked in full.
+/// Number of a writer's most recently acknowledged keys that a scan checks. The scan also checks any keys written after
+/// those. Backups are checked in full.
 const RECENT_KEYS: i64 = 50;
-/// Delay between a reader's scans, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
+/// Number of times that a reader sleeps between two scans. Each sleep lasts a random time of up to `PAUSE_MILLIS_MAX`
+/// ms.
 const READ_PAUSES: usize = 6;
-/// Delay between backups, as a number of random pauses of up to `PAUSE_MILLIS_MAX` ms each.
+/// Number of times that the workload sleeps between two backups. Each sleep lasts a random time of up to
+/// `PAUSE_MILLIS_MAX` ms.
 const BACKUP_PAUSES: usize = 200;
 
 struct Writer {
@@ -104,8 +106,8 @@ async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, Che
     (snapshots, scans)
 }
 
-/// Scans a writer's recent keys in two pages with a delay in between, placing the page boundary just ahead of the
-/// writer. Returns a description of any gap or missing key.
+/// Scans a writer's recent keys in two pages, with a delay between the pages. The first page ends just after the key
+/// that the writer is about to put. Returns a description of any gap or missing key.
 async fn scan_slowly(task: &mut Task, source: Source, writer: &Writer, acknowledged: i64) -> Result<Option<String>> {
     let first = (acknowledged - RECENT_KEYS).max(0);
     let boundary = writer.key(writer.acknowledged() + 2);

@@ -17,7 +17,7 @@ pub(super) struct Record {
     /// The outcome of every put, indexed by its key and the number that it wrote.
     pub(super) puts: BTreeMap<(String, i64), PutOutcome>,
     pub(super) watchers: Vec<WatcherLog>,
-    /// The entries from the final scan after the last put, or its error.
+    /// The entries returned by the final scan, which runs after the last put, or the error if that scan failed.
     pub(super) scan: Result<Vec<Version>, String>,
 }
 
@@ -47,7 +47,8 @@ impl fmt::Display for Version {
 /// Everything that one watcher observed, in order.
 #[derive(Debug)]
 pub(super) struct WatcherLog {
-    /// Whether the watch started by listing the existing entries. Otherwise, it started before the first put.
+    /// Whether the watch began by listing the existing entries. A watch without such a listing was started before the
+    /// first put.
     pub(super) initial: bool,
     pub(super) seen: Vec<WatchObservation>,
 }
@@ -64,7 +65,7 @@ pub(super) enum WatchObservation {
     Wrong(String),
 }
 
-/// The number written by each acknowledged put, indexed by key and then by revision.
+/// The integer value that each acknowledged put wrote, indexed by key and then by revision.
 type AcknowledgedPuts<'a> = BTreeMap<&'a str, BTreeMap<u64, i64>>;
 
 pub(super) fn judge(record: &Record) -> Finding {
@@ -151,15 +152,15 @@ fn was_put(record: &Record, version: &Version) -> Result<(), String> {
     }
 }
 
-/// The state of one watcher, which the checker reconstructs by replaying its events.
+/// The state of one watcher, which the checker reconstructs by replaying the events that the watcher received.
 struct View<'a> {
     record: &'a Record,
     acknowledged: &'a AcknowledgedPuts<'a>,
     last: BTreeMap<&'a str, &'a Version>,
     /// The key and number of every event that the watcher has received so far.
     received: BTreeSet<(&'a str, i64)>,
-    /// The keys that appeared in events since the current listing of existing entries began, or `None` if no listing is
-    /// in progress.
+    /// While the watch is listing the existing entries, the keys that have appeared in its events since the listing
+    /// began. `None` at all other times.
     listed: Option<BTreeSet<&'a str>>,
 }
 

@@ -23,17 +23,17 @@ use super::{Finding, RETRY_DELAY, Task, number, text};
 const WRITERS: usize = 4;
 /// Number of keys that each writer owns.
 const KEYS: usize = 4;
-/// The configuration of each watcher: whether it starts by listing the existing entries, and whether it periodically
-/// resumes from its token.
+/// The configuration of each watcher, as two flags: whether it starts by listing the existing entries, and whether it
+/// periodically restarts its watch from a resume token.
 const WATCHERS: [(bool, bool); 3] = [(false, false), (false, true), (true, true)];
 /// How long a watcher reads events before it takes a break and resumes from its token, in milliseconds.
 const READING_MILLIS: std::ops::Range<u64> = 100..3_000;
-/// Maximum time that a watcher waits before resuming from its token, in milliseconds.
+/// Maximum time that a watcher waits before it restarts its watch from a resume token, in milliseconds.
 const AWAY_MILLIS_MAX: u64 = 1_000;
 /// Maximum time for a watcher to catch up with the final scan.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The entries from the final scan, which are set once that scan completes.
+/// The entries returned by the scan at the end of the run. The cell is empty until that scan completes.
 type FinalScan = Arc<OnceLock<Vec<Version>>>;
 
 pub(super) async fn run(mut task: Task) -> Finding {
@@ -89,8 +89,8 @@ async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
     task.retry(start).await.ok()
 }
 
-/// Records the events of a watch until it catches up with the final scan or times out. If `watching` is `None`, first
-/// starts a watch that lists the existing entries.
+/// Records the events of a watch until the watcher has caught up with the run's final scan, or times out. If `watching`
+/// is `None`, first starts a watch that lists the existing entries.
 async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: FinalScan) -> WatcherLog {
     let mut watched = WatcherLog { initial: watching.is_none(), seen: Vec::new() };
     let watching = match watching {
@@ -143,8 +143,8 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
     }
 }
 
-/// Waits for a random time, then starts a new watch after `token`. Returns `None` on failure, in which case the caller
-/// keeps using its old watch.
+/// Waits for a random time, then starts a new watch that resumes from `token`. Returns `None` on failure, in which case
+/// the caller keeps using its old watch.
 async fn resume(task: &mut Task, token: &str, watched: &mut WatcherLog) -> Option<Watching> {
     sleep(Duration::from_millis(task.random.u64(..AWAY_MILLIS_MAX))).await;
     let Ok(parsed) = token.parse::<WatchToken>() else {
