@@ -65,7 +65,7 @@ impl BackupDiff {
         self.has_keys
     }
 
-    /// Compares a shard in two backups, and calls `give` in key order for each differing key in the later shard's hash
+    /// Compares a shard in two backups, and calls `on_difference` in key order for each differing key in the later shard's hash
     /// range. Also verifies the file hashes and digests of both shards. Returns a new `BackupDiff` that holds the
     /// transaction locks found in the two shards.
     ///

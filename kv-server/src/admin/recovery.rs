@@ -263,7 +263,7 @@ impl LeftCluster {
         })
     }
 
-    /// Returns the shards for which a node has [corrupt checkpoints](kv_core::checkpoint::Verified::damaged), in
+    /// Returns the shards for which a node has [corrupt checkpoints](kv_core::checkpoint::CheckpointVerification::corrupt), in
     /// ascending order.
     #[must_use]
     pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
@@ -272,7 +272,7 @@ impl LeftCluster {
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
 
-    /// Returns the shards whose Raft logs on `node` are [truncated](kv_core::checkpoint::Verified::is_log_truncated),
+    /// Returns the shards whose Raft logs on `node` are [truncated](kv_core::checkpoint::CheckpointVerification::is_log_truncated),
     /// in ascending order.
     #[must_use]
     pub fn truncated_shards(&self, node: NodeId) -> Vec<ShardId> {

@@ -1,4 +1,4 @@
-//! Runs the core's node: the [`event_loop`], the [`log_thread`] and the [`checkpoint_thread`], preceded by the node's
+//! Runs the core's node: the [`event_loop`], the [`threads::log_thread`] and the [`threads::checkpoint_thread`], preceded by the node's
 //! [`entry`] into the cluster.
 //!
 //! # Threads

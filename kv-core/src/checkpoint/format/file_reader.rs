@@ -134,7 +134,7 @@ impl FileReader {
         Some(StoredIndex { file_hash: self.trailer.description.hash, index, size })
     }
 
-    /// Reads and discards records until the work budget `slice` is used up. Returns `true` once the whole file has been
+    /// Reads and discards records until the work budget `budget` is used up. Returns `true` once the whole file has been
     /// read and verified.
     pub(crate) fn skip(&mut self, files: &mut dyn FileSource, budget: &mut StepBudget) -> Result<bool, CorruptFile> {
         while !budget.is_full() {

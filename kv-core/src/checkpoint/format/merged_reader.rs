@@ -83,7 +83,7 @@ impl MergedReader {
         &self.readers
     }
 
-    /// Appends the next batch of live records to `live`, stopping when the work budget `slice` is used up. Returns
+    /// Appends the next batch of live records to `live`, stopping when the work budget `budget` is used up. Returns
     /// `true` once all files have been read and verified.
     pub(crate) fn read_batch(
         &mut self,
@@ -97,7 +97,7 @@ impl MergedReader {
         Ok(is_end)
     }
 
-    /// Appends the next batch of records to `records`, stopping when the work budget `slice` is used up. A deleted key
+    /// Appends the next batch of records to `records`, stopping when the work budget `budget` is used up. A deleted key
     /// appears as a tombstone. Returns `true` once all files have been read and verified.
     pub(crate) fn read_batch_with_tombstones(
         &mut self,

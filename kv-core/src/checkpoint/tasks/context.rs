@@ -45,7 +45,7 @@ pub(crate) struct CopiedState {
 /// The state shared by the checkpoint worker's tasks: the file disk, the key index, and the worker's view of their
 /// contents.
 pub(crate) struct WorkerContext {
-    /// Maximum number of records that the checkpoint worker processes in one step: [`SLICE_RECORDS_MAX`], or fewer in
+    /// Maximum number of records that the checkpoint worker processes in one step: [`STEP_RECORDS_MAX`], or fewer in
     /// simulations.
     pub(crate) step_records_max: usize,
     /// Maximum uncompressed size of a compressed block in new files. 0 disables compression.

@@ -313,7 +313,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
     }
 
-    /// Returns how many replicas a shard should have after the nodes in `going` give up theirs, and how many failures
+    /// Returns how many replicas a shard should have after the nodes in `departing` give up theirs, and how many failures
     /// the shard must still tolerate. The second number doesn't apply if an operator is removing those nodes.
     ///
     /// `before` is the shard's current or planned replica count, whichever is higher. For a data shard, the caller caps

@@ -64,12 +64,12 @@ pub struct SurvivingNode {
     pub recovered: Recovered,
     /// The footer of each replica's newest checkpoint whose files are all intact.
     pub checkpoints: BTreeMap<ReplicaId, Footer>,
-    /// The paths of each replica's [corrupt checkpoints](crate::checkpoint::Verified::corrupt).
+    /// The paths of each replica's [corrupt checkpoints](crate::checkpoint::CheckpointVerification::corrupt).
     pub damaged: BTreeMap<ReplicaId, Vec<String>>,
-    /// The reasons why files were [skipped](crate::checkpoint::Verified::skipped), for each replica that has such
+    /// The reasons why files were [skipped](crate::checkpoint::CheckpointVerification::skipped), for each replica that has such
     /// files.
     pub skipped: BTreeMap<ReplicaId, Vec<String>>,
-    /// The shards whose [Raft logs were truncated](crate::checkpoint::Verified::is_log_truncated) because the disk lost
+    /// The shards whose [Raft logs were truncated](crate::checkpoint::CheckpointVerification::is_log_truncated) because the disk lost
     /// synced entries.
     pub truncated: BTreeSet<ShardId>,
     /// The history of node starts that is stored in the directory.

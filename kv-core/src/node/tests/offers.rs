@@ -78,7 +78,7 @@ fn stages(outputs: &[Output]) -> bool {
 }
 
 /// Returns whether `outputs` notify a snapshot's sender that the transfer ended with the expected result: success if
-/// `well` is set, and failure otherwise.
+/// `is_complete` is set, and failure otherwise.
 fn ends_stream(outputs: &[Output], is_complete: bool) -> bool {
     outputs.iter().any(|output| {
         let Output::Send { message: PeerMessage::SnapshotEnd { complete, .. }, .. } = output else { return false };

@@ -199,7 +199,7 @@ impl Consensus {
     /// Takes the next step of the shard's planned membership change, and asks nodes to create any missing replicas.
     /// Called on every tick, but does nothing on a follower.
     ///
-    /// The `doubts` callback tells whether a voter's state may be corrupt. Returns `true` if the next step is blocked
+    /// The `is_suspect` callback tells whether a voter's state may be corrupt. Returns `true` if the next step is blocked
     /// because of such a voter.
     pub(crate) fn advance_plan(
         &mut self,

@@ -204,7 +204,7 @@ impl Arena {
         }
     }
 
-    /// Returns the next record after the cursor `point` in insertion order, and advances the cursor. A record that was
+    /// Returns the next record after the cursor `cursor` in insertion order, and advances the cursor. A record that was
     /// moved is returned again at its new location, and its old location still holds its key.
     pub(crate) fn next_added(&self, cursor: &mut ArenaCursor) -> Option<RecordOffset> {
         if !self.has_records_after(*cursor) {
@@ -219,7 +219,7 @@ impl Arena {
         Some(record_offset)
     }
 
-    /// Returns whether there are any records after the cursor `point`.
+    /// Returns whether there are any records after the cursor `cursor`.
     pub(crate) fn has_records_after(&self, cursor: ArenaCursor) -> bool {
         self.chunks.last().is_some_and(|last| cursor.chunk + 1 < self.chunks.len() || cursor.offset < last.len())
     }

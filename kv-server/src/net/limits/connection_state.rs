@@ -385,7 +385,7 @@ pub(crate) struct OpenCall {
 /// The concurrency permits held by a client's streaming call.
 pub(crate) struct StreamPermits {
     /// The call's per-connection permits: one from [`ConnectionState::streams`] (the limit on all streaming calls), and
-    /// one from [`ConnectionState::first_streams`] (the guaranteed share).
+    /// one from [`ConnectionState::guaranteed_streams`].
     pub(crate) of_connection: [Option<QueuePermit>; 2],
     pub(crate) _of_port: Option<OwnedSemaphorePermit>,
 }

@@ -98,7 +98,7 @@ fn foreign_files(directory: &Path) -> usize {
 }
 
 /// Runs a series of checkpoint writes once for each unit of work that the checkpoint worker performs, tampering with
-/// the data directory through `harm` just before that unit. Checks that the worker keeps running, that all records
+/// the data directory through `tamper` just before that unit. Checks that the worker keeps running, that all records
 /// survive a restart, and that no file from another program is deleted.
 fn survives_at_every_step(tamper: impl Fn(&Path)) {
     for moment in 1.. {
