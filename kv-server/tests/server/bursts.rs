@@ -30,11 +30,11 @@ use crate::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// The smallest allowed memory budget for clients. With this budget, a connection has 320 streams and 256 permits for
-/// streaming calls.
+/// The smallest memory budget for client requests and responses that a node allows. With this budget, a connection is
+/// limited to 320 HTTP/2 streams, of which 256 can be streaming calls.
 const SMALL_MEMORY_BYTES: usize = 8 * MIB;
 const LARGE_VALUE_BYTES: usize = 150_000;
-/// A node rejects queued calls once no call has finished for this duration.
+/// How long a node's call queue may stall. If no call finishes for this long, the node rejects the queued calls.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts one node, and stores a value of the given size under the key `k`.
@@ -63,9 +63,9 @@ async fn slow_channel(cluster: &TestCluster) -> Channel {
     endpoint(cluster).initial_connection_window_size(65_535).connect().await.unwrap()
 }
 
-/// Makes `count` concurrent calls, and asserts that all succeed. Two kinds of rejection depend on the machine's speed,
-/// so they are retried: a full inbox, and a stalled queue. The latter is only tolerated once `STALL_TIMEOUT` has
-/// elapsed.
+/// Makes `count` concurrent calls, and asserts that all succeed. A call is retried if the node rejected it for a reason
+/// that depends on the machine's speed: too many requests were waiting, or the queue of calls stalled. A stall is only
+/// tolerated once `STALL_TIMEOUT` has elapsed.
 async fn assert_all_succeed(count: usize, call: impl AsyncFn() -> Result<(), Status>) {
     let began = Instant::now();
     let retried = async || loop {

@@ -61,8 +61,8 @@ async fn a_stream_answers_every_operation_and_requires_a_handshake() {
     assert_eq!((kinds[&3], kinds[&4]), (v1::ErrorKind::Invalid, v1::ErrorKind::Invalid));
 }
 
-/// Waits until, for every shard, either the leader's view of the follower on `node` satisfies `is_so`, or `node` is the
-/// leader itself.
+/// Waits until, in every shard, the replica on `node` is either the leader or a follower whose progress, as reported by
+/// the leader, satisfies `is_so`.
 async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool) {
     loop {
         let status = client.status().await.unwrap();

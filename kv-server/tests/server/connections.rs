@@ -47,8 +47,7 @@ fn get(stream: u32) -> Vec<u8> {
     [frame(HEADERS, END_HEADERS, stream, &headers("/kv.v1.Kv/Get")), frame(DATA, END_STREAM, stream, &body)].concat()
 }
 
-/// Encodes the HTTP/2 frames of `count` calls that are reset immediately after they are opened, with stream ids
-/// starting at `stream`.
+/// Encodes HTTP/2 frames that open `count` calls and immediately reset each one. Stream ids start at `stream`.
 fn reset_calls(stream: u32, count: u32) -> Vec<u8> {
     let block = headers("/kv.v1.Kv/Get");
     let each = (0..count).map(|number| stream + 2 * number).flat_map(|stream| {

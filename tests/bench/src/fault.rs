@@ -5,13 +5,14 @@ use std::time::Duration;
 
 /// How long puts run against the healthy cluster before the fault is injected.
 pub const HEALTHY: Duration = Duration::from_secs(2);
-/// Time that a cluster is given to react to a slow disk. The post-fault latency percentile covers only puts that start
-/// after this time.
+/// Time that a cluster is given to react to a slow disk. The p99 latency reported for after the fault only covers puts
+/// that start at least this long after it was injected.
 pub const REACTION: Duration = Duration::from_secs(5);
 /// Bucket width of a latency timeline. Each bucket holds the highest latency among the puts that started in it.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Metric name of a failover latency timeline. Such a series uses the fault's name as its workload name.
+/// Metric name for the put latency timeline of a failover run. The timeline is saved with the fault's name in place of
+/// a workload name.
 pub const TIMELINE: &str = "longest put of each 100 ms, ms";
 /// Metric name for the highest put latency after the fault is injected.
 pub const LONGEST: &str = "longest put, ms";
@@ -53,7 +54,8 @@ impl Fault {
     }
 
     /// Returns how many times to benchmark this fault. The outage after a kill or freeze depends on random election
-    /// timeouts and needs several runs, whereas one slow-disk run already yields percentiles over thousands of puts.
+    /// timeouts, so those faults need several runs. A single slow-disk run is enough, because it yields percentiles
+    /// over thousands of puts.
     pub fn rounds(self) -> usize {
         match self {
             Self::Kill => 5,

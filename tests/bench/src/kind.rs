@@ -61,8 +61,8 @@ impl Kind {
         !matches!(self, Self::Etcd | Self::Valkey)
     }
 
-    /// Returns the system whose cluster this system is benchmarked on. `KvUnary` shares the cluster of `Kv`, and every
-    /// other system has its own.
+    /// Returns the kind of cluster to start for benchmarking this system. This is `self`, except that `KvUnary` runs on
+    /// the same cluster as `Kv`.
     pub fn cluster(self) -> Self {
         if self == Self::KvUnary { Self::Kv } else { self }
     }

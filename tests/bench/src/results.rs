@@ -53,13 +53,13 @@ pub const CHECKPOINT_BYTES: &str = "checkpoint B/put";
 /// Metric name for the bytes read from the storage device per operation, summed over all nodes.
 pub const DEVICE_BYTES: &str = "B from the device/op";
 
-/// Metric name for the bytes read through system calls per byte of data that a replica stores.
+/// Metric name for read amplification: the bytes read through system calls per byte of data that a replica stores.
 pub const READ: &str = "rchar per byte";
 /// Metric name for write amplification: the bytes written through system calls per byte of data that a replica stores.
 pub const WRITTEN: &str = "wchar per byte";
-/// Metric name for the mean resident memory per node in MiB, taking the highest value of any round.
+/// Metric name for resident memory in MiB, averaged over the nodes. The maximum over all rounds is reported.
 pub const MEMORY: &str = "memory MiB";
-/// Metric name for the size of one node's files in MiB, taking the highest value of any round.
+/// Metric name for the total size of one node's files in MiB. The maximum over all rounds is reported.
 pub const DISK: &str = "disk MiB";
 
 /// The topology of a kv benchmark cluster: how many server processes it has, how they become part of it, and how many
@@ -109,13 +109,14 @@ pub struct Series {
     pub system: Kind,
     /// The name of the metric, including its unit.
     pub figure: String,
-    /// The measured values: one per run, one for all runs together, or one per interval for a timeline.
+    /// The measured values. Depending on the metric, there is one value per run, a single value for all runs, or one
+    /// value per time interval.
     pub runs: Vec<f64>,
 }
 
 impl Series {
-    /// The placeholder workload name under which failover metrics are saved. Their metric names already identify the
-    /// scenario.
+    /// The placeholder workload name under which failover metrics are saved. A real name is not needed, because each
+    /// metric's name already includes the injected fault.
     pub const OPERATIONS: &str = "operations";
 
     /// Creates a series, rounding the values to four decimal places.
@@ -149,10 +150,11 @@ pub(crate) struct Results {
 }
 
 impl Results {
-    /// Parses the results file. Later sessions supersede earlier results for the same workload and system.
+    /// Parses the results file. If several benchmark sessions measured the same workload and system, only the last
+    /// session's results are kept.
     ///
     /// # Errors
-    /// Fails if a line is invalid, or if a result appears before the first setup.
+    /// Fails if a line is invalid, or if a result appears before the first `Setup` line.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut measurements: Vec<(Setup, Vec<Series>)> = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {

@@ -71,8 +71,8 @@ pub(crate) const LOW_RATE: Workload = Workload {
     systems: &[Kv, KvUnary, KvBaseline, Etcd, Valkey],
     ..OVERWRITE
 };
-/// Overwrites keys at a higher fixed rate. Unary calls to kv and etcd are excluded, because on two cores they would
-/// only build up a growing backlog.
+/// Overwrites keys at a fixed rate of 5,000 per second. This workload is not run against etcd, or against kv with unary
+/// calls, because neither can sustain that rate on two cores.
 pub(crate) const HIGH_RATE: Workload = Workload {
     name: "rate-5000",
     label: "5,000 overwrites a second",

@@ -5,8 +5,8 @@ use kv_server::testing::TestCluster;
 
 use crate::client_data::{TIMEOUT, cluster, connect, keys, put_all, text};
 
-/// Writes keys under `k/`, enough that a count needs more than one page on each of three shards. Returns the keys in
-/// sorted order.
+/// Writes enough data under `k/` that counting the keys takes more than one page on each of the three shards. Returns
+/// the keys in sorted order.
 async fn fill(client: &Client) -> Vec<String> {
     let names = |level: &str, count| (0..count).map(|number| format!("k/{level}{number:03}")).collect::<Vec<_>>();
     put_all(client, &names("long/", 300), vec![b'7'; 8_000]).await;

@@ -111,8 +111,9 @@ async fn a_scan_and_a_watch_continue_during_writes_and_a_split() {
     }
 }
 
-/// Checks that unread watches do not stall other watches. The test opens more watches than one connection has streams,
-/// and leaves more bytes unread than fit in the flow-control window of a batch connection.
+/// Checks that watches whose events are never read do not stall other watches. The test opens more watches than one
+/// connection has HTTP/2 streams, and leaves more data unread than the flow-control window of a connection for batched
+/// requests can hold.
 #[tokio::test]
 #[ignore = "slow"]
 async fn watches_that_are_not_read_stall_no_other() {

@@ -36,8 +36,8 @@ async fn hit(client: &Client, key: &str, value: Option<&str>) -> Read {
     .await
 }
 
-/// Keeps reading `keys` until the staleness bound has elapsed, and then asserts that they all have `value`. The keys
-/// must have been changed before this call.
+/// Keeps reading `keys` until the near cache's staleness bound has elapsed, and then asserts that every key has the
+/// value `value`. The caller must have changed the keys beforehand.
 async fn all_become(client: &Client, keys: &[String], value: Option<&str>) {
     let changed = Instant::now();
     while changed.elapsed() <= BOUND {

@@ -190,8 +190,9 @@ async fn watches(client: &Client) {
     }
 }
 
-/// Checks that a watch with an initial listing can be resumed after any event. While the keys change, the watch is
-/// replaced after every event, and each new watch must continue exactly where the previous one stopped.
+/// Checks that a watch that starts by listing the existing keys can be resumed after any event. While modifying the
+/// keys, the test restarts the watch from its resume token after every event. Each new watch must continue exactly
+/// where the previous one stopped.
 async fn a_listing_resumes_after_every_event(client: &Client) {
     let all: Vec<_> = (0..10).map(|number| format!("list/{number}")).collect();
     put_all(client, &all, "old").await;

@@ -23,8 +23,8 @@ use crate::{disk::MemoryLog, store::Empty};
 
 /// Size of each value, in bytes.
 const VALUE_BYTES: usize = 128;
-/// Maximum number of rounds to wait for the cluster to become idle. An operation that has no response by then is
-/// considered lost.
+/// Maximum number of message exchange rounds to run while waiting for the cluster to become idle. An operation that has
+/// no response by then is considered lost.
 const ROUNDS_MAX: usize = 1_000;
 
 struct Host {
@@ -146,7 +146,7 @@ impl Cluster {
         id
     }
 
-    /// Runs rounds of message exchange until all nodes are idle.
+    /// Runs the nodes and delivers their messages to each other, in rounds, until all nodes are idle.
     fn settle(&mut self) {
         for _ in 0..ROUNDS_MAX {
             if !self.round() {
@@ -201,7 +201,8 @@ impl Cluster {
     }
 }
 
-/// Returns the event that a new node's checkpoint thread would send in response to a load job. Panics on any other job.
+/// Stands in for a new node's checkpoint thread: returns the completion event for a job that loads a replica's state.
+/// Panics on any other kind of job.
 fn load(job: CheckpointJob) -> CheckpointEvent {
     let CheckpointJob::Load { shard, replica, initial: Some(header), .. } = job else {
         panic!("the load is too small for a checkpoint: {job:?}")

@@ -23,7 +23,7 @@ const KEYS: u64 = 20_000;
 /// Number of data shards, excluding the meta shard. Matches a cluster's default.
 const SHARDS: u32 = 12;
 
-/// A benchmark workload that issues `at_a_time` concurrent puts or gets, and repeats this `times` times.
+/// A benchmark workload of `times` batches, each consisting of `at_a_time` concurrent puts or gets.
 struct Load {
     name: &'static str,
     at_a_time: u64,

@@ -51,8 +51,8 @@ fn version(line: &str) -> Option<String> {
     words.find(|word| word.starts_with(|first: char| first.is_ascii_digit())).map(str::to_owned)
 }
 
-/// Formats a metric as "kv / peer" if the competing system beats kv on it. Returns `None` if kv wins, or if both values
-/// are equal after rounding.
+/// Formats the two values of the metric `figure` as "kv / peer" if the competing system (`peer`) beats kv. Returns
+/// `None` if kv wins, or if both values are equal after rounding.
 pub(super) fn loss(figure: &str, kv: f64, peer: f64) -> Option<String> {
     let is_more_better = figure == PER_SECOND;
     let is_lost = (peer > kv) == is_more_better && rounded(peer) != rounded(kv);

@@ -64,8 +64,8 @@ pub(super) fn render_section(name: &str, results: &Results) -> Result<String, St
     })
 }
 
-/// Renders the headline table for the README. etcd's requests are not batched, so some rows also show kv with unbatched
-/// calls for a fair comparison.
+/// Renders the summary table for the README. kv-client batches its requests but the etcd client does not, so for a fair
+/// comparison some rows also show kv with unbatched calls.
 fn headline(results: &Results) -> String {
     let single = "the same, kv by single calls";
     let [kv, etcd, valkey] = versioned_names(results);

@@ -60,8 +60,8 @@ fn peak(timeline: &Series) -> (usize, f64) {
     timeline.runs.iter().copied().enumerate().max_by(|one, other| one.1.total_cmp(&other.1)).unwrap_or_default()
 }
 
-/// Draws a panel's title, and a labelled grid line for each second since the fault. `second` is the width of one second
-/// in pixels.
+/// Draws the title and time axis of one fault's plot panel, with a labelled grid line for each second since the fault.
+/// `second` is the width of one second in pixels.
 fn axis(fault: Fault, left: f64, second: f64) -> String {
     let onset = left + HEALTHY.as_secs_f64() * second;
     let mut svg = text(onset, TOP - 12.0, "middle", "name", fault.name());

@@ -7,7 +7,7 @@ use kv_judge::report::svg::{dot, text};
 
 use crate::{kind::Kind, results::Results};
 
-/// Height of the legend in pixels. `NAME` is the width of each legend entry.
+/// Height of the plot's legend, in pixels. Each legend entry is `NAME` pixels wide.
 const LEGEND: f64 = 28.0;
 const NAME: f64 = 170.0;
 

@@ -38,8 +38,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark until it finishes or SIGINT or SIGTERM arrives. Suspended servers would not react to the signal
-/// themselves, so this drops the run, which kills the servers and removes their data.
+/// Runs the benchmark until it finishes or is interrupted by SIGINT or SIGTERM. On a signal, the benchmark's future is
+/// dropped, which kills the servers and removes their data. This is necessary because suspended servers would not react
+/// to the signal themselves.
 async fn run_until_signal(args: &Args) -> Result<(), String> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;

@@ -18,7 +18,8 @@ pub(crate) struct Usage {
     /// CPU time used, with a resolution of 10 ms per process. Includes child processes that have exited, such as
     /// Valkey's append-only file rewrites.
     pub(crate) cpu: Duration,
-    /// Bytes read through system calls (`rchar` in `/proc`). `written_bytes` is the corresponding `wchar`.
+    /// Bytes read through system calls (`rchar` in `/proc`). `written_bytes` likewise counts the bytes written
+    /// (`wchar`).
     pub(crate) read_bytes: u64,
     pub(crate) written_bytes: u64,
     /// Bytes that the kernel read from the storage device on behalf of the processes.

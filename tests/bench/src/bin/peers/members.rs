@@ -34,10 +34,10 @@ use crate::{
     systems::{self, System},
 };
 
-/// Minimum number of client connections. Together they keep more operations in flight than a node handles in one event
-/// loop turn.
+/// Minimum number of client connections. With this many, more operations are in flight than a node handles in one
+/// iteration of its event loop.
 const CONNECTIONS: usize = 8;
-/// Number of operations per batch message. `OUTSTANDING` is the maximum number in flight per connection.
+/// Number of operations per batch message. Each connection has at most `OUTSTANDING` operations in flight.
 const BATCH_OPERATIONS: usize = 128;
 const OUTSTANDING: usize = 1_024;
 const VALUE_BYTES: usize = 128;
@@ -45,8 +45,8 @@ const VALUE_BYTES: usize = 128;
 const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// A wire-compatible version of `BatchRequestMessage` that carries one pre-encoded part: either the handshake or a
-/// batch.
+/// A wire-compatible version of `BatchRequestMessage` whose payload, either the handshake or a batch of operations, is
+/// already encoded.
 #[derive(Message)]
 struct Prepared {
     #[prost(bytes = "bytes", optional, tag = "1")]
@@ -90,8 +90,8 @@ impl Run {
     }
 }
 
-/// Starts one host for each member count, benchmarks gets and puts on the hosts in rotation, and prints the results as
-/// a Markdown table.
+/// For each node count in `--members`, starts one server process that runs that many nodes. Benchmarks gets and puts on
+/// each process in rotation, and prints the results as a Markdown table.
 ///
 /// # Errors
 /// Fails if a node does not start or an operation fails.
@@ -134,8 +134,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     Ok(())
 }
 
-/// Starts a host with the given number of members, and preloads the keys that the benchmark accesses. Returns the host
-/// and its shard map.
+/// Starts one server process that runs `members` nodes, and preloads the keys that the benchmark accesses. Returns the
+/// running system and its shard map.
 async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1::ShardMap), String> {
     let shape = Topology { initial_members: 1, joiners: 0, members };
     let (host, _) = System::start_shaped(args.server.clone(), shape, &["--replication", "1"], place).await?;
@@ -153,8 +153,8 @@ async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1:
     Ok((host, map))
 }
 
-/// Returns encoded batches with one get or put for each key that `member` owns, in shuffled order. All batches are
-/// full: leftover keys are dropped.
+/// Returns encoded request batches with one get or put for each key that the node `member` owns, in random order.
+/// Leftover keys that would not fill a whole batch are dropped.
 fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Bytes> {
     let operation = |id: u64| {
         let key = Bytes::from(format!("{id:016}"));

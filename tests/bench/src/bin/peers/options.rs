@@ -25,13 +25,15 @@ pub(crate) struct Args {
     #[arg(long, exclusive = true)]
     pub(crate) render: bool,
 
-    /// Benchmarks a single host with each of these member counts (comma-separated), and prints a Markdown table
+    /// Benchmarks a single server process that runs each of these numbers of nodes (comma-separated), and prints a
+    /// Markdown table
     #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
     pub(crate) members: Vec<usize>,
-    /// Benchmarks puts on clusters of three and twelve members, and prints a Markdown table
+    /// Compares the cost of puts in clusters of three and twelve nodes that were formed in different ways, and prints a
+    /// Markdown table
     #[arg(long)]
     pub(crate) layouts: bool,
-    /// Compares a kv queue with a Valkey stream, using backlogs of --keys messages and of ten times that
+    /// Compares a kv queue with a Valkey stream at two backlog sizes: --keys messages, and ten times as many
     #[arg(long)]
     pub(crate) topics: bool,
 
@@ -69,13 +71,13 @@ pub(crate) struct Steady {
     /// Extra flags to pass to every kv-server, for example "--memory-bytes 268435456"
     #[arg(long, allow_hyphen_values = true)]
     flags: Option<String>,
-    /// Number of measured rounds per workload, and maximum number of runs per failover fault
+    /// Number of measured rounds per workload. Also caps the number of runs for each fault in the failover benchmark
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
     pub(crate) rounds: u8,
     /// Scales the number of keys in each data set by this factor
     #[arg(long, default_value_t = 1.0, value_parser = factor)]
     pub(crate) key_factor: f64,
-    /// Scales the length of each measurement window by this factor. Does not apply to failover
+    /// Scales the length of each measurement window by this factor. Does not affect the failover benchmark
     #[arg(long, default_value_t = 1.0, value_parser = factor)]
     pub(crate) time_factor: f64,
     /// Appends each workload's results to this file, in JSON Lines format
@@ -92,8 +94,8 @@ impl Steady {
     /// Returns the systems to benchmark.
     ///
     /// # Errors
-    /// Fails if none of the selected workloads applies to a system named in `--systems`, or if `--baseline` is given
-    /// without the system kv-baseline running, or vice versa.
+    /// Fails if `--systems` names a system that none of the selected workloads runs against. Also fails unless
+    /// `--baseline` is given exactly when the system kv-baseline is benchmarked.
     pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
         let has_load = |kind: &Kind| {
             let fails_over = self.has(FAILOVER) && FAILOVER_SYSTEMS.contains(kind);
@@ -141,12 +143,12 @@ pub(crate) struct Bounds {
     /// Number of keys with a TTL that the expiry benchmark writes to kv
     #[arg(long, default_value_t = 1_000_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
     pub(crate) deadlines: u64,
-    /// Seconds over which the expiry benchmark writes its keys to kv. This is also their TTL, so they expire over an
-    /// equally long period
+    /// Number of seconds over which the expiry benchmark writes its keys to kv. This is also each key's TTL, so the
+    /// keys expire over an equally long period
     #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
     pub(crate) deadline_secs: u64,
-    /// Number of keys that the expiry benchmark writes to etcd, each with its own lease. etcd revokes at most 1,000
-    /// leases per second
+    /// Number of keys that the expiry benchmark writes to etcd, each with its own lease. Note that etcd revokes at most
+    /// 1,000 leases per second
     #[arg(long, default_value_t = 48_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
     pub(crate) leases: u64,
     /// Seconds over which the expiry benchmark writes its keys to etcd, and the TTL of their leases
@@ -163,7 +165,7 @@ pub(crate) enum Part {
     Watch,
     /// Memory use of 10,000 watchers
     Watchers,
-    /// Transactions compared with plain puts, each running for --secs
+    /// Cost of transactions compared with plain puts. Each measurement lasts --secs seconds
     Transactions,
     /// Expiry of many keys with a TTL. Runs once, regardless of --repeat
     Expiry,

@@ -16,8 +16,8 @@ use kv_sim::disk::MemoryStore;
 
 use crate::{MEMBERS, REPLICATION, host_of, zone_of};
 
-/// Size budget for an incremental shard map update, in bytes per new or planned row. The same amount is allowed once
-/// more for fixed overhead.
+/// Size limit for an incremental shard map update, in bytes per shard whose entry changed or whose replicas are planned
+/// to move. The limit also allows the same number of bytes for the update's fixed overhead.
 const BYTES_PER_ROW_MAX: usize = 64;
 
 /// The meta shard's state machine and its in-memory store.
@@ -34,7 +34,8 @@ impl Meta {
         state.map().ok_or_else(|| "the meta shard has no map".to_owned())
     }
 
-    /// Reports all replica moves that `map` plans as completed, and returns the resulting shard map.
+    /// Reports to the meta shard that all replica moves planned in `map` have completed, and returns the resulting
+    /// shard map.
     fn complete_moves(&mut self, map: &ShardMap) -> Result<ShardMap, String> {
         let mut commands = Vec::new();
         for (&shard, plan) in &map.members.plans {
@@ -61,7 +62,8 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Adds one host to the cluster described by `map`, rebalances replicas onto it, and prints what that cost.
+/// Adds one host (a server process with several nodes) to the cluster described by `map`, and rebalances replicas onto
+/// the new host. Prints the number of replicas moved, the size of the shard map updates, and the time taken.
 pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let state = ShardState::from_header(StateHeader::default(), Vec::new(), Vec::new()).map_err(text)?;
     let mut meta = Meta(state, MemoryStore::default());
@@ -151,7 +153,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
 }
 
 /// Returns the number of replicas that the newly joined host should receive. Each zone holds one replica of every
-/// shard, so hosts in a larger zone get less than an even share.
+/// shard, so a host in a zone with more hosts than the others gets fewer replicas than the cluster-wide average.
 fn share_of_last_host(map: &ShardMap) -> f64 {
     let shards = (map.shards.len() - 1) as f64;
     let zone = zone_of(NodeId(map.nodes.len() as u64));
@@ -175,7 +177,8 @@ fn check_spread(map: &ShardMap) -> Result<(), String> {
     map.shards.iter().find(is_crowded).map_or(Ok(()), |row| Err(format!("too close together: {row:?}")))
 }
 
-/// Returns the number of new replicas that `map` plans. Fails if any of them is not on `host`.
+/// Returns the number of new replicas that the replica moves planned in `map` would create. Fails if any of those
+/// replicas is not on `host`.
 fn moves_to(host: NodeId, map: &ShardMap) -> Result<usize, String> {
     let planned =
         map.members.plans.iter().flat_map(|(shard, plan)| plan.replicas.iter().map(move |place| (*shard, place)));

@@ -22,10 +22,10 @@ const REPLICATION: usize = 3;
 const MEMBERS: u64 = 4;
 const ZONES: u64 = 3;
 
-/// Simulates a host joining a very large cluster that holds no data, and benchmarks request routing.
+/// Simulates adding a server to a very large cluster that holds no data, and benchmarks request routing.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Number of hosts, including the joining host. Each host runs four members.
+    /// Number of hosts (server processes), including the one that joins. Each host runs four nodes.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(7..=256))]
     hosts: u64,
     /// Number of data shards in the simulated cluster.
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Returns the id of the host that runs `node`, which is the id of that host's first member.
+/// Returns the id of the host (server process) that runs `node`. A host is identified by the id of its first node.
 fn host_of(node: NodeId) -> NodeId {
     NodeId(node.0 - (node.0 - 1) % MEMBERS)
 }

@@ -98,7 +98,8 @@ impl Cluster {
         Ok(stores.into_iter().cycle().take(callers).collect())
     }
 
-    /// Returns the index of the node that leads the shard containing `key`, or of the leader for etcd.
+    /// Returns the index of the node that leads the shard containing `key`. For etcd, returns the index of the
+    /// cluster's leader.
     pub(super) async fn leader(&self, key: &str) -> Result<usize, String> {
         if self.system.kind == Kind::Etcd {
             return self.etcd_leader().await;

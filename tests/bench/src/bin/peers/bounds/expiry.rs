@@ -35,11 +35,12 @@ use super::{
 };
 
 const PREFIX: &str = "ttl/";
-/// Prefix of the watched keys, which are the keys whose number ends in 0.
+/// Prefix of the keys whose expiry is observed through a watch. It covers a tenth of the keys: those whose number ends
+/// in 0.
 const WATCHED: &str = "ttl/0/";
 /// Maximum number of concurrent writes.
 const WRITERS: usize = 256;
-/// Number of keys that the latency probe cycles through, enough to cover every shard.
+/// Number of keys that the latency probe writes and reads in rotation. There are enough of them to reach every shard.
 const PROBED_KEYS: u64 = 64;
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
 

@@ -34,11 +34,11 @@ use crate::{systems::NODES, values::new_value};
 
 /// Interval between the starts of consecutive puts.
 const PACE: Duration = Duration::from_millis(1);
-/// Interval between the starts of consecutive puts on a saturated cluster. At a higher rate, puts would pile up in
-/// etcd's queues until their attempts time out.
+/// Interval between the starts of the fixed-rate puts while other clients saturate the cluster. With a shorter
+/// interval, puts would pile up in etcd's queues and time out.
 const SATURATED_PACE: Duration = Duration::from_millis(20);
-/// Length of the period at the start of a run that provides the baseline latency. Puts that start within it complete
-/// before the fault is injected, even on a saturated cluster.
+/// Length of the initial part of a failover run, over which the baseline latency is measured. Puts that start in this
+/// period complete before the fault is injected, even on a saturated cluster.
 const UNTOUCHED: Duration = Duration::from_millis(1_500);
 /// Number of distinct keys that the failover benchmark writes.
 const KEYS: u64 = 100_000;

@@ -24,8 +24,8 @@ use super::{
 use crate::measure::cpu_of_threads;
 
 const PREFIX: &str = "scan/";
-/// Number of concurrent writes, and keys per write, for loading the data into kv. `ETCD_WRITES` is the equivalent for
-/// etcd, which is loaded with transactions only because that is many times faster.
+/// How the data is loaded into kv, as (concurrent writes, keys per write). `ETCD_WRITES` is the equivalent for etcd.
+/// etcd is loaded with multi-key transactions only because they are many times faster than single puts.
 const KV_WRITES: (usize, usize) = (256, 1);
 const ETCD_WRITES: (usize, usize) = (4, 100);
 /// Delay before each scan, which lets the servers finish background work.
@@ -112,7 +112,8 @@ async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Sc
     scan(&cluster, entries, async |checker| store.scan(PREFIX, checker).await).await
 }
 
-/// Scans through kv's gRPC `Scan` call, in which the node instead of the client merges the shards' pages.
+/// Scans using kv's server-side `Scan` RPC. The node merges the pages from all shards, which the client would otherwise
+/// do itself.
 async fn scan_at_node(channel: &Channel, checker: &mut ScanChecker<'_>) -> Result<(), String> {
     let range = Some(v1::KeyRange { prefix: bytes(PREFIX), ..Default::default() });
     let pages =

@@ -15,12 +15,13 @@ use crate::etcd::wire::{
 /// Maximum number of entries in a kv scan page. etcd is read with the same page size.
 const PAGE_ENTRIES: i64 = kv_core::scan::PAGE_ENTRIES_MAX as i64;
 
-/// A client for either a kv or an etcd cluster. Requests normally go directly to the leaders.
+/// A client for either a kv or an etcd cluster. Requests go directly to the leaders, except for etcd in the failover
+/// benchmark.
 #[derive(Clone)]
 pub(super) enum Store {
     /// A kv cluster, accessed through kv-client.
     Kv(Client),
-    /// A gRPC channel to an etcd member. This is the leader, except in the failover benchmark.
+    /// A gRPC channel to an etcd member: a follower in the failover benchmark, and the leader in all other benchmarks.
     Etcd(Channel),
 }
 

@@ -20,7 +20,7 @@ use crate::measure::Usage;
 
 /// Number of concurrent client tasks, each with one operation in flight.
 const CALLERS: usize = 64;
-/// Number of keys per client task. Must be a multiple of every transaction size.
+/// Number of keys per client task. Must be divisible by the number of keys in each benchmarked transaction.
 const KEYS: usize = 32;
 
 /// The kind of write that a workload issues.
@@ -60,8 +60,8 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
     joined(checks).await.map(drop)
 }
 
-/// Returns the median latencies of puts and of two-shard transactions, in milliseconds. Operations run back to back,
-/// one at a time. A transaction's two keys are in different halves of the hash ring, and no shard spans both halves.
+/// Returns the median latencies of puts and of two-shard transactions, in milliseconds. Operations run one at a time.
+/// Each transaction writes one key in each half of the hash ring, which guarantees that it spans two shards.
 async fn latencies(store: &Store, time: Duration) -> Result<(f64, f64), String> {
     let half = |upper: u64| {
         let keys = (0..).map(|key| (format!("spread/{key}"), 0));
@@ -113,7 +113,8 @@ struct Caller {
     store: Store,
     /// The keys that this task owns, each with the revision of its latest write.
     keys: Vec<(String, u64)>,
-    /// Number of passes over the keys so far, which is also the seed of the latest value written.
+    /// Number of times this task has overwritten all of its keys. Also used as the random seed for the latest value
+    /// written.
     passes: u64,
 }
 
@@ -122,7 +123,8 @@ impl Caller {
         Self { store, keys: (0..KEYS).map(|key| (format!("{{txn}}/{caller:04}/{key:05}"), 0)).collect(), passes: 0 }
     }
 
-    /// Overwrites all of this task's keys with the next value, one operation at a time.
+    /// Overwrites all of this client task's keys with a new value, using sequential puts or transactions as specified
+    /// by `write`.
     async fn pass(&mut self, write: Write) -> Result<(), String> {
         self.passes += 1;
         let value = value(self.passes);
@@ -143,7 +145,8 @@ impl Caller {
         Ok(())
     }
 
-    /// Verifies that a transaction with one stale revision has no effect, and that every key holds its latest write.
+    /// Verifies that a transaction has no effect if it expects an outdated revision for one of its keys, and that every
+    /// key still holds the last value written to it.
     async fn check(self) -> Result<(), String> {
         let mut stale = self.keys.clone();
         stale[KEYS - 1].1 -= 1;

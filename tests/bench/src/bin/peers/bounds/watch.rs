@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{measure::Usage, systems::NODES};
 
-/// Prefix of the keys used to measure watch latency. The hash tag places them all in one shard, so they have the same
-/// leader.
+/// Prefix of the keys used to measure watch latency. The hash tag (the part in braces) places all these keys in one
+/// shard, so they have the same leader.
 const PREFIX: &str = "{watch}/";
 /// Number of timed puts per run for each watcher location (leader or follower).
 const PUTS: u64 = 300;
@@ -28,10 +28,11 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 /// Number of watchers opened to measure memory use.
 const WATCHERS: u64 = 10_000;
-/// How long the watchers stay idle before their cost is measured. During this time, kv sends each watcher two updated
-/// resume tokens.
+/// How long the watchers stay idle while their memory and CPU use is measured. This is long enough for kv to send each
+/// watcher two progress notifications with a new resume token.
 const QUIET: Duration = Duration::from_secs(11);
-/// Sampling interval for the final check that the watchers still work: every Nth watcher must receive an event.
+/// Stride of the final check that the watchers still work: one in every `CHECKED_EVERY` watchers is sent an event and
+/// must receive it.
 const CHECKED_EVERY: usize = 100;
 /// Maximum number of watch streams per connection, the same as in kv-client.
 const STREAMS_MAX: usize = 128;
@@ -58,8 +59,9 @@ pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String
     Ok(())
 }
 
-/// Watches at `node`, and returns two lists of event latencies in milliseconds. The first is measured from each put's
-/// acknowledgement, and is negative if the event arrived earlier. The second is measured from the start of each put.
+/// Opens a watch on `node` and measures how long each put's event takes to arrive. Returns two lists of latencies in
+/// milliseconds: one measured from the put's acknowledgement (negative if the event arrived first), and one measured
+/// from the start of the put.
 async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), String> {
     let store = cluster.store().await?;
     let watched = [(1, Watched::Prefix(PREFIX.to_owned()))];
@@ -82,8 +84,8 @@ async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), 
     Ok((after_answer, after_call))
 }
 
-/// Measures the memory and CPU use of many idle watchers in three configurations: keys on one stream, prefixes on one
-/// stream, and prefixes with one stream each.
+/// Measures the memory and CPU use of many idle watchers in three configurations: single-key watches that share one
+/// gRPC stream, prefix watches that share one stream, and prefix watches with one stream each.
 pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     for (name, watched, per_stream) in [
         ("keys on one stream", Watched::Key as fn(String) -> Watched, WATCHERS),
@@ -98,8 +100,8 @@ pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), Strin
     Ok(())
 }
 
-/// Opens many watchers on the first node. Returns the growth of that node's resident memory in bytes, and the CPU time
-/// it uses while the watchers are idle.
+/// Opens many watchers on the first node. Returns how much that node's resident memory grew, in bytes, and how much CPU
+/// time the node used while the watchers were idle.
 async fn cost(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usize) -> Result<(u64, Duration), String> {
     let key = |id: u64| format!("watched/{id:07}/");
     let all: Vec<_> = (1..=WATCHERS).map(|id| (id, watched(key(id)))).collect();

@@ -15,8 +15,8 @@ use super::{
 };
 use crate::etcd::wire::{self, watch_client::WatchClient};
 
-/// Maximum number of watches per stream that are requested but not yet confirmed. Further requests are held back, so
-/// that the measured memory is that of established watches.
+/// Maximum number of watch creation requests in flight on one stream. Further requests are held back, so that the
+/// memory measurement reflects established watches rather than queued requests.
 const STARTING_MAX: usize = 16;
 
 /// The set of keys that a watch covers.
@@ -135,8 +135,8 @@ impl Watches {
     }
 }
 
-/// Returns a stream that yields the requests, consuming one semaphore permit for each. The stream stays open after the
-/// last request.
+/// Returns a stream that yields `requests` in order, waiting for and consuming one permit from the semaphore `room`
+/// before each. The stream stays open after the last request.
 fn paced<T: Send>(requests: Vec<T>, room: Arc<Semaphore>) -> impl Stream<Item = T> + Send {
     let sent = stream::iter(requests).then(move |request| {
         let permit = room.clone().acquire_owned();

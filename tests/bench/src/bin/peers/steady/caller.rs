@@ -9,7 +9,8 @@ use crate::{drivers::Driver, values::new_value};
 /// permutes the keys.
 const SCATTER: u64 = 2_654_435_761;
 
-/// A load generator target for a cluster that is preloaded with all of `keys`. A get that finds no value is an error.
+/// The client through which the load generator sends its puts and gets. The cluster must be preloaded with all of
+/// `keys`, so a get that finds no value is an error.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) driver: Driver,
@@ -29,8 +30,8 @@ impl Target for Caller {
     }
 }
 
-/// Maps a key from the load generator to a permuted key. The generator's hot keys are adjacent, so they would otherwise
-/// share SSTable blocks. YCSB scatters its keys in the same way.
+/// Maps a key chosen by the load generator to another key, using a fixed permutation. The generator's hot keys are
+/// adjacent, so without this mapping they would share SSTable blocks. YCSB scatters its keys in the same way.
 fn scattered(keys: &Keys, key: &str) -> String {
     let rank: u64 = key[keys.prefix.len()..].parse().expect("a key of the generator ends with its number");
     keys.key(rank * SCATTER % keys.count)

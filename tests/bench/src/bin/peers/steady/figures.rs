@@ -15,8 +15,8 @@ use crate::{measure::Usage, systems::NODES};
 
 const MIB: f64 = 1_048_576.0;
 
-/// The measurements for one system in one benchmark round. Throughput and latencies cover only the measurement window.
-/// Counts and resource costs cover the whole turn, including the operations before and after the window.
+/// The measurements from one system's turn in a benchmark round. Throughput and latencies cover only the measurement
+/// window. Operation counts and resource usage also include the operations before and after that window.
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     pub(super) window: Duration,
@@ -38,8 +38,8 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Adds the operations in `span` to the totals by which resource costs are divided, without recording their
-    /// latencies.
+    /// Adds the operations in `span` to the operation counts, without recording their latencies. The counts are used to
+    /// compute resource usage per operation.
     pub(super) fn count(&mut self, span: &Window) {
         self.operations += span.operations();
         self.puts += span.record.puts.latency.len();
@@ -75,8 +75,8 @@ impl Turn {
     }
 }
 
-/// Computes the metrics for one system's `turns`, keyed by name. Some have one value per round. Metrics that are
-/// dominated by infrequent compactions have a single value for all rounds.
+/// Computes one system's metrics, keyed by name, from its measurements in each benchmark round (`turns`). Some metrics
+/// have one value per round. Those that are dominated by infrequent compactions have a single value for all rounds.
 pub(super) fn of(turns: &[Turn], plan: &Plan) -> BTreeMap<&'static str, Vec<f64>> {
     let each = |of: fn(&Turn) -> f64| turns.iter().map(of).collect::<Vec<_>>();
     let mut figures = BTreeMap::from([

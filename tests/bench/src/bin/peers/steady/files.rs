@@ -35,8 +35,9 @@ impl Listing {
         }
     }
 
-    /// Counts the major compactions since the listing `before`, as the number of new base files of kv's shards or of
-    /// Valkey's append-only file. Misses base files that were both created and deleted between the two listings.
+    /// Counts the major compactions since the listing `before`. Each one creates a new base file, either for a kv shard
+    /// or for Valkey's append-only file, so this counts the new base files. A file that was both created and deleted
+    /// between the two listings is missed.
     pub(super) fn base_merges_since(&self, before: &Self) -> usize {
         let names = self.paths.difference(&before.paths).map(|path| name(path));
         names.filter(|name| is_numbered(name, "base-") || name.ends_with(".base.rdb")).count()
@@ -50,7 +51,8 @@ impl Listing {
     }
 
     /// Reads kv's checkpoint files and etcd's database into the page cache. Some virtual machines evict idle pages even
-    /// when memory is free, which would favour the system that rewrote its files most recently.
+    /// when memory is free, so without this the benchmark would favour whichever system rewrote its files most
+    /// recently.
     pub(super) fn read_data(&self) -> io::Result<()> {
         let is_data = |name| is_numbered(name, "base-") || is_numbered(name, "delta-") || name == "db";
         for path in self.paths.iter().filter(|path| is_data(name(path))) {

@@ -14,8 +14,8 @@ use crate::{
     values::new_value,
 };
 
-/// Maximum number of puts per batch, which is etcd's limit for one transaction. `BATCH_BYTES` also limits the total
-/// size of a batch's values.
+/// Maximum number of puts per batch, equal to etcd's limit on operations in one transaction. The total size of a
+/// batch's values is limited separately, by `BATCH_BYTES`.
 const BATCH_PUTS: usize = 128;
 const BATCH_BYTES: usize = 128 << 10;
 /// Maximum number of batches in flight.

@@ -32,8 +32,8 @@ use store::Store;
 
 /// The Zipf exponent of YCSB's key distribution.
 const ZIPF_SKEW: f64 = 0.99;
-/// Maximum length of the measurement window for unary kv calls, in seconds. They run on the same cluster as kv-client,
-/// whose longer windows already capture its compactions.
+/// Maximum length of the measurement window when kv is benchmarked with unary gRPC calls, in seconds. A short window is
+/// enough, because the longer kv-client runs use the same cluster and already capture its compactions.
 const SINGLE_CALLS_SECS_MAX: u32 = 2;
 
 /// The state of a steady-state benchmark in progress.
@@ -43,7 +43,8 @@ struct Run<'a> {
     data: &'a Path,
     results: Option<File>,
     began: Instant,
-    /// Generates a new seed for each turn, so that a turn does not request exactly the same keys as an earlier turn.
+    /// Generates a new seed each time a system runs a workload, so that a run does not request exactly the same keys as
+    /// an earlier one.
     seeds: fastrand::Rng,
     failures: Vec<String>,
 }
@@ -113,8 +114,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs all rounds of a workload, and returns the measured turns of each system that completed them all. A cluster
-    /// that fails is removed from `stores`.
+    /// Runs all rounds of a workload, and returns the per-round measurements of each system that completed every round.
+    /// A cluster that fails is removed from `stores`.
     async fn run_rounds(
         &mut self,
         workload: &Workload,

@@ -64,8 +64,8 @@ impl Store {
         Listing::of(self.directory.path()).read_data().map_err(|error| format!("the data can't be read: {error}"))
     }
 
-    /// Resumes the cluster, runs a workload with the client for `kind`, and measures a window of `secs` seconds.
-    /// Suspends the cluster again when it becomes idle.
+    /// Runs one benchmark round on this cluster. Resumes the cluster, runs the workload `plan` using the client type
+    /// selected by `kind`, and measures it for `secs` seconds. Suspends the cluster again once it is idle.
     pub(super) async fn take_turn(
         &mut self,
         kind: Kind,

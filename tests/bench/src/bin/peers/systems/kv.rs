@@ -22,8 +22,8 @@ use crate::drivers::Driver;
 pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 /// Timeout for a new cluster to finish rebalancing its replicas and leaders.
 const SETTLE_WAIT: Duration = Duration::from_secs(180);
-/// Number of concurrent tasks per kv client. This is how many operations a client can have in flight to one node, and a
-/// single node receives them all when the leaders are gathered on it.
+/// Number of concurrent tasks per kv client, equal to the client's limit on in-flight operations to one node. The
+/// per-node limit is the relevant one because a single node receives all operations when it leads every shard.
 const CALLERS_OF_A_CLIENT: u32 = 1_024;
 
 /// Returns the path of the kv-server binary: `given` if set, or else the kv-server in the same directory as this
@@ -36,8 +36,8 @@ pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
     Ok(server.to_string_lossy().into_owned())
 }
 
-/// Bootstraps a kv cluster of `founders` initial nodes with the extra flags in `settings`, and then starts `joiners`
-/// nodes that join it. Clients are given only the initial nodes' addresses.
+/// Bootstraps a kv cluster of `founders` initial nodes, and then starts `joiners` more nodes that join the cluster.
+/// `settings` are extra kv-server flags. Clients are given only the initial nodes' addresses.
 pub(super) async fn start(
     kind: Kind,
     founders: usize,
@@ -72,8 +72,8 @@ pub(super) async fn start(
     })
 }
 
-/// Bootstraps a kv cluster, adds the joining nodes, and waits until replicas and leaders are balanced across all
-/// members.
+/// Bootstraps a kv cluster with the topology `shape`, adds the nodes that join later, and waits until replicas and
+/// leaders are balanced across all nodes.
 pub(super) async fn start_shaped(
     server: Option<PathBuf>,
     shape: Topology,
@@ -100,8 +100,8 @@ pub(super) async fn start_shaped(
     Ok((system, layout))
 }
 
-/// Configures the leader placement that the system's kind calls for, and waits until every shard is led by its
-/// preferred leader.
+/// Configures the cluster to place all shard leaders on one node if `system.kind` requires it. Then waits until every
+/// shard is led by its preferred leader.
 pub(super) async fn place_leaders(system: &System) -> Result<Layout, String> {
     let admin = client(system).await?.admin();
     if system.kind == Kind::KvGathered {

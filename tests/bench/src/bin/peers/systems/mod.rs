@@ -30,14 +30,14 @@ pub(crate) const UNARY_CONNECTIONS: usize = 3;
 pub(crate) const NODES: usize = 3;
 /// Timeout for a started or resumed cluster to begin serving requests.
 const SERVES_WAIT: Duration = Duration::from_secs(30);
-/// Delay between resuming a suspended cluster and the first probe put, which lets the nodes reconnect. Each probe
-/// attempt times out after `PROBE_WAIT`.
+/// Delay after resuming a suspended cluster, which lets the nodes reconnect before they are probed with a put. Each
+/// probe times out after `PROBE_WAIT`.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(150);
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 
 /// A running kv, etcd or Valkey cluster.
 pub(crate) struct System {
-    /// Which system, and which configuration of it, the cluster runs.
+    /// The system that the cluster runs (kv, etcd or Valkey), and its configuration.
     pub(crate) kind: Kind,
     version: String,
     /// The addresses that clients connect to: one per initial node, or only the master's for Valkey.
@@ -50,8 +50,8 @@ pub(crate) struct System {
 }
 
 impl System {
-    /// Starts a cluster under the directory `data`, and waits until a put succeeds and the leaders are in place.
-    /// `settings` are extra kv-server flags, and are ignored for other systems.
+    /// Starts a cluster under the directory `data`. Waits until a put succeeds and, for kv, until every shard is led by
+    /// its preferred leader. `settings` are extra kv-server flags, and are ignored for other systems.
     ///
     /// # Errors
     /// Fails if the server binary is missing (the error names the package that provides it), or if the cluster does not
@@ -157,7 +157,7 @@ impl System {
     }
 
     /// Opens the connections that `callers` concurrent tasks will share. `kind` selects the type of client, and must be
-    /// a system that uses this cluster.
+    /// compatible with this cluster.
     ///
     /// # Errors
     /// Fails if the cluster does not respond.
@@ -221,8 +221,8 @@ pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
     Ok([vec![version.as_str()], args.steady.server_flags()].concat().join(" "))
 }
 
-/// Runs `program --version` and returns the first line of output. If the binary cannot be run, the error names
-/// `package` as its source.
+/// Runs `program --version` and returns the first line of output. If the binary cannot be run, the error says that it
+/// is provided by `package`.
 fn version(program: &str, package: &str) -> Result<String, String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.map_err(|error| format!("{program} can't be run ({error}): it comes with {package}"))?;

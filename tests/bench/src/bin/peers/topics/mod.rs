@@ -132,7 +132,7 @@ async fn replicated(commands: &mut Pipeline, connection: &MultiplexedConnection)
     if replicas > 0 { Ok(()) } else { Err("no replica of Redis has answered".into()) }
 }
 
-/// Runs `round`, and returns the servers' CPU time per message in microseconds.
+/// Awaits `round`, which must process `ROUND` messages, and returns the servers' CPU time per message in microseconds.
 async fn cost(system: &System, round: impl Future<Output = Result<()>>) -> Result<f64> {
     let used = || system.processes().into_iter().map(cpu).sum::<std::result::Result<Duration, _>>();
     let before = used()?;
@@ -140,7 +140,8 @@ async fn cost(system: &System, round: impl Future<Output = Result<()>>) -> Resul
     Ok((used()? - before).as_secs_f64() * 1e6 / ROUND as f64)
 }
 
-/// Writes one round of random new keys with the given prefix, as a baseline for the cost of queue operations.
+/// Writes `ROUND` new random keys with the given prefix. The cost of these plain puts is the baseline against which
+/// queue operations are compared.
 async fn put(client: &Client, prefix: &str) -> Result<()> {
     let left = &Cell::new(ROUND);
     let callers = (0..PUBLISHERS).map(|_| async move {

@@ -16,8 +16,8 @@ use super::{BATCH, Queue, ROUND, Result, cost, median, take, value};
 use crate::systems::System;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// Number of concurrent tasks that fill a topic with maximum-size batches. Together they stay below the limit on
-/// unacknowledged deliveries.
+/// Number of concurrent tasks that fill a topic with maximum-size batches. It is low enough that their combined batches
+/// stay below the limit on unacknowledged deliveries.
 const FILLERS: usize = 4;
 const SINGLE_SAMPLES: usize = 50;
 
@@ -77,8 +77,8 @@ async fn publish_delayed(topic: &Topic, count: u64, due: Instant) -> Result<()> 
     try_join_all(callers).await.map(drop)
 }
 
-/// Publishes `2 * count` messages, schedules every second one for a retry a day later, and acknowledges the rest. This
-/// leaves the pending messages at non-contiguous offsets.
+/// Publishes `2 * count` messages, schedules every other message for a retry in one day, and acknowledges the rest.
+/// This leaves `count` pending messages at non-contiguous offsets.
 async fn postpone(topic: &Topic, count: u64) -> Result<()> {
     let left = &Cell::new(2 * count);
     let callers = (0..FILLERS).map(|_| async move {
