@@ -14,7 +14,7 @@ use kv_proto::v1::{self, Standing as Wanted};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Starts a fake four-node cluster at a level that supports membership changes. Node 4 has no replicas yet.
+/// Starts a fake four-node cluster whose feature level supports membership changes. Node 4 has no replicas yet.
 fn four_node_cluster() -> Cluster {
     let mut cluster = Cluster::start(3);
     cluster.raise_level();

@@ -35,8 +35,8 @@ async fn message(subscriber: &mut Subscriber) -> Message {
     message
 }
 
-/// Creates a queue with 1,000 messages, of which the group `old` has acknowledged every other message and postponed the
-/// rest for a later retry. Returns the queue and the offsets of the postponed messages.
+/// Creates a queue with 1,000 messages. The consumer group `old` acknowledges half of them and postpones the other half
+/// for a later retry, at alternating offsets. Returns the queue and the offsets of the postponed messages.
 async fn queue_with_scattered_retries(client: &Client, name: &str) -> (Topic, Vec<u64>) {
     let topic = create(client, name, TopicOptions::queue()).await;
     for _ in 0..10 {
@@ -62,8 +62,8 @@ async fn drain(topic: &Topic, group: &str) -> Vec<u64> {
     }
 }
 
-/// Subscribes from the start of a queue with 1,000 offsets, and returns the offsets of the messages that are still
-/// delivered.
+/// Subscribes from the start of a queue to which 1,000 messages were published, and returns the offsets of the messages
+/// received. Messages that were already deleted are skipped.
 async fn subscribed(topic: &Topic) -> Vec<u64> {
     let mut subscriber = topic.subscribe().from(Start::Oldest).await.unwrap();
     let mut offsets = Vec::new();
@@ -77,8 +77,8 @@ async fn subscribed(topic: &Topic) -> Vec<u64> {
     offsets
 }
 
-/// Checks that paging backwards through `history` and subscribing with `Start::Last` both find exactly the offsets
-/// `stored` in partition 0.
+/// Checks that partition 0 holds exactly the offsets in `stored` when it is read from the end, both by paging backwards
+/// with `history` and by subscribing with `Start::Last`.
 async fn check_from_the_end(topic: &Topic, stored: &[u64]) {
     let mut before = None;
     for expected in stored.rchunks(128).chain([&stored[..0]]) {

@@ -26,8 +26,8 @@ use crate::{
     tls::support::generate_certificate,
 };
 
-/// Runs the doctor once and returns the finding with the given `id` whose description contains `words`. If there is no
-/// match, returns all findings as the error.
+/// Runs the `kv doctor` checks once, and returns the finding that has the given `id` and a description containing
+/// `words`. If there is no match, returns all findings as the error.
 pub(crate) async fn try_find_finding(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
     let findings = client.admin().checkup().await.unwrap().findings;
     assert!(findings.is_sorted_by(|one, next| one.severity >= next.severity), "{findings:?}");
@@ -38,8 +38,8 @@ pub(crate) async fn wait_for_finding(client: &Client, id: &str, words: &str) -> 
     until(async || try_find_finding(client, id, words).await).await
 }
 
-/// Waits until the doctor reports no findings. Ignores `file-limit` if the test machine's open file limit can't be
-/// raised far enough.
+/// Waits until the `kv doctor` checks report no findings. Ignores the `file-limit` finding if the test machine's open
+/// file limit can't be raised far enough.
 async fn until_healthy(client: &Client) {
     let limit = getrlimit(Resource::Nofile);
     let has_files = limit.maximum >= Some(16_384)
@@ -151,8 +151,8 @@ async fn a_node_that_is_killed_again_and_again_is_found() {
 }
 
 /// Starts a single node that has too little disk space to compact its only shard. The shard has 2 MB of checkpoint
-/// files, and only 1 MB is free above the default reserve. The node's data directory looks as if it had just been
-/// upgraded from an older release.
+/// files, but only 1 MB is free beyond the disk space that a node reserves by default. The node's data directory looks
+/// as if it had just been upgraded from an older release.
 async fn node_without_compaction_headroom(sets_disk_reserve: bool) -> (TestCluster, Client) {
     let mut cluster = start_cluster(1, 1, |config| {
         config.settings.checkpoint_ticks = 4;
@@ -182,7 +182,8 @@ fn leave_1_mb(cluster: &TestCluster) {
     cluster.faults(1).unwrap().limit_disk(Settings::default().disk_reserve_bytes + 1_000_000);
 }
 
-/// Lifts node 1's disk limit until the `merge-room` finding clears, and then restores the limit.
+/// Removes the simulated disk size limit of node 1 until `kv doctor` stops reporting too little space for compactions
+/// (`merge-room`), and then restores the limit.
 async fn free_space_temporarily(cluster: &TestCluster, client: &Client) {
     cluster.faults(1).unwrap().limit_disk(0);
     until(async || try_find_finding(client, "merge-room", "").await.is_err()).await;

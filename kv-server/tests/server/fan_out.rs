@@ -23,8 +23,8 @@ async fn channel(cluster: &TestCluster, node: u64) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
 }
 
-/// Runs `attempt`, and retries for as long as the node's inbox rejects it as overloaded. The inbox sheds load based on
-/// queueing delay, so this can happen on any busy machine.
+/// Runs `attempt`, retrying while the node rejects it because too many requests are waiting. The node sheds load based
+/// on queueing delay, so such rejections can happen on any busy machine.
 async fn call<T>(attempt: impl AsyncFn() -> Result<Response<T>, Status>) -> Result<T, Code> {
     loop {
         match attempt().await {

@@ -17,8 +17,8 @@ use crate::support::{http_get_at, read_all, until_layout, write_all};
 const TIMEOUT: Duration = Duration::from_secs(240);
 const HOST: NodeId = NodeId(3);
 
-/// Starts a three-node cluster with TLS, users and some keys, and kills node 3. Also returns the configuration with
-/// which to restart node 3 as a multi-member host.
+/// Starts a three-node cluster with TLS, users and some keys, and kills node 3. Returns the cluster, a client, and a
+/// configuration for restarting node 3 as a server process that runs several nodes.
 async fn cluster() -> (TestCluster, Client, Config) {
     let mut last = None;
     let start = TestCluster::start_secure_with(3, None, |config| {
@@ -38,8 +38,8 @@ fn on_any_ports(config: Config) -> Config {
     Config { peer_listen: Some(any.clone()), client_listen: any, memory_bytes: None, ..config }
 }
 
-/// Waits until `host` has exactly `members` members, each of them active and holding its share of the six shards.
-/// Returns the layout.
+/// Waits until the server process `host` runs exactly `members` nodes, each of them active and holding its share of the
+/// six shards. Returns the cluster's layout.
 async fn until_filled(client: &Client, host: NodeId, members: usize) -> Layout {
     until_layout(&client.admin(), |layout| {
         let own = layout.nodes.iter().filter(|node| node.host == host);

@@ -43,8 +43,9 @@ async fn crash_and_restart(cluster: &mut TestCluster) -> Client {
     cluster.client().await.unwrap()
 }
 
-/// Applies `harm` to every WAL segment of a three-node cluster between writes. Checks that the doctor's finding
-/// contains `words`, and that all writes survive a crash after the repair.
+/// Writes to a three-node cluster, calls `harm` to damage every WAL segment, and writes again. Checks that `kv doctor`
+/// reports the lost files with a message containing `words`, and that all writes survive a crash once the nodes have
+/// repaired the files.
 async fn survives(harm: impl Fn(&Path), words: &str) {
     let mut cluster = start_cluster(3, 2, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -384,8 +385,8 @@ async fn a_node_with_missing_files_leaves_the_writes_to_others_and_must_not_stop
     assert_eq!(failure.trouble, Trouble::Damaged, "{failure}");
 }
 
-/// Starts a cluster in which every node has a test value in a checkpoint, and then suspends periodic checkpoints.
-/// Returns the cluster and the value.
+/// Starts a cluster, waits until every node has written a test value to a checkpoint file, and then disables periodic
+/// checkpoints. Returns the cluster and the value.
 async fn with_a_checkpoint(nodes: u64) -> (TestCluster, Vec<u8>) {
     let mut cluster = start_cluster(nodes, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let value = random_value("key", 20_000);

@@ -22,7 +22,8 @@ use crate::support::{read_all, scrape, start_cluster, write_all};
 /// Timeout for each test step, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a cluster with four shards that raises its feature level one second after all nodes support the new level.
+/// Starts a cluster with four shards. The cluster raises its feature level one second after all nodes support a newer
+/// level.
 async fn cluster(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
     start_cluster(nodes, 4, |config| {
         config.settings.shards_per_node = 0;

@@ -14,8 +14,8 @@ use crate::support::{scrape, start_cluster};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1024 * 1024;
 
-/// Returns the sum of all samples in `metrics` that start with `name`: the total of a per-shard metric, or the value of
-/// a node-wide metric.
+/// Returns the sum of all samples in the Prometheus text `metrics` that start with `name`. For a per-shard metric, this
+/// is the total over all shards.
 fn sum(metrics: &str, name: &str) -> u64 {
     let lines = metrics.lines().filter(|line| line.starts_with(name));
     let values: Vec<u64> = lines.map(|line| line.rsplit_once(' ').unwrap().1.parse().unwrap()).collect();

@@ -69,8 +69,9 @@ async fn each_request_counts_once_whichever_node_is_asked() {
     assert_eq!(more, [12.0, 3.0, 6.0, 9.0, 3.0, 3.0, 3.0, 12.0], "of {samples:?}");
 }
 
-/// Checks that read leases serve reads both before and after a leader is partitioned. In this test an election always
-/// takes longer than a lease, so the timings in which a lease could be held too long are left to `sim --leases`.
+/// Checks that read leases serve reads both before and after a leader is partitioned. Here an election always takes
+/// longer than a lease lasts, so this test can't detect a lease that is held too long. The simulator covers that case
+/// (`sim --leases`).
 #[tokio::test]
 #[ignore = "slow"]
 async fn leases_serve_reads_before_and_after_leaders_are_partitioned() {

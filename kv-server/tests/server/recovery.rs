@@ -34,8 +34,8 @@ pub(crate) fn assert_output(ran: &Output, code: i32, all: &[&str]) {
     all.iter().for_each(|part| assert!(output.contains(part), "`{part}` is not in: {output}"));
 }
 
-/// Stops the cluster's only node, copies `directory`, and restarts the node. Returns a closure that stops the node
-/// again and restores the copy.
+/// Stops the cluster's only node, saves a copy of `directory`, and restarts the node. Returns a closure that stops the
+/// node again and replaces `directory` with the saved copy.
 async fn set_aside(cluster: &mut TestCluster, directory: PathBuf) -> impl FnOnce(&mut TestCluster) + use<> {
     let aside = tempfile::tempdir().unwrap();
     cluster.kill(1).unwrap();

@@ -23,8 +23,9 @@ fn name(path: &Path) -> &str {
     path.file_name().unwrap().to_str().unwrap()
 }
 
-/// Writes the keys `0`, `1` and `2` to a single node, each into its own confirmed checkpoint file, and kills the node.
-/// Returns the cluster and the three files, oldest first.
+/// Writes the keys `0`, `1` and `2` to a single node, and then kills the node. After each write, waits until the key is
+/// in a checkpoint file of its own whose digest the node has confirmed. Returns the cluster and the three files, oldest
+/// first.
 async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
     let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let client = cluster.client().await.unwrap();
@@ -167,7 +168,7 @@ async fn a_checkpoint_that_cannot_be_read_is_not_skipped_as_corrupt() {
     assert_eq!(keys_after_a_start(&mut cluster).await, 3);
 }
 
-/// Returns all paths owned by root among `path` and its descendants.
+/// Recursively lists the files and directories under `path`, including `path` itself, that are owned by root.
 fn owned_by_root(path: &Path) -> Vec<PathBuf> {
     let below = fs::read_dir(path).into_iter().flatten().flat_map(|entry| owned_by_root(&entry.unwrap().path()));
     below.chain((path.metadata().unwrap().uid() == 0).then(|| path.to_owned())).collect()

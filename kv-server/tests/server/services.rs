@@ -30,8 +30,8 @@ async fn admin(cluster: &TestCluster, node: u64) -> ClusterClient<Channel> {
     ClusterClient::new(channel(cluster.addresses(node).unwrap().client).await)
 }
 
-/// Returns the configuration for a server that takes the id and peer address of `node` in `cluster`, but uses the data
-/// directory `data`.
+/// Returns the configuration for a server that has the same id and peer address as `node` in `cluster`, but uses the
+/// data directory `data`.
 fn in_place_of(cluster: &TestCluster, node: u64, data: std::path::PathBuf) -> Config {
     let members: BTreeMap<_, _> =
         cluster.nodes().map(|id| (NodeId(id), cluster.addresses(id).unwrap().peer.to_string())).collect();

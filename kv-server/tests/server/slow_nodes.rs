@@ -13,7 +13,8 @@ use crate::support::{metric, start_cluster, until_layout};
 const SYNC_DELAY: Duration = Duration::from_millis(300);
 const SLOW_FOR_DISK: &str = r#"kv_node_slow{reason="disk"}"#;
 
-/// Writes in an endless loop to keep all nodes fsyncing, because the latency of an idle disk isn't measured.
+/// Writes in an endless loop to keep all nodes fsyncing. A node only measures its disk's latency while the disk is in
+/// use.
 async fn write_for_ever(client: &Client) {
     loop {
         // Ignore errors: only the fsyncs matter here.
@@ -30,7 +31,8 @@ async fn until_gauge(cluster: &TestCluster, node: u64, expected: f64) {
     .await;
 }
 
-/// Returns the description of the doctor's `slow-node` finding, or an empty string if there is no such finding.
+/// Runs the `kv doctor` checks and returns the description of the `slow-node` finding, or an empty string if there is
+/// no such finding.
 async fn slow_node_finding(admin: &Admin) -> String {
     let findings = until(async || admin.checkup().await).await.findings;
     findings.into_iter().find(|finding| finding.id == "slow-node").map(|finding| finding.what).unwrap_or_default()

@@ -112,8 +112,8 @@ pub(crate) fn checkpoint_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf>
     files(&cluster.data(node).join("checkpoints")).into_iter().filter(is_checkpoint).collect()
 }
 
-/// Returns the paths of a node's completed checkpoint files that are larger than 10,000 bytes. Such files hold more
-/// than the cluster's own records, for example a large [`random_value`].
+/// Returns the paths of a node's completed checkpoint files that are larger than 10,000 bytes. This selects the files
+/// that hold test data, such as a large [`random_value`], and skips those with only the cluster's internal records.
 pub(crate) fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
     let mut all = checkpoint_files(cluster, node);
     all.retain(|path| path.metadata().is_ok_and(|data| data.len() > 10_000));

@@ -11,10 +11,11 @@ use crate::fake::Cluster;
 
 const CALLS: usize = 256;
 
-/// Maximum average number of allocations per call. A call allocates its key, its future, and the state that it shares
-/// with the link's task. The remaining fraction is its share of the batch message.
+/// Maximum average number of allocations per call. Each call makes three: its key, its future, and the state that it
+/// shares with the connection's background task. The remaining half allows for the batch message, whose allocations are
+/// amortized over many calls.
 const ALLOCATIONS_MAX: f64 = 3.5;
-/// Maximum size in bytes of a call's future. glibc's allocator is fast only up to this size.
+/// Maximum size in bytes of a call's future. glibc's allocator is slower for larger allocations.
 const FUTURE_BYTES_MAX: usize = 1_024;
 
 fn assert_cheap<T: 'static>(call: fn(&Client) -> Call<kv_client::Result<T>>) {

@@ -28,8 +28,8 @@ fn park<T>(call: impl IntoFuture<IntoFuture = Call<T>>) -> Call<T> {
     call
 }
 
-/// Makes more concurrent writes to `key` than fit into a session's window of sequence numbers. This blocks if an
-/// earlier write in the session never releases its sequence number.
+/// Makes enough concurrent writes to `key` to exceed the window of sequence numbers that a session may have
+/// outstanding. This blocks forever if an earlier write in the session never releases its sequence number.
 async fn write_past_session_window(client: &Client, key: &str) {
     try_join_all((0..=WINDOW_MAX).map(|_| client.put(key, "v").into_future())).await.unwrap();
 }

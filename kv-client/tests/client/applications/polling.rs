@@ -11,7 +11,8 @@ use tokio::time::{sleep, timeout};
 use super::{builder_with_long_deadline, park, write_past_session_window};
 use crate::fake::{Cluster, WriteFault};
 
-/// Returns a client that already has an open stream to node 1 and a session for the hash tag `{a}`.
+/// Returns a client that already has an open stream to node 1, and a session with the shard that owns the keys tagged
+/// `{a}`.
 async fn warmed_up_client(cluster: &Cluster) -> Client {
     let client = builder_with_long_deadline(&cluster.url()).connect().await.unwrap();
     client.put("{a}", "v").await.unwrap();

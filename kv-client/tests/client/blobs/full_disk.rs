@@ -24,8 +24,8 @@ fn two_pieces() -> Bytes {
     content(1, 2 * PIECE_BYTES)
 }
 
-/// Starts a blob upload and suspends it after two pieces. When the returned future is polled, the upload continues with
-/// `last` as its final chunk.
+/// Starts a blob upload and suspends it once two pieces (the fixed-size parts in which a blob is stored) are written.
+/// Polling the returned future resumes the upload, with `last` as the remaining data.
 async fn paused_put(bucket: &Bucket, last: &'static str) -> impl Future<Output = kv_client::Result<()>> + use<> {
     let (end, ended) = oneshot::channel();
     let chunks = stream::iter([Ok(two_pieces())]).chain(ended.into_stream());

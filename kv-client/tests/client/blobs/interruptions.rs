@@ -28,7 +28,8 @@ fn new() -> Bytes {
     content(2, 2 * PIECE_BYTES + 1)
 }
 
-/// Returns a store and a bucket that holds the blob `old()`, plus garbage that is due for collection.
+/// Returns an in-memory store and a blob bucket in it. The bucket holds one blob with the contents `old()`, and the
+/// data of an overwritten blob that is due for garbage collection.
 async fn bucket_with_garbage() -> (MemoryKv, Bucket) {
     let (kv, bucket) = start();
     bucket.put("x", content(3, PIECE_BYTES + 1)).await.unwrap();
@@ -37,8 +38,8 @@ async fn bucket_with_garbage() -> (MemoryKv, Bucket) {
     (kv, bucket)
 }
 
-/// Runs `main`, and interrupts it after `steps` store operations to run `rival` to completion. Returns both results.
-/// The rival's result is `None` if `main` finished before it could be interrupted.
+/// Runs `main`, pausing it after `steps` store operations to run `rival` to completion. Returns the results of both
+/// futures. The second result is `None` if `main` finished before it could be paused.
 pub(super) async fn interrupted<M, R: Send + 'static>(
     kv: &MemoryKv,
     steps: usize,
@@ -61,8 +62,8 @@ pub(super) async fn interrupted<M, R: Send + 'static>(
     results
 }
 
-/// Simulates a client crash. The next store operation fails with the fault `last`, which determines whether it takes
-/// effect, and all later operations fail without effect.
+/// Simulates a client crash by making all further store operations fail. The fault `last` determines whether the next
+/// operation takes effect despite failing. Later operations have no effect.
 pub(super) async fn kill(kv: MemoryKv, last: Fault) {
     kv.fail_next(last);
     kv.fail(Failure::new(ErrorKind::Unavailable).always());

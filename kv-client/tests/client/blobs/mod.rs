@@ -16,10 +16,12 @@ use kv_client::{
 };
 use tokio::time::sleep;
 
-/// One hour, which is longer than both an upload's lease and the grace period for garbage.
+/// One hour, which is longer than both a blob upload's lease and the grace period before unused blob data is garbage
+/// collected.
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Returns `size` bytes of test data that differ between seeds, and between the pieces of a blob.
+/// Returns `size` bytes of test data. Different seeds give different data, and the fixed-size pieces in which a blob is
+/// stored also differ from each other.
 fn content(seed: u8, size: usize) -> Bytes {
     let period: Vec<_> = (0..251).map(|byte| byte ^ seed).collect();
     Bytes::from(period.repeat(size.div_ceil(251))).slice(..size)
@@ -38,7 +40,8 @@ async fn keys(kv: &MemoryKv, prefix: &str) -> Vec<Bytes> {
     kv.client().scan_prefix(prefix).keys_only().await.unwrap().into_iter().map(|entry| entry.key).collect()
 }
 
-/// Advances the clock and collects garbage twice: first to expire upload leases, and then to expire grace periods.
+/// Removes all unused blob data by advancing the clock and collecting garbage, twice. The first pass expires the leases
+/// of unfinished uploads, and the second expires the grace periods before deletion.
 async fn collect_all(kv: MemoryKv) {
     for _ in 0..2 {
         kv.advance(HOUR);
@@ -46,7 +49,8 @@ async fn collect_all(kv: MemoryKv) {
     }
 }
 
-/// Collects all garbage, and then asserts that the store contains `blob` (if given) and no other keys.
+/// Runs blob garbage collection to completion, and then asserts that the store contains only the keys of `blob`, or no
+/// keys at all if `blob` is `None`.
 async fn assert_only(kv: &MemoryKv, blob: Option<&Bytes>) {
     collect_all(kv.clone()).await;
     assert!(read(&kv.client().blobs("b")).await.as_ref() == blob, "the blob has other bytes");

@@ -70,8 +70,8 @@ impl Watches {
         self.requests.send(request).unwrap();
     }
 
-    /// Creates a watch, waits for its `Started` response, and returns the initial watch token. No other watch on the
-    /// stream may have pending notifications.
+    /// Creates a watch, waits for its `Started` response, and returns its initial resume token. The other watches on
+    /// the stream must not have any pending notifications.
     pub(crate) async fn start(&mut self, request: v1::WatchRequest) -> Bytes {
         let id = request.id;
         self.send(request);

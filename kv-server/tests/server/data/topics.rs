@@ -308,7 +308,8 @@ fn execute_with_id(id: &str) -> v1::ExecuteRequest {
     v1::ExecuteRequest { topic: Some(command), ..Default::default() }
 }
 
-/// Returns the outcome of a failed call, and whether its pushback forbids a retry.
+/// Returns whether a failed call took effect (its outcome), and whether its `grpc-retry-pushback-ms` trailer forbids a
+/// retry.
 fn outcome_and_veto(status: &Status) -> (v1::Outcome, bool) {
     let forbids_retry = status.metadata().get(PUSHBACK).is_some_and(|pushback| pushback == "-1");
     (from_details(status.details()).unwrap().outcome(), forbids_retry)

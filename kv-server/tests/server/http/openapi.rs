@@ -9,8 +9,8 @@ use crate::http::support::{Caller, start_with};
 
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "PATCH", "DELETE"];
 
-/// Starts a node with all routes enabled, and creates the key `t` and the topic `t`. Also returns the OpenAPI
-/// description that the node serves.
+/// Starts a node with all HTTP routes enabled, and creates the key `t` and the topic `t`. Returns the cluster, an HTTP
+/// client, and the OpenAPI description that the node serves.
 async fn start() -> (TestCluster, Caller, Value) {
     let (cluster, caller) = start_with(1, |config| config.ui = true).await;
     caller.put("t", "1").await;
@@ -47,8 +47,9 @@ fn collect_words(path: &Path, words: &mut BTreeSet<String>) {
     }
 }
 
-/// Checks that the node serves exactly the paths in its OpenAPI description. The router can't list its routes, but each
-/// route has to appear in the source code, so the test requests every candidate string found there.
+/// Checks that the node serves exactly the paths in its OpenAPI description. The HTTP router can't list its routes, so
+/// the test collects every string literal in the server's source code that could be a path, and sends a request to
+/// each.
 #[tokio::test]
 async fn the_node_serves_the_described_paths_and_no_others() {
     let (_cluster, caller, description) = start().await;

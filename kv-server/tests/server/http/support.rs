@@ -136,8 +136,8 @@ pub(crate) struct Event {
 }
 
 impl Connection {
-    /// Sends an HTTP request with the client's headers. Adds `host` and `content-length`, unless the client sets its
-    /// own host, length or transfer encoding.
+    /// Sends an HTTP request with the test client's headers. Adds `host` unless it is already set, and adds
+    /// `content-length` unless a length or transfer encoding is already set.
     pub(crate) async fn send(&mut self, request: &str, body: &[u8]) {
         let mut headers = self.caller.headers.clone();
         let has = |name: &str| self.caller.headers.iter().any(|header| header.starts_with(name));
@@ -232,8 +232,8 @@ impl Reply {
         self
     }
 
-    /// Asserts that the response is a `problem+json` error with the given status, that its detail contains `says`, and
-    /// that it reports the request as not applied.
+    /// Asserts that the response is a `problem+json` error with the given status. The error must contain `says` in its
+    /// `detail` field, and must report that the request was not applied.
     #[track_caller]
     pub(crate) fn assert_refused(self, status: u16, says: &str) -> Self {
         assert_eq!(

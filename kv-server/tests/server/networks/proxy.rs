@@ -19,18 +19,19 @@ use tokio::{
     time::sleep,
 };
 
-/// Maximum size in bytes of a socket read that counts as a small packet. Heartbeats that pile up on a busy machine stay
-/// below this size.
+/// Maximum size in bytes of a socket read that the proxy treats as a small packet, and forwards even while it drops
+/// large ones. Heartbeats that pile up on a busy machine stay below this size.
 const SMALL_BYTES_MAX: usize = 8_000;
 
 /// A fault-injecting TCP proxy. All ports that it opens share its fault settings and its traffic counter.
 #[derive(Default)]
 pub(super) struct Proxy {
-    /// While set, each proxied connection stalls at its first large packet.
+    /// Whether to simulate a network that drops large packets, by stalling each proxied connection at its first large
+    /// packet.
     pub(super) loses_large_packets: AtomicBool,
     /// Delay in milliseconds before the proxy forwards each chunk of up to 16 KiB.
     pub(super) pause_ms: AtomicU64,
-    /// Notifying this closes all open proxied connections.
+    /// A signal that makes the proxy close all its open connections.
     pub(super) reset: Notify,
     pub(super) carried_bytes: AtomicUsize,
 }

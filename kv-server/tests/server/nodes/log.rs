@@ -15,7 +15,8 @@ use super::*;
 /// Fragments of log warnings that a busy machine can cause, and that the test therefore ignores.
 const SLOWNESS_WARNINGS: [&str; 3] = ["was slow", "the log's disk is unresponsive", "in time"];
 
-/// Log lines captured from all nodes started inside a test's tracing span, as (span name, log level, text).
+/// The log lines captured from the nodes, as (span name, log level, text). Only nodes that were started inside a test's
+/// tracing span are captured, and the span name identifies the test.
 static LINES: Mutex<Vec<(&str, Level, String)>> = Mutex::new(Vec::new());
 
 struct Recorder;

@@ -9,7 +9,8 @@ use tempfile::TempDir;
 use super::*;
 use crate::support::{read_all, write_all};
 
-/// Four test hosts, of which the first three appear in `--peers`. Their ports stay bound while their nodes are down.
+/// Four simulated machines that each run at most one node. The first three are listed in `--peers`. A machine's ports
+/// stay bound while its node is down.
 struct Hosts {
     directory: TempDir,
     ports: [[TcpListener; 2]; 4],
@@ -35,7 +36,8 @@ impl Hosts {
         self.start_as(host, host)
     }
 
-    /// Starts the node of `host`, with the address of the host `peer` as its `--peer`.
+    /// Starts a node on the machine with index `host`, passing the address of the machine with index `peer` as its
+    /// `--peer` flag.
     fn start_as(&mut self, host: usize, peer: usize) -> Result<(), Failure> {
         self.servers[host] = None;
         let address = |host: usize| self.ports[host][0].local_addr().unwrap().to_string();

@@ -19,8 +19,8 @@ async fn until_limits_have(cluster: &TestCluster, words: &str) {
     until(async || fs::read_to_string(cluster.data(1).join("limits")).is_ok_and(|line| line.contains(words))).await;
 }
 
-/// Writes 140 MB to the WAL of a single node with a 12 GiB memory budget. Then kills the node and configures a budget
-/// of 128 MiB for its next start.
+/// Starts a single node with a 12 GiB memory budget, and writes 140 MB to its WAL. Then kills the node and configures a
+/// budget of 128 MiB for its next start.
 async fn killed_with_a_long_log() -> TestCluster {
     let mut cluster = start(1, |config| {
         config.shards = 12;

@@ -20,8 +20,8 @@ use super::{
 
 const KEY: &str = "profile/ada/a";
 
-/// A fake cluster with a full disk, which rejects each increment with `DiskFull` after two seconds. Other calls, and
-/// increments with a shorter timeout, go to the wrapped `SlowCluster`.
+/// A fake cluster with a full disk. It rejects each increment with `DiskFull` after two seconds. Increments whose
+/// timeout is under two seconds, and all other calls, are passed to the wrapped `SlowCluster`.
 #[derive(Debug)]
 struct FullCluster(SlowCluster);
 
@@ -46,8 +46,9 @@ async fn full_server() -> TestServer {
     TestServer::on(&kv, Client::relayed(FullCluster(SlowCluster(kv.client())), 5 * SECOND), |_| {}).await
 }
 
-/// Sends a chain of increments with the given timeouts. Returns a string for each increment, with its result and the
-/// number of seconds until its response arrived, for example `DiskFull 2`.
+/// Sends one increment per timeout, each declaring that it must run after the previous one (`follows`). Returns a
+/// string for each increment, with its result and the number of seconds until its response arrived, for example
+/// `DiskFull 2`.
 async fn increments(socket: &mut Socket, timeouts_secs: &[u64]) -> Vec<String> {
     let began = Instant::now();
     for (index, timeout) in timeouts_secs.iter().enumerate() {

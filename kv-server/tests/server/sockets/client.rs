@@ -160,7 +160,7 @@ impl Socket {
     }
 
     /// Asserts that the next events are the topic messages at `offsets`, and that each message's value starts with its
-    /// offset. Returns the position of the last event.
+    /// offset. Returns the subscription's resume position after the last event.
     pub(super) async fn expect_messages(&mut self, offsets: Range<u64>) -> String {
         let mut event = Value::Null;
         for offset in offsets {

@@ -144,14 +144,15 @@ fn probes() -> Vec<String> {
     calls.iter().map(|call| message_of(call)).collect()
 }
 
-/// Returns the recognizable secret that the test stores as the value of the key `name`, or as the first message of the
-/// topic `name`.
+/// Returns the recognizable string that the test stores in the key or topic `name`, so that it can detect unauthorized
+/// reads. For a topic, the string is the first message.
 fn secret_of(name: &str) -> String {
     format!("<secret of {name}>")
 }
 
-/// Sends `messages` to a new server, and returns a summary of the responses for the fuzzer. The ticket is issued with
-/// the permissions `issued`, and the test fails if the messages access anything beyond `rights`.
+/// Sends `messages` to a new WebSocket server, and returns a summary of the responses as feedback for the fuzzer. The
+/// connection authenticates with a ticket that grants the permissions `issued`. The test fails if the messages access
+/// anything that `rights` does not allow.
 async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
     let server = TestServer::start().await;
     for key in KEYS {

@@ -40,8 +40,8 @@ struct Program {
 }
 
 impl Program {
-    /// Starts a socket server process, and waits until it is ready. `certificate` is a PEM text with both the server's
-    /// certificate and its key.
+    /// Starts a WebSocket server process (`kv-server sockets`), and waits until it is ready. `certificate` holds the
+    /// server's certificate and private key in PEM format.
     async fn start(cluster: &TestCluster, token: &str, certificate: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("site.pem"), certificate).unwrap();
@@ -90,8 +90,8 @@ impl Program {
     }
 }
 
-/// Starts a cluster with the topic `room.7`. Also returns the token of a user who may read `tickets/` and `profile/`,
-/// and write `topics/`.
+/// Starts a cluster and creates the topic `room.7`. Returns the cluster and the token of a user who may read `tickets/`
+/// and `profile/`, and write `topics/`.
 async fn start_cluster() -> (TestCluster, String) {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     let client = client(&cluster, "");

@@ -87,8 +87,8 @@ fn a_resend_is_unknown_if_the_topic_may_have_forgotten_its_id() {
     });
 }
 
-/// Publishes a batch to the topic `room.7`. Returns a string for each message: its location as `PARTITION/OFFSET`, its
-/// error, or `untried`.
+/// Publishes a batch to the topic `room.7`. Returns one string per message: `PARTITION/OFFSET` if the message was
+/// stored, a summary of the error if it failed, or `untried` if the server did not attempt it.
 async fn send_batch(socket: &mut Socket, mut params: Value) -> Vec<String> {
     params["topic"] = "room.7".into();
     let describe = |answer: &Value| match answer.get("result") {

@@ -20,8 +20,9 @@ use super::{
 
 pub(super) const SLOW_PUT: &str = r#"put {"key":"profile/ada/a","value":"1","timeout":"30s"}"#;
 
-/// A fake cluster that responds slowly. Ticket reads (`GetTtl`) succeed after one second, and plain gets fail after at
-/// most two seconds. All other calls time out at their deadline, so no watch ever starts.
+/// A fake cluster that responds slowly. `GetTtl` calls, which the WebSocket server uses to look up login tickets,
+/// succeed after one second. Plain gets fail after at most two seconds. All other calls time out at their deadline, so
+/// no watch ever starts.
 #[derive(Debug)]
 pub(super) struct SlowCluster(pub(super) Client);
 

@@ -84,7 +84,7 @@ async fn expect_freed(service: &Service) {
 pub(super) struct TestServer {
     pub(super) kv: MemoryKv,
     pub(super) client: Client,
-    /// Handle to the test topic `room.7`, which may not have been created.
+    /// A handle to the test topic `room.7`. The topic only exists once a test or a constructor has created it.
     pub(super) room: Topic,
     pub(super) service: Service,
 }
@@ -112,7 +112,8 @@ impl TestServer {
         Self::on(&self.kv, self.kv.client(), change).await
     }
 
-    /// Starts a test server that accesses the store `kv` through `client`, with its limits adjusted by `change`.
+    /// Starts a test server that accesses the in-memory store `kv` through `client`. `change` adjusts the server's
+    /// limits.
     pub(super) async fn on(kv: &MemoryKv, client: Client, change: fn(&mut Limits)) -> Self {
         let mut limits = Limits::default();
         change(&mut limits);
@@ -144,7 +145,7 @@ impl TestServer {
         socket
     }
 
-    /// Logs in as a new user, and subscribes to the topic `room.7` starting at `from`.
+    /// Opens a WebSocket as a new user, and subscribes to the topic `room.7` starting at the position `from`.
     pub(super) async fn follow(&self, from: &str) -> Socket {
         let mut socket = self.login(&ADA.replace("ada", &fastrand::u64(..).to_string())).await;
         socket.subscribe("room.7", from).await;

@@ -42,8 +42,8 @@ async fn expect_refusal(mut socket: Socket, ticket: &str, why: &str) {
     assert_eq!(socket.closed().await, 1008, "{why}");
 }
 
-/// Logs in with a new ticket that expires after `seconds`. Returns the socket and the key under which the ticket is
-/// stored.
+/// Opens a WebSocket and authenticates with a new login ticket that expires after `seconds`. Returns the socket and the
+/// key under which the ticket is stored.
 pub(super) async fn login_for(server: &TestServer, seconds: u32) -> (Socket, String) {
     let ticket = issue(&server.client, ADA).await;
     server.client.renew(key_of(&ticket), seconds * SECOND).await.unwrap();

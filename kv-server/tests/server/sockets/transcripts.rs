@@ -28,14 +28,15 @@ struct Member {
     socket: Option<Socket>,
     position: String,
     transcript: Vec<String>,
-    /// The test step until which this client stalls and does nothing.
+    /// The iteration of the test's main loop at which this client stops stalling. Until then, the client does nothing.
     stalled_until: usize,
-    /// The number of this client's unacknowledged publish, if there is one.
+    /// The sequence number of the publish for which this client is still awaiting an acknowledgement, if any.
     unconfirmed: Option<usize>,
-    /// The offsets of this client's acknowledged publishes, keyed by publish number.
+    /// The topic offset of each of this client's acknowledged publishes, keyed by the publish's sequence number.
     confirmed: BTreeMap<usize, usize>,
     duplicates: usize,
-    /// Whether to inject a deliberate bug: retrying a publish with a different id than the first attempt.
+    /// Whether to inject a deliberate bug, in which the client retries a publish with a different deduplication id than
+    /// it first used.
     changes_ids: bool,
 }
 
@@ -60,8 +61,8 @@ impl Member {
         socket.send(&call).await;
     }
 
-    /// Processes up to `events` received events and all received responses. Drops the socket if any response is an
-    /// error.
+    /// Processes the received subscription events, up to a maximum of `events`, and then all received responses. Drops
+    /// the socket if any response is an error.
     async fn read(&mut self, events: usize) {
         let Some(mut socket) = self.socket.take() else { return };
         socket.listen(100 * MOMENT).await;
@@ -89,8 +90,8 @@ impl Member {
     }
 }
 
-/// Returns the message value for publish `number`. Some values are larger than a notification batch, and a few of those
-/// fill a connection's buffer.
+/// Returns the message value for the publish with the given sequence number. The sizes vary: the largest values exceed
+/// the size of one batch of notifications, and a few such values fill a connection's buffer.
 fn value_of(number: usize) -> String {
     number.to_string() + &" ".repeat([0, 0, 0, 100, 100, 3_000, 17_000][number % 7])
 }

@@ -58,8 +58,8 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
     until(async || server.unready().is_none()).await;
 }
 
-/// Writes a CA named `DC=example, DC=com` to `directory`, valid for `days` days. The certificate's signature is
-/// replaced in place, so `key` must produce fixed-length signatures.
+/// Writes the certificate and key of a CA named `DC=example, DC=com` to `directory`. The certificate is valid for
+/// `days` days. It is patched and re-signed in place, so `key` must produce fixed-length signatures.
 fn write_authority(directory: &Path, days: u32, key: &KeyPair) {
     // rcgen can't repeat an attribute type in a name. Give the second attribute the next OID, and patch it in the DER
     // afterwards.

@@ -18,14 +18,14 @@ use tonic::Code;
 
 use crate::tls::support::{Caller, admin, certified, generate_certificate};
 
-/// The expected access to each gRPC method. After the method's path, each row has three strings with one letter per
-/// client:
+/// The expected access control result for each gRPC method. Each row has the method's path and three strings, which
+/// hold one character per test client:
 ///
-/// 1. On the client port, for each of [`callers`].
-/// 2. On the peer port, for each of [`callers`].
-/// 3. On the client port with authentication enabled, for each of [`users`].
+/// 1. The results on the client port, for each of [`callers`].
+/// 2. The results on the peer port, for each of [`callers`].
+/// 3. The results on the client port with authentication enabled, for each of [`users`].
 ///
-/// The letters are `+` (served), `u` (unauthenticated), `d` (permission denied) and `-` (no such method).
+/// The characters are `+` (served), `u` (unauthenticated), `d` (permission denied) and `-` (no such method).
 const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Kv/Batch", "uuu+dd", "uuudd+", "uuu++++"),
     ("/kv.v1.Cluster/ChangePolicy", "uuu+dd", "uuudd+", "uuuddd+"),
@@ -92,9 +92,15 @@ fn callers(cluster: &TestCluster) -> [Caller; 6] {
     ]
 }
 
-/// Returns test clients with different identities, in this order: anonymous, a token with one character changed, a
-/// certificate that belongs to no user, a reader of `a/` and the topic `t`, a writer of the same, a monitor, and an
-/// administrator who may write `b/`.
+/// Returns test clients with different identities, in this order:
+///
+/// 1. An anonymous client.
+/// 2. A client whose token has one wrong character.
+/// 3. A client whose certificate belongs to no user.
+/// 4. A user who may read `a/` and the topic `t`.
+/// 5. A user who may write `a/` and the topic `t`.
+/// 6. A user with the `monitor` permission.
+/// 7. An administrator who may write `b/`.
 async fn users(cluster: &TestCluster) -> [Caller; 7] {
     let directory = cluster.certificates().unwrap();
     let none = Rights::default;
@@ -293,8 +299,9 @@ fn snapshot(action: Action) -> Operation {
     Operation::Snapshot(Box::new(v1::SnapshotRequest { id, action: Some(action) }))
 }
 
-/// Returns test operations of every kind on the key `a/1` and nearby keys. Each comes with its name and the expected
-/// result (`+` served, `d` denied) for each of the last four [`users`].
+/// Returns test operations of every kind on the key `a/1` and nearby keys, as (name, operation, expected results). The
+/// expected results have one character for each of the last four [`users`]: `+` if the operation is served, and `d` if
+/// it is denied.
 fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     let key = || "a/1".into();
     let token = Some(v1::Token { shard: 1, term: 1, index: 1 });

@@ -23,8 +23,8 @@ use tonic::{Status, codegen::http::Request, transport::Channel};
 /// Timeout for calls and waits. Only a failing test should reach it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates a client with `token` and the administrator's certificate. The certificate identifies the user only if
-/// `token` is empty.
+/// Creates a client that presents both `token` and the administrator's certificate. The token takes precedence, so the
+/// client acts as the administrator only if `token` is empty.
 pub(crate) fn client(cluster: &TestCluster, token: &str) -> Client {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(TIMEOUT).connect_lazy().unwrap()
 }
@@ -132,8 +132,8 @@ impl Caller {
         Box::new(TlsConnector::from(config).connect(address.ip().into(), socket).await.unwrap())
     }
 
-    /// Calls a gRPC method without sending a message, so that the call has no effect. Returns the status if the call
-    /// ends immediately, and `None` otherwise.
+    /// Calls a gRPC method without sending a request message, so that the call has no effect. Returns the gRPC status
+    /// if the server sends one in the response headers, and `None` otherwise.
     pub(crate) async fn call(&self, address: SocketAddr, path: &str) -> Option<Status> {
         let handshake = h2::client::Builder::new().handshake::<_, Bytes>(self.stream(address, "h2").await);
         let (mut sender, connection) = handshake.await.unwrap();

@@ -19,8 +19,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::tls::support::{Caller, TIMEOUT, certified, generate_certificate};
 
-/// Returns certificates for `names` that fail verification against the CA in `directory`, each with a fragment of the
-/// expected error message.
+/// Returns certificates for `names` that fail verification against the CA in `directory`. Each certificate is paired
+/// with a fragment of the error message that it should cause.
 fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {
     let foreign = tempfile::tempdir().unwrap();
     let own = Some(directory);
