@@ -26,8 +26,8 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: u64) -> Result<
     transfer.await
 }
 
-/// Prints the total of all accounts, read from a snapshot. Without a snapshot, the count could run mid-transfer, when
-/// money has left one account but not yet reached the other.
+/// Prints the total balance of all accounts, read from a snapshot. Without a snapshot, the accounts could be read
+/// mid-transfer, when money has left one account but not yet reached the other.
 async fn audit(client: &Client) -> Result<(), Failed> {
     let accounts = Keys::prefix("example/bank/");
     let snapshot = client.snapshot(accounts.clone()).await?;

@@ -290,8 +290,9 @@ async fn the_durability_of_an_async_write_can_be_queried() {
     assert_eq!(cluster.store.lock().seen[0].op.shard, 2);
 }
 
-/// Checks that an async write is retried as a sync write after its response was lost. An async write's token identifies
-/// a single attempt, so the retry's token would say nothing about whether the first attempt took effect.
+/// Checks that an async write is retried as a sync write after its response was lost. An async write returns a token
+/// for checking later whether the write became durable. That token identifies a single attempt, so an async retry could
+/// not reveal whether the first attempt took effect.
 #[tokio::test]
 async fn an_async_write_whose_answer_was_lost_is_sent_again_as_sync() {
     let cluster = Cluster::start(1);

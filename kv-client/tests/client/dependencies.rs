@@ -18,8 +18,8 @@ fn the_client_links_no_consensus_and_no_store() {
     }
 }
 
-/// Checks that the default features don't enable the `backup` module. Once any linked crate uses `serde_json`, type
-/// inference fails for application code such as `count == numbers.sum()`.
+/// Checks that the default features don't enable the `backup` module, which depends on `serde_json`. Linking
+/// `serde_json` into an application breaks type inference for code such as `count == numbers.sum()`.
 #[test]
 fn the_default_features_leave_the_module_backup_out_of_the_library() {
     let output = Command::new(env!("CARGO"))

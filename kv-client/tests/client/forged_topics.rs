@@ -12,8 +12,8 @@ use kv_core::{
 };
 
 const HEAD: &str = "topics/t/{t/0}head";
-/// An item count that exceeds the work limit of a single call, but is small enough that an unbounded call would still
-/// terminate.
+/// The number of items that a maliciously crafted topic record claims to have. It exceeds what one admin call is
+/// allowed to process, but is small enough that the test would still terminate without that limit.
 const MANY: u64 = 70_000;
 
 async fn start() -> (Client, Topic, Head) {

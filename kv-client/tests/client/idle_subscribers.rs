@@ -48,7 +48,7 @@ fn subscribe(room: &Topic, count: usize) -> JoinSet<Error> {
 }
 
 /// Waits until the node has received `expected` long-poll (`AwaitMessages`) requests, and asserts that there are no
-/// more. Polling from a blocking task keeps a paused tokio clock from auto-advancing.
+/// more. The waiting is done in a blocking task, which keeps a paused tokio clock from auto-advancing.
 async fn expect_waits(cluster: &Cluster, expected: usize) {
     let store = cluster.store.clone();
     let counting = tokio::task::spawn_blocking(move || {

@@ -4,8 +4,8 @@ use serde_json::Value;
 
 use super::*;
 
-/// Starts a cluster with three shards on three nodes, each node in its own zone. Leadership transfers happen within a
-/// second.
+/// Starts a cluster with three shards on three nodes, each node in its own zone. The nodes are configured to start
+/// leadership transfers within a second.
 fn three_zones() -> Cluster {
     let cluster = Cluster::of(TestCluster::start_with(3, None, |config| {
         config.shards = 3;
@@ -19,7 +19,7 @@ fn three_zones() -> Cluster {
     cluster
 }
 
-/// Runs `kv config set`, retrying until the cluster has reached a level that supports the setting.
+/// Runs `kv config set`, retrying until the cluster has reached a feature level that supports the setting.
 #[track_caller]
 fn set(cluster: &Cluster, name_and_value: &str) {
     until(|| cluster.kv(&format!("config set {name_and_value}")).code == 0);
@@ -34,8 +34,8 @@ fn leaders_of(status: &Value) -> Vec<u64> {
     leaders
 }
 
-/// Waits until the cluster has settled with its leaders gathered or spread, according to `is_gathered`, and the
-/// leaders' node ids satisfy `holds`.
+/// Waits until the cluster has settled and the node ids of its shard leaders satisfy `holds`. `is_gathered` is the
+/// expected leader placement mode: true if leaders are concentrated on a few nodes, and false if they are spread out.
 #[track_caller]
 fn until_settled(cluster: &Cluster, is_gathered: bool, holds: impl Fn(&[u64]) -> bool) {
     until(|| {

@@ -21,8 +21,8 @@ fn filled() -> Cluster {
     cluster
 }
 
-/// Starts `kv export --snapshot` and reads only its first byte, so that it blocks on its stdout. Returns the process
-/// and the pipe.
+/// Starts `kv export --snapshot` and reads only the first byte of its output, so that the command blocks on writing to
+/// stdout. Returns the process and its stdout pipe.
 fn stalled_export(cluster: &Cluster) -> (Running, ChildStdout) {
     let mut child = cluster.command(&words("export --snapshot")).spawn().unwrap();
     let mut out = child.stdout.take().unwrap();

@@ -24,7 +24,8 @@ pub(super) fn with_topic(options: &str) -> Cluster {
     cluster
 }
 
-/// Returns the number of waiting, pending and dead messages for the first consumer group of topic `t`.
+/// Returns the number of messages that are undelivered, unacknowledged and dead-lettered, in that order, for the first
+/// consumer group of topic `t`.
 fn progress(cluster: &Cluster) -> [u64; 3] {
     let status = json(&cluster.ok("topic show t -o json"));
     ["waiting", "pending", "dead"].map(|name| status["groups"][0][name].as_u64().unwrap())

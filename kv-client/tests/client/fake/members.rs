@@ -34,25 +34,28 @@ pub struct Members {
     pub operations: Vec<(u64, AdminOperation)>,
     /// Errors to return for upcoming admin operations, in order.
     pub refusals: VecDeque<v1::ErrorDetail>,
-    /// Nodes that simulate release 0.1.0, which supports neither cluster levels nor admin operations on nodes.
+    /// Ids of the nodes that simulate release 0.1.0, which supports neither cluster feature levels nor admin operations
+    /// on nodes.
     pub released: BTreeSet<u64>,
     /// Ids of the nodes that the test has killed.
     pub silent: BTreeSet<u64>,
-    /// Nodes that respond to clients but are unreachable from all their peers.
+    /// The nodes that every other node reports as unreachable, although they still respond to clients.
     pub unreached: Vec<v1::UnreachedPeer>,
-    /// If set, planned replica changes stall at this stage.
+    /// If set, planned replica moves stall once they reach this stage.
     pub stage_max: Option<Stage>,
-    /// Number of members (nodes) that each server process reports running.
+    /// Number of nodes that each server process claims to run in its status.
     pub on_each_host: u32,
-    /// Whether the nodes report an upgrade hold, which keeps the cluster level from rising.
+    /// Whether the nodes report an upgrade hold, which keeps the cluster's feature level from rising.
     pub holds_level: bool,
-    /// The upcoming changes that the cluster reports in its status.
+    /// The upcoming automatic changes, such as node replacements and shard splits, that the cluster reports in its
+    /// status.
     pub outlook: Option<v1::Outlook>,
     stages: BTreeMap<u64, Stage>,
     last_replica: u64,
 }
 
-/// The commit index reported while a shard's replicas are changing, which a new replica has to catch up to.
+/// The commit index that a shard reports while its replicas are being moved. A new replica has to catch up to this
+/// index.
 const COMMIT: u64 = 100_000;
 
 impl Store {
@@ -60,8 +63,8 @@ impl Store {
     /// them to the leader.
     ///
     /// # Errors
-    /// Fails if the test queued a rejection, if a leadership transfer is sent to a node other than the shard's leader,
-    /// or if a plan or split has the wrong epoch.
+    /// Fails if the test queued an error in `refusals`, if a leadership transfer is sent to a node other than the
+    /// shard's leader, or if a replica move or shard split specifies the wrong shard epoch.
     pub fn handle_operation(&mut self, node: u64, operation: AdminOperation) -> Result<(), Box<v1::ErrorDetail>> {
         self.members.operations.push((node, operation.clone()));
 
@@ -170,7 +173,7 @@ impl Store {
         }
     }
 
-    /// Advances every pending change by one stage. Node 1 calls this on each status request.
+    /// Advances every pending replica move and shard split by one stage. Node 1 calls this on each status request.
     pub fn advance(&mut self) {
         if self.map.level < 2 {
             return;
@@ -222,8 +225,8 @@ impl Store {
         }
     }
 
-    /// Plans replacements for the replicas on draining or leaving nodes, wherever an active node has no replica of the
-    /// shard yet.
+    /// Plans to move replicas off the nodes that are draining or leaving. A replica is only moved if some active node
+    /// has no replica of that shard yet.
     fn plan_moves(&mut self) {
         let going =
             [v1::Standing::Draining, v1::Standing::Leaving].map(|standing| self.nodes_in_state(standing)).concat();

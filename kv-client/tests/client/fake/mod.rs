@@ -68,7 +68,7 @@ impl Cluster {
         self.nodes.retain(|node| node.id != id);
     }
 
-    /// Raises the cluster level (its set of enabled formats and features) to the newest one.
+    /// Raises the cluster's feature level, which determines the enabled formats and features, to the newest one.
     pub fn raise_level(&self) {
         let mut store = self.store.lock();
         store.map.level = kv_core::level::Level::NEWEST.0;

@@ -82,10 +82,11 @@ pub struct Store {
     pub seen: Vec<ReceivedOp>,
     /// Number of operations in each batch message received.
     pub messages: Vec<usize>,
-    /// Scripted responses for upcoming watch streams, one list per stream. When the queue is empty, nodes report
-    /// watches as unimplemented, like release 0.1.0.
+    /// Scripted responses for upcoming watch streams, one list per stream. Once all lists are used up, the nodes reject
+    /// watches as unimplemented, as release 0.1.0 does.
     pub watches: VecDeque<Vec<v1::WatchResponse>>,
-    /// Whether a watch stream stays open and idle after its scripted responses, instead of being closed.
+    /// Whether a fake node keeps a watch stream open and idle after sending its scripted responses, instead of closing
+    /// it.
     pub keeps_watches_open: bool,
     /// The watch requests received, each with the id of the receiving node.
     pub watched: Vec<(u64, v1::WatchRequest)>,
@@ -129,7 +130,8 @@ impl Store {
         vec![self.id; 16].into()
     }
 
-    /// Returns the session stamps of all writes received, as `(session, sequence, floor)`.
+    /// Returns the idempotency keys of all writes received, as `(session, sequence, floor)`. The floor is the lowest
+    /// sequence number for which the client was still awaiting a response.
     pub fn stamps(&self) -> Vec<(u64, u64, u64)> {
         self.seen.iter().filter_map(ReceivedOp::stamp).collect()
     }

@@ -13,7 +13,8 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Returns the top-level entries of a crate's directory tree in ARCHITECTURE.md, in the order listed.
+/// Returns the top-level modules of the crate `name`, in the order in which the directory tree in ARCHITECTURE.md lists
+/// them.
 fn layers(name: &str) -> Vec<String> {
     let text = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let lines = text.lines().skip_while(|line| !line.starts_with(&format!("{name}/src/"))).skip(1);
@@ -33,8 +34,8 @@ fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns the crate-root items that the source `text` refers to. `depth` is the number of `super` segments that lead
-/// from the file to the crate root.
+/// Returns the names of the crate's top-level items that the source `text` refers to. `depth` is the number of
+/// `super::` segments needed to reach the crate root from the file.
 fn imports(text: &str, depth: usize) -> BTreeSet<String> {
     let code = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n");

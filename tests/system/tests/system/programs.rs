@@ -12,8 +12,8 @@ pub(crate) const BUILD: &str = "cargo build --bin kv-server --bin kv";
 
 /// Returns the directory containing the `kv` and `kv-server` binaries, building them first if necessary.
 ///
-/// Under `cargo test --workspace` they are already built, so nothing is compiled here. However, `--test system` doesn't
-/// build other packages' binaries, and a test must never run a stale one.
+/// `cargo test --workspace` has already built both, so nothing is compiled in that case. The build is needed for
+/// `cargo test --test system`, which doesn't build other packages' binaries and could otherwise run stale ones.
 pub(crate) fn directory() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(build)

@@ -17,8 +17,9 @@ fn dependencies(build: &[&str], edges: &str) -> BTreeSet<String> {
     packages
 }
 
-/// Checks that dev-dependencies enable no extra features in the binaries' dependencies. Otherwise the tests would
-/// recompile what the tutorial's build already compiled, and one of the tests runs that build.
+/// Checks that dev-dependencies enable no extra features in the binaries' dependencies. Extra features would make the
+/// dependencies compile twice: once for the tests, and once for the tutorial's `cargo build`, which one of the tests
+/// runs.
 #[test]
 fn tests_enable_no_feature_that_the_workspace_binaries_do_not() {
     let programs = compiled(&["--workspace", "-e", "normal,build"]);

@@ -17,8 +17,8 @@ use super::{
 /// Byte offset of the format version in a checkpoint file's header.
 const FILE_FORMAT_AT: usize = 6;
 
-/// Starts a single-node cluster with 100 keys that runs the current build, but is kept at cluster level 3 by an upgrade
-/// hold.
+/// Starts a single-node cluster with 100 keys. The node runs the current build, but the cluster is kept at feature
+/// level 3 by `kv upgrade hold`.
 fn held_at_level_3(s3: &S3) -> Cluster {
     let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| {
         config.shards = 3;

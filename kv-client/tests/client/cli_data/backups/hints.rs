@@ -25,8 +25,8 @@ impl CommandOutput {
         found.and_then(|command| command.strip_prefix("kv ")).unwrap_or_else(|| panic!("no `{part}`: {self:?}"))
     }
 
-    /// Returns the command-line options that follow `phrase` on the same line of stderr, including any backup ids given
-    /// as their values.
+    /// Extracts the command-line options that stderr suggests after `phrase`, up to the end of that line. Option values
+    /// are kept only if they are backup ids.
     #[track_caller]
     fn options(&self, phrase: &str) -> String {
         let (_, rest) = self.err.split_once(phrase).unwrap_or_else(|| panic!("no {phrase:?}: {self:?}"));

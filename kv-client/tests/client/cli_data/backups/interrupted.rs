@@ -97,8 +97,8 @@ async fn the_steps_of_a_backup_never_reach_a_new_cluster_at_the_same_address() {
     assert!(error.message().contains("another cluster"), "{error}");
 }
 
-/// Returns the first S3 request that a restore makes when it reads `shard` from the store's only backup. The request is
-/// made twice: once to verify the shard, and once to restore it.
+/// Returns the first S3 request that a restore makes for the files of `shard`, assuming that the store holds only one
+/// backup. A restore makes this request twice: once to verify the shard, and once to restore it.
 fn lookup_of_shard(s3: &S3, shard: usize) -> String {
     let manifest = json(&String::from_utf8(s3.read(&s3.names("backups/")[0])).unwrap());
     format!("HEAD files/{}", manifest["shards"][shard]["files"][0]["name"].as_str().unwrap())

@@ -31,8 +31,8 @@ use super::{Cluster, json, until};
 const CHARACTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&()*+,.:;<=>?[]^_{|}";
 
 impl Cluster {
-    /// Writes `keys` keys starting at `key-0`, each with a value of `bytes` random characters. Large values don't
-    /// compress enough to shrink in a checkpoint file.
+    /// Writes `keys` keys starting at `key-0`, each with a value of `bytes` random characters. The values are too
+    /// random for compression to shrink them in a checkpoint file, even when they are large.
     fn fill(&self, keys: usize, bytes: usize) {
         let character = || char::from(CHARACTERS[fastrand::usize(..CHARACTERS.len())]);
         self.fill_with(keys, || (0..bytes).map(|_| character()).collect());

@@ -98,8 +98,8 @@ impl S3 {
         Cluster { variables: variables(self.port), ..cluster }
     }
 
-    /// Injects a fault into requests that start with `request` (for example `PUT files/`), after letting the first
-    /// `after` of them through.
+    /// Injects `fault` into the S3 requests whose request line starts with `request` (for example `PUT files/`). The
+    /// first `after` matching requests still succeed.
     pub(super) fn inject_fault(&self, request: &str, after: usize, fault: Fault) {
         let mut state = self.state.lock().unwrap();
         state.fault = Some((request.to_owned(), after, fault));
@@ -240,7 +240,8 @@ impl State {
         ("200 OK".to_owned(), "<Result><ETag>1</ETag></Result>".into())
     }
 
-    /// Executes an S3 request. Returns the HTTP status, followed by any extra headers, and the response body.
+    /// Executes an S3 request, and returns the response's head and body. The head is the HTTP status, followed by any
+    /// extra headers.
     fn apply(&mut self, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
         let name = between(head, " ", ' ').unwrap_or_default();
         if let Some((name, query)) = name.split_once('?')

@@ -10,7 +10,8 @@ use crate::cli_data::CommandOutput;
 
 const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
 
-/// Starts a cluster that contains a plain key, a queue `jobs` with three messages, and a three-piece blob `films/one`.
+/// Starts a cluster that contains a plain key, a queue `jobs` with three messages, and a blob `films/one` that is
+/// stored in three pieces.
 fn with_all_kinds() -> Cluster {
     let cluster = Cluster::start();
     until(|| cluster.kv("topic create jobs --queue --partitions 16 --group workers").code == 0);
@@ -33,8 +34,8 @@ impl Cluster {
         messages
     }
 
-    /// Uploads a blob whose first byte is `byte`. The rest is random, so the files holding its pieces are the largest
-    /// in a backup.
+    /// Uploads a blob whose first byte is `byte`. The remaining bytes are random and don't compress, so the backup
+    /// files that contain the blob are the largest ones.
     fn put_blob(&self, name: &str, byte: u8) {
         let mut content = vec![byte; 2 * PIECE_BYTES + 1];
         fastrand::fill(&mut content[1..]);
@@ -219,7 +220,8 @@ fn with_a_timer() -> Cluster {
 }
 
 impl Cluster {
-    /// Publishes a delayed message with a fixed deduplication id, and returns whether it was reported as a duplicate.
+    /// Publishes a delayed message with a fixed deduplication id, and returns whether the publish was reported as a
+    /// duplicate.
     fn publish_late(&self) -> bool {
         let arguments: [&[u8]; 9] =
             [b"publish", b"jobs", b"late", b"--delay", b"1h", b"--id", b"\xff/id", b"-o", b"json"];

@@ -30,7 +30,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Stored {
     value: String,
     has_ttl: bool,
-    /// The writer step that wrote the value. The model uses this in place of the revision.
+    /// The sequence number of the test operation that wrote the value. The model uses it in place of the key's
+    /// revision.
     step: usize,
 }
 
@@ -39,7 +40,7 @@ type State = BTreeMap<String, Stored>;
 /// The cluster's contents as reported by `kv export`: maps each key to its value and whether it has a TTL.
 type Contents = BTreeMap<String, (String, bool)>;
 
-/// Returns the key with the given number. Every eighth key lies outside the prefix being undone.
+/// Returns the test key with the given number. Every eighth key is outside the prefix that `kv undo` reverts.
 fn key(number: usize) -> String {
     format!("{}{number}", if number.is_multiple_of(8) { "out/" } else { PREFIX })
 }
@@ -48,7 +49,7 @@ fn key(number: usize) -> String {
 struct Writer<'a> {
     client: &'a Client,
     rng: Rng,
-    /// The model state after each step, starting with the initial empty state.
+    /// The expected contents of the store after each of the writer's operations, starting with the initial empty state.
     states: Vec<State>,
 }
 
@@ -115,11 +116,13 @@ impl Writer<'_> {
 /// The sequence of states that the writer produced, and the two backups taken while it ran.
 struct History {
     states: Vec<State>,
-    /// Each backup's id, and the range of indexes into `states` that it may have captured.
+    /// Each backup's id, and the indexes of the entries in `states` that the backup could have captured. The exact
+    /// state is unknown, because backups run concurrently with writes.
     backups: [(String, RangeInclusive<usize>); 2],
 }
 
-/// Generates a history by running the writer while concurrently taking two backups and randomly splitting shards.
+/// Runs random writes while concurrently taking two backups and sometimes splitting a shard. Returns the states that
+/// the store went through, and the backups.
 fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut Rng) -> History {
     let steps = AtomicUsize::new(0);
     let stops = AtomicBool::new(false);
@@ -162,8 +165,11 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
     History { states: writer.states, backups }
 }
 
-/// Computes the expected result of `kv undo`. Keys under the prefix that differ between the two backups revert to their
-/// earlier state, unless they changed again afterwards or have a TTL in the first backup that contains them.
+/// Computes the expected contents of the store after `kv undo`, given its states at the two backups and now.
+///
+/// A key under `PREFIX` that differs between `earlier` and `later` reverts to its state in `earlier`, with two
+/// exceptions: keys that changed again after `later`, and keys that have a TTL in the first of the two backups that
+/// contains them.
 fn expected_after_undo(earlier: &State, later: &State, present: &State) -> Contents {
     let seen = |stored: &Stored| (stored.value.clone(), stored.has_ttl);
     let result = (0..KEYS).map(key).filter_map(|name| {
@@ -176,8 +182,8 @@ fn expected_after_undo(earlier: &State, later: &State, present: &State) -> Conte
     result.collect()
 }
 
-/// Runs `kv undo` and kills it after a random number of writes. As soon as it starts writing, about a sixth of the keys
-/// are overwritten concurrently. Returns the overwritten keys.
+/// Runs `kv undo` and kills it after a random number of writes. As soon as the command starts writing, this function
+/// concurrently overwrites about a sixth of the keys. Returns the overwritten keys.
 async fn undo_with_concurrent_writer(cluster: &Cluster, client: &Client, undo: &str, rng: &mut Rng) -> Vec<String> {
     let mut changes = client.watch_prefix(PREFIX).await.unwrap();
     let mut running = cluster.spawn(undo, None);

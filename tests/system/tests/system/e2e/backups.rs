@@ -25,8 +25,8 @@ async fn store() -> (tempfile::TempDir, Store) {
     (directory, store)
 }
 
-/// Starts a TCP proxy that forwards each connection to the node currently at index `at` of `behind`. Returns the
-/// proxy's address, which stays the same when the node is replaced.
+/// Starts a TCP proxy that forwards each connection to the address currently at index `at` in the list `behind`.
+/// Returns the proxy's address, which stays the same when the node behind it is replaced.
 async fn start_proxy(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -16,8 +16,8 @@ async fn assert_values(client: &Client, keys: impl Iterator<Item = String>, valu
     }
 }
 
-/// Waits until every shard's leader reports `node` as active or unresponsive, according to `is_active`. Shards that
-/// `node` itself leads always count as matching.
+/// Waits until every shard's leader reports `node` as active if `is_active` is true, or as unresponsive if it is false.
+/// Shards that `node` itself leads are ignored.
 async fn until_reported(client: &Client, node: NodeId, is_active: bool) {
     let is_reported = |shard: &ShardStatus| {
         let replica = shard.replicas.iter().find(|replica| replica.node == node).unwrap();

@@ -17,13 +17,14 @@ use super::{
     topics_and_blobs::{check_blob, check_queue},
 };
 
-/// Number of non-topic keys that every archived backup contains: 81 plain keys plus the keys that store blobs.
+/// Number of keys outside of topics in each old release's backup fixture: 81 plain keys, plus the keys that store
+/// blobs.
 const OTHER_KEYS: usize = 81 + 6;
 /// Number of unrevoked WebSocket tickets in the backups from release 0.1.4 and later.
 const TICKETS: usize = 2;
 
-/// Opens the backup store in an unpacked archive. Returns the store and its two backups, the unencrypted one first and
-/// the encrypted one second.
+/// Opens the backup store in `folder`, an unpacked fixture written by an old release. Returns the store and its two
+/// backups: first the unencrypted one, then the encrypted one.
 async fn open(folder: &Path) -> (Store, [Backup; 2]) {
     let mut options = StoreOptions::default();
     options.identities = fs::read_to_string(folder.join("identity")).unwrap();
@@ -47,7 +48,8 @@ async fn connect(cluster: &TestCluster, token: &str) -> Client {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect().await.unwrap()
 }
 
-/// Restores a backup into a new, empty cluster and checks the data that is common to all releases. Returns the cluster.
+/// Restores a backup into a new, empty cluster, and checks the test data that the backup fixtures of all releases
+/// contain. Returns the cluster.
 async fn restore_and_check(folder: &Path, verified: &Verified, further_keys: usize) -> TestCluster {
     let cluster = empty_cluster().await;
     let admin = connect(&cluster, "").await;
@@ -73,8 +75,9 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
     }
 }
 
-/// Checks that backups from release 0.1.3, which use manifest format 2, are restored with their queue state. The two
-/// restores run concurrently, since each has to wait for its timers.
+/// Checks that backups from release 0.1.3, which use manifest format 2, are restored with their queue state. The
+/// unencrypted and encrypted backups are restored concurrently, since each check has to wait for delayed messages and
+/// retries to become due.
 #[tokio::test]
 #[ignore = "slow"]
 async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
@@ -92,8 +95,8 @@ async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
     tokio::join!(into_empty_cluster(&plain), into_empty_cluster(&encrypted));
 }
 
-/// Checks restoring topics from release 0.1.3 into a live cluster, which uses a different code path than restoring into
-/// an empty one.
+/// Checks that the topics in a backup from release 0.1.3 can be restored into a live cluster. This uses a different
+/// code path than restoring into an empty cluster.
 #[tokio::test]
 async fn the_retries_delays_and_ids_of_0_1_3_are_restored_into_a_serving_cluster() {
     let folder = unpack("0.1.3/backups");

@@ -14,7 +14,8 @@ use serde_json::Value;
 
 use super::data::{WAIT, check, unpack, until_newest_level};
 
-/// Returns the hash tags of the three shards written by the archive's two transactions (one committed, one undecided).
+/// Returns the hash tags of the keys in the two cross-shard transactions that the old release left in the fixture
+/// `folder`, one committed and one undecided. There is one tag for each of the three shards involved.
 fn tags(folder: &Path) -> Vec<String> {
     let keys = listed(folder).into_keys().filter_map(|key| key.strip_suffix("undecided").map(str::to_owned));
     keys.collect()
@@ -24,7 +25,8 @@ fn text(folder: &Path, name: &str) -> String {
     fs::read_to_string(folder.join(name)).unwrap().trim().to_owned()
 }
 
-/// Returns the entries that the old release itself scanned before its final writes, indexed by key.
+/// Returns the expected entries of the fixture in `folder`, indexed by key. The old release that created the fixture
+/// scanned them before making its final writes.
 fn listed(folder: &Path) -> BTreeMap<String, Value> {
     let lines = text(folder, "keys.jsonl");
     let entries = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -35,8 +37,8 @@ fn builder(cluster: &TestCluster, token: &str) -> ClientBuilder {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT)
 }
 
-/// Checks that values, revisions and TTLs match what the old release listed, and that the committed transaction was
-/// fully applied.
+/// Checks that all values, revisions and TTLs match those recorded by the old release that created the fixture in
+/// `folder`. Also checks that the cross-shard transaction which that release committed was fully applied.
 async fn check_keys(client: &Client, folder: &Path) {
     check(client, "the cluster").await;
     let scan = client.scan(..).await.unwrap().into_iter();
@@ -59,7 +61,8 @@ async fn check_keys(client: &Client, folder: &Path) {
     assert!(found.is_empty(), "{found:?}");
 }
 
-/// Checks that the node that joined and the shard that was split under the old release are still present.
+/// Checks that the cluster kept the topology changes made by the old release that created it: a node that joined, and a
+/// shard split.
 async fn check_members(client: &Client, folder: &Path) {
     let layout = client.admin().layout().await.unwrap();
     let nodes: Vec<_> = layout.nodes.iter().map(|node| (node.node.0, node.zone.as_str(), node.weight)).collect();
@@ -95,8 +98,9 @@ async fn check_users(cluster: &TestCluster, client: &Client, folder: &Path) {
     }
 }
 
-/// Checks that resuming from the old release's watch token misses nothing. The committed transaction must arrive either
-/// as change events or in the listing that follows `HistoryLost`.
+/// Checks that a watch misses no changes when it resumes from a token issued by the old release. The writes of the
+/// fixture's committed transaction must arrive, either as change events or in the listing of all keys that follows
+/// `HistoryLost`.
 async fn check_watch(client: &Client, folder: &Path) {
     let mut unseen: Vec<_> = tags(folder).iter().map(|tag| format!("{tag}committed")).collect();
     let mut watching = client.watch(..).after(text(folder, "watch.token").parse().unwrap()).await.unwrap();
@@ -116,8 +120,8 @@ async fn check_all(cluster: &TestCluster, folder: &Path) -> Client {
     client
 }
 
-/// Commits a transaction that writes to every shard. It also has preconditions on the undecided transaction's keys, so
-/// it only succeeds once that transaction's locks are released.
+/// Commits a transaction that writes to every shard. Its preconditions cover the keys of a transaction that the old
+/// release left undecided, so it can only commit once the locks on those keys are released.
 async fn write(client: &Client, folder: &Path) {
     let listed = listed(folder);
     let mut transaction = Transaction::new();

@@ -10,8 +10,8 @@ const HEAD: &[u8] = b"kvckpt\x02";
 /// Number of bytes that follow the footer in a checkpoint file.
 const TAIL_BYTES: usize = 32;
 
-/// Checks whether a checkpoint file contains compressed data. The footer ends with a varint holding the number of bytes
-/// saved by compression, whose last byte is 0 only if that number is 0.
+/// Checks whether a checkpoint file contains compressed data. The file's footer ends with the number of bytes saved by
+/// compression, as a varint. The varint's last byte is 0 only if nothing was saved.
 fn is_compressed(file: &[u8]) -> bool {
     file.starts_with(HEAD) && file[file.len() - TAIL_BYTES - 1] != 0
 }

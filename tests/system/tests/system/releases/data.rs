@@ -32,8 +32,8 @@ pub(super) async fn until_newest_level(client: &Client) {
     until(WAIT, is_newest).await.expect("the cluster rises to the level of this build");
 }
 
-/// Returns the value that `tests/system/releases/make` left in the key with the given number, or `None` if it deleted
-/// the key.
+/// Returns the expected value of the key with the given number, as written by the fixture script
+/// `tests/system/releases/make`. Returns `None` if the script deleted the key.
 fn value(number: u32) -> Option<String> {
     let text = format!("new value {number};");
     match number {

@@ -13,15 +13,16 @@ use super::timers::{job, take};
 
 const JOBS: Range<u64> = 7_900..8_500;
 
-/// Asserts that the keys written by the old release include the `paged` queue's offset pages. It checks the original
-/// keys because a later build may store the pages differently.
+/// Asserts that `keys`, as written by the old release, include the extra records (pages) into which the `paged` queue's
+/// list of offsets overflowed. The old release's keys are checked because a later build may store the pages
+/// differently.
 pub(super) fn check_stored_pages(keys: &[String]) {
     for record in ["index", "s/00000000000000000000", "s/00000000000000000001"] {
         assert!(keys.contains(&format!("topics/paged/{{paged/0}}{record}")), "the archive lacks {record}");
     }
 }
 
-/// Checks the contents of the `paged` and `skipped` queues, draining both.
+/// Checks the contents of the two fixture queues named `paged` and `skipped`, and consumes all their messages.
 pub(super) async fn check_pages_and_skip(client: &Client) {
     check_pages(client).await;
 

@@ -55,7 +55,8 @@ async fn check_rights(client: &Client, folder: &Path) {
     check_outcomes(&mut ada, calls).await;
 }
 
-/// Checks the single-key permissions that the ticket of user `ada` has in archives from release 0.1.5 and later.
+/// Checks that the WebSocket login ticket of user `ada` grants access to exactly the individual keys that it names.
+/// Only the fixtures from release 0.1.5 and later have such permissions.
 pub(super) async fn check_single_keys(client: &Client, folder: &Path) {
     let calls = [
         ("get", json!({"key": "score/7"}), "ok"),

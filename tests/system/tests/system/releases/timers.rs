@@ -22,24 +22,27 @@ use kv_client::{
 
 use super::data::{WAIT, until_newest_level};
 
-/// Number of messages in each archived retry queue. Each message has failed once in the `workers` group.
+/// Number of messages in each of the fixture's queues with pending retries. The `workers` consumer group has failed to
+/// process each message once.
 const RETRIES: usize = 140;
-/// Number of retries stored inline in the consumer group's record. These are the retries with the lowest offsets.
+/// Number of pending message retries that are stored inline in the consumer group's record. The record holds the
+/// retries with the lowest offsets.
 const IN_RECORD: usize = 128;
-/// Number of retries that didn't fit in the consumer group's record and are stored separately.
+/// Number of pending message retries that didn't fit in the consumer group's record, and are stored under separate
+/// keys.
 const SET_ASIDE: usize = RETRIES - IN_RECORD;
 
-/// How the archived queues were loaded into the cluster under test: from data directories or from a backup.
+/// How an old release's queues were loaded into the cluster under test: from its data directories or from a backup.
 #[derive(Clone, Copy)]
 pub(super) enum Origin {
     Directories,
-    /// The queues were restored from a backup, which may cancel the backoff of the retries stored in a consumer group's
-    /// record.
+    /// The queues were restored from a backup. After a restore, the retries stored inline in a consumer group's record
+    /// may be delivered without waiting for their backoff.
     Backup,
 }
 
-/// Asserts that the keys written by the old release cover every retry, delay and deduplication state. It checks the
-/// original keys because a later build may store these states differently.
+/// Asserts that `keys`, as written by the old release, include every kind of record for retries, delayed messages and
+/// deduplication ids. The old release's keys are checked because a later build may store these records differently.
 pub(super) fn check_stored_keys(keys: &[String]) {
     let count = |queue: &str, kind: &str| {
         let prefix = format!("topics/{queue}/{{{queue}/0}}{kind}/");
@@ -55,7 +58,8 @@ pub(super) fn check_stored_keys(keys: &[String]) {
     assert_eq!(count("mails", "i"), 2, "the deduplication ids");
 }
 
-/// Checks all archived queues with retries or delayed messages, and consumes the messages that become due.
+/// Checks the queues that an old release left with pending retries or delayed messages, and consumes the messages that
+/// become due.
 pub(super) async fn check_timers(client: &Client, origin: Origin) {
     for queue in ["due", "shared", "soon", "postponed"] {
         check_counts(&client.topic(queue)).await;
@@ -82,8 +86,8 @@ async fn check_counts(queue: &Topic) {
     assert_eq!(workers.pending, RETRIES as u64, "the retries of {}", queue.name());
 }
 
-/// Checks that republishing with an archived deduplication id returns the original publish's result. `check_delays`
-/// then confirms that nothing new was stored.
+/// Checks that publishing with a deduplication id that the old release already used returns the original publish's
+/// result. `check_delays` later confirms that no new message was stored.
 async fn check_ids(mails: &Topic) {
     let welcome = mails.publish("welcome again").id("welcome-ada").await.unwrap();
     assert!(welcome.is_duplicate);
@@ -126,7 +130,8 @@ pub(super) async fn take(queue: &Topic, group: &str, count: usize, attempt: u32)
     taken
 }
 
-/// Checks that the messages with short delays are delivered, while the message with the long delay is still waiting.
+/// Checks the delayed messages that an old release published: those with short delays must be delivered, and the one
+/// with a 300-day delay must still be waiting.
 async fn check_delays(client: &Client) {
     let mails = client.topic("mails");
     let texts = Vec::from_iter(take(&mails, "workers", 3, 1).await.into_iter().map(|(_, text)| text));
@@ -141,8 +146,8 @@ async fn check_delays(client: &Client) {
     assert_eq!((timer.ttl.unwrap().as_secs_f64() / 86_400.0).round() as u64, 300);
 }
 
-/// Checks the retries that are postponed by 300 days. A test can't wait that long, so this searches the queue's raw
-/// keys for their messages.
+/// Checks that the messages whose retries are postponed by 300 days still exist. A test can't wait that long, so this
+/// looks for the messages in the raw key-value entries that store the queue.
 async fn check_postponed(client: &Client, origin: Origin) {
     let postponed = client.topic("postponed");
     let entries = client.scan_prefix("topics/postponed/").await.unwrap();
@@ -169,7 +174,8 @@ async fn check_postponed(client: &Client, origin: Origin) {
     assert_eq!(postponed.purge().await.unwrap(), RETRIES as u64);
 }
 
-/// Checks whether a record's value contains the message text anywhere, regardless of the record's format.
+/// Checks whether the entry's value contains `text` anywhere. This finds a queue message regardless of the format in
+/// which it is stored.
 fn holds(entry: &KeyEntry, text: &str) -> bool {
     String::from_utf8_lossy(&entry.value).contains(text)
 }

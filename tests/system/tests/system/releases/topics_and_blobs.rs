@@ -12,8 +12,8 @@ pub(super) async fn check_blob(client: &Client) {
     assert_eq!(client.scan_prefix("blobs/films/u/").await.unwrap().len(), 1, "the replaced blob is still garbage");
 }
 
-/// Checks the state of the archived `jobs` queue, then claims and acknowledges its due messages, which must match
-/// `due`.
+/// Checks the state of the `jobs` queue that an old release wrote. Then claims and acknowledges the messages that are
+/// ready for delivery, which must match `due`.
 pub(super) async fn check_queue(client: &Client, due: &[&str]) {
     let jobs = client.topic("jobs");
     let group = jobs.describe().await.unwrap().groups().remove(0);
