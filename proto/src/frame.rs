@@ -25,27 +25,30 @@ pub trait Frame: Message + Default + Send + 'static {
 /// A length limit for a repeated field, which may be nested anywhere inside a message.
 #[derive(Clone, Copy, Debug)]
 pub struct List {
-    /// The field numbers that lead from the top-level message to the repeated field, ending with the field's own
-    /// number. All occurrences that match the path count towards the same limit.
+    /// The location of the repeated field, as the sequence of protobuf field numbers that leads to it from the
+    /// top-level message. The last number is that of the field itself. Elements at all locations that match this path
+    /// count towards the same limit.
     path: &'static [u32],
     /// Maximum number of elements in the repeated field. A message with more is rejected.
     items_max: usize,
 }
 
-/// Maximum number of operations in one client message. A stream may have only 1,024 operations in flight, but a
-/// moderate excess gets per-operation overloaded errors instead of failing the message.
+/// Maximum number of operations in one client message. This is well above the limit of 1,024 in-flight operations per
+/// stream. If a client moderately exceeds that limit, only the excess operations are rejected as overloaded, instead of
+/// the whole message.
 pub const OPERATIONS_MAX: usize = 16_384;
-/// Maximum number of requirements, reads or mutations across all transactions in one message. A client splits its
-/// messages at 1 MiB, and counts at least 64 bytes per item.
+/// Maximum number of requirements, reads or mutations across all transactions in one message. A correct client stays
+/// within this limit, because it splits its messages at 1 MiB and counts each item as at least 64 bytes.
 pub const STEPS_MAX: usize = 16_384 + 128;
-/// Maximum number of peer messages in one envelope. A node splits its envelopes at 1 MiB, and counts at least 64 bytes
-/// per message.
+/// Maximum number of peer messages in one `Envelope`, the unit in which nodes send messages to each other. A correct
+/// node stays within this limit, because it splits its envelopes at 1 MiB and counts each message as at least 64 bytes.
 pub const MESSAGES_MAX: usize = 16_384 + 1;
-/// Maximum number of Raft entries in one envelope. Raft sends up to 1 MiB at a time, and its smallest entries take
-/// about 6 bytes.
+/// Maximum number of Raft entries in one `Envelope`, the unit in which nodes send messages to each other. A correct
+/// node stays within this limit, because Raft sends at most 1 MiB at a time and the smallest entries take about 6
+/// bytes.
 pub const ENTRIES_MAX: usize = 262_144;
-/// Maximum number of file, node or shard descriptions in one envelope. The limit exceeds what the largest possible
-/// shard map needs.
+/// Maximum number of file, node or shard descriptions in one `Envelope`, the unit in which nodes send messages to each
+/// other. This is more than the largest possible shard map needs.
 pub const DESCRIPTIONS_MAX: usize = 2 * kv_core::level::Level::NEWEST.shards_max();
 
 impl Frame for v1::BatchRequestMessage {
@@ -248,8 +251,8 @@ pub fn decode<F: Frame>(bytes: Bytes) -> Result<F, Status> {
         .map_err(|error| Status::invalid_argument(format!("these bytes are not a message of kv's protocol: {error}")))
 }
 
-/// Counts the elements of all repeated fields that match `path` in an encoded message. Like decoding, counting stops at
-/// the first invalid bytes.
+/// Counts the elements of all repeated fields that match `path` in an encoded message. Stops at the first malformed
+/// field, just as decoding would.
 fn count(mut bytes: &[u8], path: &[u32]) -> usize {
     let mut items = 0;
     while let Some((field, content)) = next_field(&mut bytes) {

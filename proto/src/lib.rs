@@ -33,8 +33,8 @@ pub const HERE_ONLY: &str = "kv-here-only";
 /// The gRPC metadata key that carries the client's credentials, as `Bearer TOKEN`.
 pub const AUTHORIZATION: &str = "authorization";
 
-/// The optional gRPC metadata key that names the user that the token should belong to. If it is set, a token of any
-/// other user is rejected.
+/// The optional gRPC metadata key with which a client specifies its user name. If it is set, the call is rejected when
+/// the token belongs to any other user.
 pub const USER: &str = "kv-user";
 
 /// The gRPC metadata key with which a unary call specifies the cluster id that the client expects, as 32 hexadecimal

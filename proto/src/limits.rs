@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-/// Maximum size of a message between a client and a node, in bytes, in either direction. A larger message fails its
-/// call or stream.
+/// Maximum size of a message between a client and a node, in bytes, in either direction. A larger message causes the
+/// call or stream to fail.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Maximum number of bytes of operations or results that a batch stream packs into one message. A single operation or
@@ -27,8 +27,8 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The interval between keepalive pings on the peer connections that carry small messages.
 ///
-/// TCP backs off its retransmissions during a network outage, so an existing connection can stay stalled after the
-/// outage for as long as the outage itself lasted. Reconnecting avoids that delay.
+/// The pings detect a network outage, so that the node can reconnect. An existing connection could stay stalled after
+/// the outage for as long as the outage itself lasted, because TCP backs off its retransmissions.
 pub const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The keepalive timeout for the peer connections that carry small messages. The connection is closed if a ping gets no
@@ -38,10 +38,10 @@ pub const PEER_KEEPALIVE_WAIT: Duration = Duration::from_secs(2);
 /// Maximum time that a node waits for all members to confirm a change to the user table.
 pub const CONFIRM_WAIT: Duration = Duration::from_secs(10);
 
-/// Maximum number of backup steps in one call. It is low enough that the file listings of this many shards fit in one
-/// response.
+/// Maximum number of backup steps in one call. Each step can list the checkpoint files of one shard, and the limit is
+/// low enough that all these lists fit in one response.
 pub const BACKUP_STEPS_MAX: usize = 256;
 
-/// Maximum number of backup steps in one call that read a file chunk. A call that exceeds this limit or
-/// [`BACKUP_STEPS_MAX`] is rejected.
+/// Maximum number of file read steps in one backup call. A call that exceeds this limit or [`BACKUP_STEPS_MAX`] is
+/// rejected.
 pub const BACKUP_READS_MAX: usize = 4;

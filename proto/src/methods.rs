@@ -46,7 +46,8 @@ macro_rules! methods {
 }
 
 methods! {
-    /// Opens a batch stream, which carries many operations. Each operation is counted and authorized as its own method.
+    /// Opens a batch stream, which carries many operations. Each operation is authorized and counted separately, under
+    /// the method that corresponds to it.
     Batch { path: "/kv.v1.Kv/Batch", label: "other", effect: Write, need: Any, peers: Members }
     /// Reads a key's value and revision.
     Get { path: "/kv.v1.Kv/Get", label: "get", effect: Read, need: Any, peers: Never }
@@ -71,7 +72,7 @@ methods! {
     OpenSession { path: "/kv.v1.Kv/OpenSession", label: "open_session", effect: Write, need: Any, peers: Never }
     /// Scans a key range across all shards.
     Scan { path: "/kv.v1.Kv/Scan", label: "scan", effect: Read, need: Any, peers: Never }
-    /// Opens, renews or closes a snapshot. Reads from a snapshot count as `Get` and `Page` operations instead.
+    /// Opens, renews or closes a snapshot. Reads from a snapshot are classified as `Get` and `Page` instead.
     Snapshot { path: "/kv.v1.Kv/Snapshot", label: "snapshot", effect: Read, need: Any, peers: Never }
     /// Streams the changes to a key range across all shards.
     Watch { path: "/kv.v1.Kv/Watch", label: "watch", effect: Read, need: Any, peers: Never }
@@ -85,8 +86,8 @@ methods! {
     /// Long-polls a topic partition for messages. Only available on a batch stream.
     AwaitMessages { label: "await_messages", effect: Read, need: Any, peers: Never }
 
-    /// Creates a topic. As with all calls to the `Topics` service, each underlying operation is counted and authorized
-    /// as its own method.
+    /// Creates a topic. As with all calls to the `Topics` service, each underlying key-value operation is authorized
+    /// and counted separately, under the method that corresponds to it.
     CreateTopic { path: "/kv.v1.Topics/CreateTopic", label: "other", effect: Write, need: Any, peers: Never }
     /// Returns a topic's settings and status.
     DescribeTopic { path: "/kv.v1.Topics/DescribeTopic", label: "other", effect: Read, need: Any, peers: Never }
@@ -123,8 +124,8 @@ methods! {
     SplitShard { path: "/kv.v1.Cluster/SplitShard", label: "other", effect: Write, need: Admin, peers: Members }
     /// Allows a cluster that was upgraded from release 0.1.0 to replace nodes and split shards automatically.
     AcceptPlan { path: "/kv.v1.Cluster/AcceptPlan", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Reads or changes the cluster's policy: the upgrade hold on its feature level, its permanent host invitations, or
-    /// a cluster-wide setting.
+    /// Reads or changes the cluster's policy: whether upgrades of its feature level are on hold, which hosts are
+    /// permanently allowed to join, and its cluster-wide settings.
     ChangePolicy { path: "/kv.v1.Cluster/ChangePolicy", label: "other", effect: Write, need: Admin, peers: Members }
     /// Temporarily allows new nodes on a given host to join the cluster.
     Invite { path: "/kv.v1.Cluster/Invite", label: "other", effect: Write, need: Admin, peers: Never }
@@ -150,7 +151,7 @@ methods! {
     /// Adds a new node to the cluster.
     Join { path: "/kv.v1.Peer/Join", label: "other", effect: Write, need: Admin, peers: AnyNode }
 
-    /// Forwards a user store command to the leader of the meta shard.
+    /// Forwards a user management command to the leader of the meta shard.
     Apply { path: "/kv.v1.PeerAccess/Apply", label: "other", effect: Write, need: Admin, peers: Members }
     /// Waits until a node has persisted a given version of the user table.
     Confirm { path: "/kv.v1.PeerAccess/Confirm", label: "other", effect: Write, need: Admin, peers: Members }
@@ -184,8 +185,8 @@ pub enum Peers {
     Never,
     /// Only cluster members may call the method on the peer port.
     Members,
-    /// Any node may call the method on the peer port. The handler authorizes the call after decoding which node the
-    /// caller claims to be.
+    /// Any node may call the method on the peer port, even if it is not a cluster member. The handler authorizes the
+    /// call itself, after it has decoded the caller's claimed identity from the request.
     AnyNode,
 }
 
@@ -235,8 +236,8 @@ impl Method {
         matches!(self, Self::Changes | Self::AwaitMessages)
     }
 
-    /// Returns the method's name in metrics, logs and audit events. Methods that are not tracked individually share the
-    /// label `other`.
+    /// Returns the name used for this method in metrics, logs and audit events. Methods that are not tracked
+    /// individually share the label `other`.
     #[must_use]
     pub const fn label(self) -> &'static str {
         TABLE[self as usize].label
@@ -248,8 +249,8 @@ impl Method {
         TABLE[self as usize].effect
     }
 
-    /// Returns the permission that a user needs to call the method, which is checked before the request body is read.
-    /// Operations on keys also require permission for those keys.
+    /// Returns the permission that a user needs to call the method. It is checked before the request body is read.
+    /// Operations on keys additionally require permission for those keys.
     #[must_use]
     pub const fn need(self) -> Need<'static> {
         TABLE[self as usize].need

@@ -51,8 +51,8 @@ pub fn map_to_wire_since(map: &CheckedMap, since: MapVersion) -> v1::ShardMap {
     map.changes_since(since).map_or_else(|| map_to_wire(map.map()), |changes| map_changes_to_wire(&changes))
 }
 
-/// Decodes a shard map leniently, for use by clients. An unrecognized member state from a later version is treated as
-/// active, and a malformed incarnation as 0.
+/// Decodes a shard map leniently, for use by clients. A node whose membership state is unknown to this version is
+/// treated as active, and a malformed data directory id (incarnation) decodes as 0.
 pub fn map_from_wire(map: v1::ShardMap) -> ShardMap {
     let standing = |told: v1::NodeStanding| Some((NodeId(told.node), standing_from_wire(told.standing).ok()?));
     ShardMap {

@@ -16,7 +16,8 @@ use super::{
 };
 use crate::v1;
 
-/// Encodes a key range. The range must not be empty, because an empty upper bound means unbounded on the wire.
+/// Encodes a key range. The range must not be empty: it could then have an empty upper bound, which means "unbounded"
+/// on the wire.
 pub fn range_to_wire(range: &KeyRange) -> v1::KeyRange {
     v1::KeyRange { prefix: Bytes::new(), from: range.from.clone(), to: range.to.clone().unwrap_or_default() }
 }
@@ -28,14 +29,14 @@ pub fn range_from_wire(range: Option<v1::KeyRange>) -> Result<KeyRange, Error> {
     Ok(KeyRange { from: bound_from_wire(from)?, to }.and(KeyRange::prefix(&bound_from_wire(prefix)?)))
 }
 
-/// Validates the length of a key range bound and returns a copy of it. The bound may be long-lived, and the copy avoids
-/// keeping the message's whole buffer in memory.
+/// Validates the length of a key range bound and returns a copy of the bound. Bounds can be long-lived, and copying
+/// avoids keeping the whole message buffer in memory.
 pub fn bound_from_wire(bound: Bytes) -> Result<Bytes, Error> {
     let range = KeyRange { from: bound, to: None };
     range.check().map(|()| Bytes::copy_from_slice(&range.from))
 }
 
-/// Decodes a required arc (a hash ring range). Fails if the arc is missing or its bounds are out of order.
+/// Decodes a required range of hash ring positions. Fails if the range is missing or its bounds are out of order.
 pub(super) fn positions_from_wire(arc: Option<v1::Arc>) -> Result<Arc, Error> {
     let arc = arc.map(arc_from_wire).filter(|arc| arc.first <= arc.last);
     arc.ok_or_else(|| Error::invalid("the arc is missing, or its last position is below its first"))

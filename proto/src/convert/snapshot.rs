@@ -16,7 +16,7 @@ use super::{
 };
 use crate::v1::{self, op::Operation, snapshot_request::Action, snapshot_result::State};
 
-/// Encodes a request to open a snapshot of `range`, which may be empty.
+/// Encodes a request to open a snapshot of `range`. An empty range is allowed.
 pub fn snapshot_open_to_wire(range: &KeyRange) -> Operation {
     operation(String::new(), Action::Open(any_range_to_wire(range)))
 }
@@ -26,8 +26,8 @@ pub fn snapshot_renew_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::Renew(true))
 }
 
-/// Encodes a request to renew a snapshot and mark it as evictable: it may be closed early if it is idle while its user
-/// has no capacity for new snapshots.
+/// Encodes a request to renew a snapshot and mark it as evictable. An evictable snapshot may be closed early if it is
+/// idle when its user has no capacity left for new snapshots.
 pub fn snapshot_give_way_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::GiveWay(true))
 }

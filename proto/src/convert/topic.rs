@@ -36,7 +36,8 @@ fn partition_to_wire(partition: &Partition, topic_id: u64) -> Option<v1::TopicPa
     Some(v1::TopicPartition { topic: topic.into(), partition, topic_id })
 }
 
-/// Decodes a topic partition, and returns it along with the expected topic id.
+/// Decodes a topic partition. Also returns the id that the request expects the topic to have, which is 0 if any id is
+/// accepted.
 pub fn partition_from_wire(partition: Option<v1::TopicPartition>) -> Result<(Partition, u64), Error> {
     let v1::TopicPartition { topic, partition, topic_id } = partition.unwrap_or_default();
     Ok((Partition::new(&Name::new(topic)?, partition)?, topic_id))
@@ -216,7 +217,7 @@ pub(super) fn result_to_wire(result: TopicResult) -> v1::TopicResult {
     }
 }
 
-/// Decodes the result of a topic command. Returns `None` if it is not a valid result for the action `asked`.
+/// Decodes the result of a topic command. Returns `None` if the result is not valid for the requested action, `asked`.
 pub(super) fn result_from_wire(result: v1::TopicResult, asked: &TopicAction) -> Option<TopicResult> {
     let v1::TopicResult { offsets, attempts, token, revision, count, has_more, delayed, duplicate } = result;
     match asked {

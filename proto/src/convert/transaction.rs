@@ -14,7 +14,7 @@ use super::{
 use crate::v1::{self, transact_response::Outcome};
 
 /// Encodes a transaction as a `Transact` operation, or as an `Execute` operation if it has increments or a topic
-/// command. Uses `session` in place of the transaction's own session stamp.
+/// command. `session` is sent as the idempotency key, in place of the one stored in `transaction`.
 pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::op::Operation {
     let plain = transaction_to_wire(transaction, session);
     if !transaction.computes() {
@@ -28,7 +28,7 @@ pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::S
     }))
 }
 
-/// Encodes a transaction's requirements, reads and mutations, with `session` as its session stamp.
+/// Encodes a transaction's requirements, reads and mutations, with `session` as its idempotency key.
 pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
     let requirement =
         |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
@@ -109,7 +109,7 @@ pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
     v1::TransactResponse { outcome: Some(outcome) }
 }
 
-/// Decodes a transaction's outcome. Returns `None` if it is not a valid response to the transaction `asked`.
+/// Decodes a transaction's outcome. Returns `None` if `response` is not valid for the submitted transaction, `asked`.
 pub fn transacted_from_wire(response: v1::TransactResponse, asked: &Transaction) -> Option<Transacted> {
     match response.outcome? {
         Outcome::Refused(number) => Refusal::of(number.try_into().ok()?).ok().map(Transacted::Refused),

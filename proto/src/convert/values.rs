@@ -24,8 +24,8 @@ pub fn id_from_wire(bytes: &[u8], what: &str) -> Result<u128, Error> {
     }
 }
 
-/// Encodes the feature level of a build or cluster. The first level is encoded as 0 (unset), which matches what builds
-/// that predate levels send.
+/// Encodes the feature level of a build or cluster. The first level is encoded as 0 (unset), for compatibility with
+/// builds from before feature levels were introduced.
 pub fn level_to_wire(level: Level) -> u32 {
     if level == Level::FIRST { 0 } else { level.0 }
 }
@@ -80,8 +80,8 @@ pub fn ttl_if_set(millis: u64) -> Result<Option<Ttl>, Error> {
     (millis != 0).then(|| Ttl::from_millis(millis)).transpose()
 }
 
-/// Decodes and validates a write's session stamp (its idempotency key). The stamp's user is not known yet, and is set
-/// to `UserId::NOBODY`.
+/// Decodes and validates a write's `SessionStamp`, which is its idempotency key. The authenticated user is not known at
+/// this point, so the result's `user` field is set to `UserId::NOBODY`.
 pub fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<SessionStamp>, Error> {
     let Some(stamp) = session else { return Ok(None) };
     if stamp.session == 0 || stamp.sequence == 0 {
@@ -102,8 +102,8 @@ pub fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<Ses
 /// whole receive buffer in memory.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// Copies a small byte string into its own allocation, so that keeping it does not keep a large receive buffer in
-/// memory. Larger strings are returned unchanged.
+/// Copies a small byte string into its own allocation, so that holding on to it does not keep a large receive buffer
+/// alive. Larger strings are returned unchanged.
 pub fn compact(bytes: Bytes) -> Bytes {
     if bytes.len() <= COPIED_BYTES_MAX { Bytes::copy_from_slice(&bytes) } else { bytes }
 }

@@ -102,8 +102,8 @@ pub fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesR
     })
 }
 
-/// Encodes one shard's changes. `None` means that the replica does not have the requested history, and is encoded as
-/// `lost`.
+/// Encodes the response to a poll for one shard's changes. `None` means that the replica does not have the requested
+/// history, and is encoded by setting the `lost` flag.
 pub fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
     let Some(changes) = changes else { return v1::ChangesResponse { lost: true, ..Default::default() } };
     v1::ChangesResponse {
