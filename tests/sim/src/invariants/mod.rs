@@ -81,7 +81,8 @@ pub struct Checkers {
     bounded_age: bounded_age::BoundedAge,
     same_state_at_mark: same_state_at_mark::SameStateAtMark,
     model: model::Model,
-    /// Whether committed entries were lost, in which case only the model is still checked.
+    /// Whether the cluster lost committed entries. If so, all checks are disabled except the comparison with the
+    /// reference model.
     is_after_loss: bool,
 }
 
@@ -109,8 +110,8 @@ impl Checkers {
         }
     }
 
-    /// Replaces the model and disables all other per-fact checkers. This is for a cluster that lost committed entries
-    /// and continues without them.
+    /// Replaces the reference model and disables all other checks of replica events. This is for a cluster that lost
+    /// committed entries and continues without them.
     pub fn reset_after_loss(&mut self, model: model::Model) {
         self.model = model;
         self.is_after_loss = true;

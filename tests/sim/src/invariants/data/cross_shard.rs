@@ -40,8 +40,8 @@ struct Call {
     is_refused: bool,
 }
 
-/// Encodes a transaction without its session stamp and without its put values, which the primary shard may not receive.
-/// The result identifies the transaction.
+/// Encodes a transaction into a key that identifies it. The encoding omits the session id and sequence number, and also
+/// the put values, because the transaction's primary shard may not receive those values.
 fn identity_of(transaction: &Transaction) -> Vec<u8> {
     let mut bare = Transaction { session: None, ..transaction.clone() };
     bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
@@ -60,8 +60,8 @@ fn sum_of(version: Option<&Version>, by: i64) -> Result<Value, Refusal> {
 }
 
 impl CrossShardChecker {
-    /// Returns the true version history of all keys, in which a cross-shard transaction's writes take effect at its
-    /// commit point.
+    /// Returns the logical version history of all keys. In this history, a cross-shard transaction's writes take effect
+    /// when it commits, not when its locks are released.
     #[must_use]
     pub fn versions(&self) -> &Versions {
         &self.versions
@@ -87,11 +87,12 @@ impl CrossShardChecker {
         Ok(())
     }
 
-    /// Records that a transaction's primary shard committed it. Returns when the client invoked the transaction, and
-    /// the transaction as the client sent it.
+    /// Records that a cross-shard transaction was committed by its primary shard. Returns the client's invocation time
+    /// and the transaction as the client sent it.
     ///
     /// # Errors
-    /// Fails if the transaction must not commit, or if its preconditions or reads don't hold at the commit point.
+    /// Fails if the transaction is unknown, already committed or already reported as failed, or if its preconditions or
+    /// reads don't hold at the commit point.
     pub fn committed(
         &mut self,
         at: Moment,
@@ -214,9 +215,9 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event};
 
-    /// Sets up a checker in which key `b` is at revision 1. A transaction that requires this revision and writes `b`
-    /// was invoked, and has locked `b` at revision 2. Also returns the transaction's `Decide` step and its outcome on
-    /// commit.
+    /// Returns a checker with one pending transaction, along with the transaction's two-phase commit `Decide` step and
+    /// its outcome on commit. Key `b` is at revision 1. The transaction requires that revision, writes `b`, and has
+    /// locked it at revision 2.
     fn called() -> (CrossShardChecker, Decide, Transacted) {
         let put = event(EventKind::Put, "b", 2);
         let transaction = Transaction {

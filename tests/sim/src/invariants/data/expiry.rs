@@ -33,7 +33,8 @@ impl ExpiryChecker {
     }
 
     /// Returns the maximum number of microseconds by which a shard's clock can advance between the simulated times
-    /// `since` and `micros`, allowing for clock rate and jumps.
+    /// `since` and `micros`, allowing for clock jumps. `rate_ppm` is the rate of the fastest clock, in millionths of
+    /// true time.
     #[must_use]
     pub fn elapsed_micros_max(&self, since: u64, micros: u64, rate_ppm: u64) -> u64 {
         let jumps = self.jumps.iter().filter(|jump| **jump >= since).count() as u64;

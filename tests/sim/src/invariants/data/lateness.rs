@@ -13,15 +13,16 @@ pub const NAME: &str = "expiry is late by a bounded time";
 /// Maximum delay between a key's deadline and its expiry in a run without faults, in microseconds.
 pub const LATE_MICROS_MAX: u64 = 2_000_000;
 
-/// Checks that keys expire soon after their deadlines, by tracking the simulated time at which each deadline is due.
+/// Checks that keys expire soon after their deadlines. Deadlines are on a shard's clock, so the checker converts each
+/// one to simulated time.
 #[derive(Debug, Default)]
 pub struct LatenessChecker {
     due_micros: BTreeMap<(LogTime, Key), u64>,
 }
 
 impl LatenessChecker {
-    /// Checks all pending deadlines at simulated time `micros`. A deadline's due time is fixed when it is first
-    /// observed, so a stalled shard clock doesn't excuse a late expiry.
+    /// Checks all pending expiry deadlines at simulated time `micros`. Each deadline is converted to simulated time
+    /// once, when it is first observed, so a stalled shard clock doesn't excuse a late expiry.
     ///
     /// # Errors
     /// Fails if a deadline is overdue by more than `late_micros_max`.

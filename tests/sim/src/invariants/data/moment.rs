@@ -43,11 +43,13 @@ pub struct CutOrderChecker {
 
 #[derive(Debug, Default)]
 struct ShardTimeline {
-    /// For each term and index, the time at which that term's leader first had the index as its last log index.
+    /// The time at which each log entry, identified by term and index, was first observed as the last entry in its
+    /// leader's log.
     proposed: BTreeMap<(Term, LogIndex), u64>,
     /// For each log entry, the time at which an async write in it was first acknowledged. The entry can still be lost.
     accepted: BTreeMap<(Term, LogIndex), u64>,
-    /// For each committed log entry, its term and the earliest time at which it or a later entry became visible.
+    /// For each committed log entry, its term and the earliest time at which that entry or a later one became visible
+    /// to clients. An entry is visible once a replica applies it or an async write in it is acknowledged.
     visible: BTreeMap<LogIndex, (Term, u64)>,
     /// For each log index, the latest arrival time of a read that observed the state at that index.
     read: BTreeMap<LogIndex, u64>,
@@ -135,8 +137,8 @@ mod tests {
     const SLOW: ShardId = ShardId(2);
     const TERM: Term = Term(2);
 
-    /// Returns a checker that has recorded entry 2 in two shards. In the fast shard, it is proposed at time 20 and
-    /// applied at 30. In the slow shard, it is proposed at `slow_proposed` and applied at 60.
+    /// Returns a checker that has recorded one log entry, at index 2, in each of two shards. The fast shard's entry is
+    /// proposed at time 20 and applied at 30. The slow shard's entry is proposed at `slow_proposed` and applied at 60.
     fn two_writes(slow_proposed: u64) -> CutOrderChecker {
         let mut moments = CutOrderChecker::default();
         for (shard, proposed, applied) in [(FAST, 20, 30), (SLOW, slow_proposed, 60)] {

@@ -35,11 +35,11 @@ pub struct ExpectedContents {
 }
 
 impl ExpectedContents {
-    /// Computes the expected contents of a key range from the shard states at a cut. `states` must be sorted by their
-    /// arcs on the hash ring.
+    /// Computes the expected contents of a key range in a snapshot or backup, given each shard's state at the log index
+    /// that it captures. `states` must be sorted by hash range.
     ///
     /// # Errors
-    /// Fails if the states' arcs don't cover the range contiguously.
+    /// Fails if the shards' hash ranges don't cover the key range contiguously.
     pub fn of(states: &[EarlierState], range: &KeyRange) -> Result<Self, String> {
         let owner = |position| states.iter().find(|state| state.arc.contains(position));
         let has_ends = owner(range.arc().first).and(owner(range.arc().last)).is_some();

@@ -11,16 +11,16 @@ use kv_core::{
 
 use super::snapshot::ExpectedContents;
 
-/// The name under which wrong differences between two backups are reported.
+/// The property name that failure reports use when the differences computed between two backups are wrong.
 pub const NAME: &str = "an undo finds the model's changes";
 
 /// A key's state in a backup: its entry and whether it has a TTL, or `None` if it is absent.
 type State<'a> = Option<(&'a Entry, bool)>;
 
-/// Checks the differences that an undo found between two backups, for the keys that start with `prefix`.
+/// Checks the differences between two backups, as `kv undo` computes them, for the keys that start with `prefix`.
 ///
 /// # Errors
-/// Describes the first key that is reported twice, or whose reported difference doesn't match the model.
+/// Describes the first key that is reported twice, or whose reported difference doesn't match the reference model.
 pub fn check_differences(
     earlier: &ExpectedContents,
     later: &ExpectedContents,

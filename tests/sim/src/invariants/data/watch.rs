@@ -31,7 +31,7 @@ pub struct WatchChecker {
     /// Whether the watch received, or is receiving, a listing of all existing entries.
     has_listing: bool,
     is_listing: bool,
-    /// For each key, how many of its changes the watcher is up to date with.
+    /// For each key, the number of versions in its history up to and including the latest one that the watch delivered.
     known: BTreeMap<Key, usize>,
 }
 
@@ -141,8 +141,8 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event, two_keys};
 
-    /// Checks a complete watch that is requested at time 25 and delivers `events`. Any initial listing is treated as
-    /// complete after the last event.
+    /// Runs the checker on a watch that is requested at time 25 and delivers exactly `events`. If `is_initial` is set,
+    /// the watch's initial listing of existing keys ends after the last event.
     fn check_watch(is_initial: bool, events: &[(EventKind, &'static str, u64)]) -> Result<(), String> {
         let versions = two_keys();
         let mut watched = WatchChecker::new(KeyRange::default(), is_initial, at(25));

@@ -53,9 +53,9 @@ impl ConfigurationHistory {
         self.shards.get(&shard)?.last().map(|(_, configuration)| configuration)
     }
 
-    /// Returns the configurations whose quorum may commit the entry at `index`: the last one that took effect before
-    /// the entry, and its predecessor. A leader can commit an entry before it learns that the preceding configuration
-    /// change is committed.
+    /// Returns the Raft configurations whose quorum may commit the entry at `index`: the one in effect just before that
+    /// entry, and the previous one. The previous configuration counts because a leader can commit an entry before it
+    /// learns that the latest configuration change is committed.
     #[must_use]
     pub fn deciding(&self, shard: ShardId, index: LogIndex) -> &[(LogIndex, Configuration)] {
         let all = self.all(shard);

@@ -28,8 +28,8 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The configured limits of a simulation run that the checkers need to know.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Maximum time that an acknowledged async write can remain uncommitted at its leader before later async writes
-    /// must wait. It is in simulated microseconds, assuming the slowest clock in the run.
+    /// Maximum age of a leader's oldest acknowledged but uncommitted async write. Beyond this age, new async writes
+    /// must wait. The value is in simulated microseconds, and assumes the slowest clock in the run.
     pub uncommitted_micros_max: u64,
     /// Maximum number of acknowledged but uncommitted async writes per shard.
     pub uncommitted_commands_max: usize,
@@ -94,7 +94,8 @@ pub struct ReplicaView {
     /// The arc of the hash ring that the replica's state machine owns. `None` for the meta shard, or while the
     /// replica's state is unverified.
     pub arc: Option<Arc>,
-    /// The shard epoch in the replica's state machine, or 0 while that state is unverified.
+    /// The shard's epoch (the version of its shard map entry) according to the replica's state machine, or 0 while the
+    /// replica's state is unverified.
     pub epoch: Epoch,
 }
 
@@ -173,9 +174,9 @@ pub enum Fact {
         /// The recovered log entries, starting just after the truncation point.
         entries: Vec<EntryFingerprint>,
     },
-    /// A process started, and a replica that the previous process had is missing from its disk, because the replica's
-    /// creation was not synced yet. If the creation was in fact synced, the loss is detected when the replica is
-    /// recreated, which is also reported as a start.
+    /// A node restarted, and one of its replicas is missing from its disk because the replica's creation was not synced
+    /// yet. If a replica whose creation was synced goes missing, the checkers detect the loss later, when the recreated
+    /// replica reports its start.
     NotFound {
         /// The replica that is missing.
         place: ReplicaLocation,
@@ -237,8 +238,8 @@ pub enum Fact {
         last_index: LogIndex,
     },
     /// A replica *sent* a message that relies on its persistent state: a vote request, a vote, an append, or an append
-    /// response. Pre-votes are excluded, because they don't carry the sender's own term. So are heartbeat responses,
-    /// which can be sent before their term is synced.
+    /// response. Pre-votes are not reported, because they don't carry the sender's own term. Heartbeat responses are
+    /// not reported either, because a replica may send one before it has synced its term.
     Promised {
         /// The replica that sent the message.
         place: ReplicaLocation,
@@ -269,9 +270,9 @@ pub enum Fact {
         /// The entry's commands in order, with their outcomes. Empty if the entry has no commands.
         commands: Vec<AppliedCommand>,
     },
-    /// A log entry was applied for the first time on any replica, which means that it is committed. This is reported
-    /// once per index, in log order, before the replica's [`Fact::Applied`]. It is reported even if the simulator
-    /// corrupted that replica's state.
+    /// A log entry was applied for the first time on any replica, which means that it is committed. This fact is
+    /// reported once per index, in log order, before the [`Fact::Applied`] of the replica that applied the entry. It is
+    /// reported even if the simulator corrupted that replica's state.
     FirstApplied {
         /// The shard whose log contains the entry.
         shard: ShardId,
@@ -298,7 +299,7 @@ pub enum Fact {
     AcceptedAsync {
         /// The leader that acknowledged the write.
         place: ReplicaLocation,
-        /// The write's position in the Raft log.
+        /// The async write's token, which holds its position in the Raft log.
         token: Token,
         /// The size of the write's command in bytes, as the leader counts it towards the limit on uncommitted async
         /// writes.
@@ -310,10 +311,10 @@ pub enum Fact {
     AnsweredWaitDurable {
         /// The replica that responded.
         place: ReplicaLocation,
-        /// The token of the write that the client asked about.
+        /// The token (Raft log position) of the async write whose durability the client queried.
         token: Token,
-        /// `true` if the write was reported as durable, and `false` if it was reported as lost. No fact is generated if
-        /// the write was too old to determine.
+        /// `true` if the replica reported the write as durable, and `false` if it reported the write as lost. This
+        /// event is not emitted if the write was too old for the replica to tell.
         durable: bool,
     },
     /// A replica responded to a single-key read.
@@ -345,13 +346,15 @@ pub enum Fact {
         requested_age_micros_max: Option<u64>,
         /// The staleness reported in the response, in microseconds on the replica's clock, or `None` if unknown.
         reported_age_micros: Option<u64>,
-        /// The simulated time at which the response claims that its data was still current, or `None` if the age is
-        /// unknown. This is when the replica's clock showed the response time minus the reported age. An age of 0
-        /// claims a linearizable read, so the request's arrival time is used instead.
+        /// The simulated time at which the returned data was still current, according to the response. `None` if the
+        /// response reports no age.
+        ///
+        /// This is the time of the response minus the reported age, both measured on the replica's clock. An age of 0
+        /// claims a linearizable read, so the request's arrival time is used in that case.
         current_at_micros: Option<u64>,
     },
-    /// A replica's state was verified again, or was corrupted by the simulator and is no longer checked. The replica
-    /// resumes applying entries after `index`.
+    /// A replica's applied index may have jumped, and the replica resumes applying entries after `index`. This happens
+    /// when its state is verified again, or when the simulator has corrupted that state and suspended its checks.
     StateReset {
         /// The replica whose state was reset.
         place: ReplicaLocation,

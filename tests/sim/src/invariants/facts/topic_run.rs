@@ -20,10 +20,10 @@ pub struct TopicRun {
 /// The changes that a command or an expiry made to a topic partition.
 #[derive(Clone, Debug)]
 pub struct TopicStep {
-    /// The shard's time, next revision and level when the step ran.
+    /// The shard's time, next revision and feature level when the topic command or expiry ran.
     pub moment: Moment,
-    /// The keys that the step changed, with the revision of each change.
+    /// The keys that the topic command or expiry changed, with the revision of each change.
     pub writes: Vec<(Key, Revision)>,
-    /// The keys on which the step set a TTL, with that TTL.
+    /// The keys on which the topic command or expiry set a TTL, each with that TTL.
     pub ttls: Vec<(Key, Ttl)>,
 }

@@ -16,7 +16,7 @@ use kv_core::{
 
 use crate::disk::MemoryStore;
 
-/// The id of the empty key index tree that the model's meta shard reads from.
+/// The replica id under which the reference model's meta shard reads from its key index, which is always empty.
 const TREE: ReplicaId = ReplicaId(1);
 
 /// The expected state of the meta shard.
@@ -35,7 +35,7 @@ impl Meta {
         Self { state: state.expect("there are no records that could be wrong"), store }
     }
 
-    /// Returns the cluster's shard map, or `None` while the cluster is at the first level.
+    /// Returns the cluster's shard map, or `None` while the cluster is at feature level 1.
     pub(super) fn map(&self) -> Option<ShardMap> {
         self.state.map()
     }

@@ -70,7 +70,8 @@ pub enum Effect {
     Ran(Command, CommandOutcome),
     /// A write had no effect because its key was locked. The tuple is the index and term of the write's log entry.
     Blocked(Command, (LogIndex, Term)),
-    /// A cross-shard transaction committed with this outcome. Its changes in the primary shard are reported next.
+    /// A cross-shard transaction committed with the given outcome. The effects that follow report its changes in the
+    /// primary shard, which decides the commit.
     Committed(Box<Decide>, Transacted),
     /// A topic command was executed. Its changes were reported before this effect.
     OnTopic(Box<TopicRun>),
@@ -210,7 +211,7 @@ impl Model {
         self.shards.insert(shard, ShardHistory::from_header(first, bounds));
     }
 
-    /// Moves a shard from another model into this one, and returns the shard's arc of the hash ring.
+    /// Moves a shard from the model `other` into this one, and returns the hash range that the shard owns.
     pub fn adopt(&mut self, shard: ShardId, mut other: Self) -> Option<Arc> {
         self.shards.extend(other.shards.remove_entry(&shard));
         match &self.shards.get(&shard)?.state {
@@ -302,8 +303,8 @@ impl Model {
         })
     }
 
-    /// Returns, for each split, the peak size in bytes that the parent shard reached while it owned the arc that was
-    /// split.
+    /// Returns, for each shard split, the peak size in bytes that the parent shard reached between its creation or
+    /// previous split and that split.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
         let sizes = self.shards.values().flat_map(|history| match &history.state {
@@ -313,8 +314,8 @@ impl Model {
         sizes.copied().collect()
     }
 
-    /// Applies a newly committed entry to the model, or compares a replica's outcomes or digest with the model,
-    /// depending on the fact.
+    /// Processes an event from a replica. A newly committed entry is applied to the model. Reported command outcomes
+    /// and state digests are compared with the model's.
     ///
     /// # Errors
     /// Fails if a replica's state or command outcomes differ from the model's.
@@ -379,7 +380,7 @@ impl Model {
     }
 
     /// Returns the shard map that results from the meta shard's committed entries, or `None` while the cluster is at
-    /// the first level.
+    /// feature level 1.
     #[must_use]
     pub fn map(&self) -> Option<ShardMap> {
         match &self.shards.get(&META_SHARD)?.state {

@@ -17,8 +17,8 @@ use kv_core::{
     types::{Entry, LogIndex, Sequence, SessionId, UserId},
 };
 
-/// Size of a session's record without any outcomes, in bytes. It consists of the key, the index and position of the
-/// last use, the floor, and the outcome count.
+/// Size of a session's record without any cached outcomes, in bytes. The terms are the record's key, the log index and
+/// in-entry position of the session's last use, its lowest unacknowledged sequence number, and the outcome count.
 const SESSION_BYTES: usize = (1 + 8) + 8 + 4 + 8 + 4;
 
 /// A command's position in the log: the index of its entry, and its position within that entry.
@@ -42,7 +42,7 @@ struct Session {
     last_used: CommandPosition,
     floor: Sequence,
     outcomes: BTreeMap<Sequence, CommandOutcome>,
-    /// The version of the session's record that is included in the shard's checksum, or empty if none is included yet.
+    /// The session's encoded record as it was last added to the shard's checksum. Empty if the session was never added.
     summed_record: Vec<u8>,
 }
 
@@ -85,8 +85,8 @@ impl Sessions {
         self.enforce_limits();
     }
 
-    /// Looks up a write in its session to determine whether it must be executed. Also marks the session as used and
-    /// raises its floor.
+    /// Looks up a write in its session to determine whether the write must be executed. Also marks the session as used,
+    /// and drops the cached outcomes that the client has since acknowledged.
     pub(super) fn look_up(&mut self, stamp: SessionStamp, at: CommandPosition) -> SessionLookup {
         let Some(session) = self.sessions.get_mut(&stamp.session).filter(|session| session.owner == stamp.user) else {
             return SessionLookup::Cached(CommandOutcome::SessionExpired);
@@ -129,8 +129,8 @@ impl Sessions {
         }
     }
 
-    /// Caches the outcome of a cross-shard transaction in its session. If the session already holds twice the maximum
-    /// number of outcomes, the session is removed instead.
+    /// Caches the outcome of a cross-shard transaction in its session. These outcomes may exceed the usual limit per
+    /// session, but if the session already holds twice that limit, the session is removed instead.
     pub(super) fn record_cross_shard_outcome(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
         let session = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
         self.bytes -= session.raise_floor(stamp.floor);
@@ -141,8 +141,9 @@ impl Sessions {
         self.record_outcome(stamp, outcome);
     }
 
-    /// Enforces the session limits. If there are too many sessions, whole sessions are evicted. If they use too many
-    /// bytes, the key entries cached in their outcomes are dropped first, and then whole sessions are evicted.
+    /// Enforces the session limits. If there are too many sessions, the least recently used ones are evicted. If the
+    /// sessions use too many bytes, the values cached in their outcomes (previous values and transaction reads) are
+    /// dropped first, and then whole sessions are evicted.
     fn enforce_limits(&mut self) {
         while self.sessions.len() > self.bounds.sessions_max {
             self.evict();
@@ -242,7 +243,8 @@ fn drop_entry(outcome: &mut CommandOutcome) {
     }
 }
 
-/// Encodes an outcome as it is stored in a session's record: a tag, a number, and any remaining fields.
+/// Encodes a command outcome as it is stored in a session's record: a tag for the kind of outcome, a number such as the
+/// revision, and any remaining fields.
 fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
     let count = |count: usize| u32::try_from(count).expect("an outcome is short").to_le_bytes().to_vec();
     let entry = |entry: Option<&Entry>| {

@@ -77,7 +77,8 @@ fn written(revision: u64) -> CommandOutcome {
     CommandOutcome::Written { revision: Revision(revision), previous: Previous::NotAsked }
 }
 
-/// Returns a sample log with puts, deletes, conditional writes, retries, new sessions and a checkpoint mark.
+/// Returns a sample Raft log with puts, deletes, conditional writes, retries, new sessions and a `Mark` command, which
+/// triggers a checkpoint.
 fn history() -> Vec<Vec<Command>> {
     let delete = |key: &str| Command::Write(Write { action: Action::Delete, ..put(key, "") });
     let only_if = |condition, write: Write| Write { condition, ..write };

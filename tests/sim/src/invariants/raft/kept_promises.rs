@@ -25,7 +25,8 @@ pub struct KeptPromises {
 #[derive(Debug, Default)]
 struct PromisedState {
     term: Term,
-    /// The index up to which the replica acknowledged its leader's log. It is lowered when an entry is overwritten.
+    /// The highest log index that the replica acknowledged to a leader. Lowered when an acknowledged entry is
+    /// overwritten.
     accepted: LogIndex,
     /// The highest term of any entry that the replica submitted to its disk.
     appended: Term,

@@ -14,8 +14,8 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Fact, ReplicaLocation, groups::ConfigurationHistory};
 
-/// Checks that checkpoints are only sent or discarded with a quorum's support, by tracking which replicas had each
-/// digest at each log index.
+/// Checks that a replica only sends a checkpoint that a quorum agrees with, and only discards its state if a quorum has
+/// a different one. Tracks which replicas had each state digest at each log index.
 #[derive(Debug, Default)]
 pub struct SameStateAtMark {
     groups: ConfigurationHistory,
@@ -34,11 +34,12 @@ impl SameStateAtMark {
         Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
-    /// Checks that a fact about offering or discarding a checkpoint is backed by a quorum.
+    /// Checks that a replica which offers a checkpoint to a peer, or discards its own state, has a quorum's support for
+    /// doing so.
     ///
     /// # Errors
-    /// Fails if a replica offers a checkpoint that is not confirmed by its peers, or discards its state although no
-    /// quorum has a different one.
+    /// Fails if a replica offers a checkpoint that its peers have not confirmed, or discards its state although no
+    /// quorum has a different state.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Err(Violation { property: "the same state at a mark", what, at });
         self.groups.observe(fact);
@@ -85,8 +86,9 @@ impl SameStateAtMark {
         }
     }
 
-    /// Checks whether `predicate` holds for a quorum of the configuration at `index`, or of any later configuration.
-    /// Replicas evaluate a checkpoint mark using whichever configuration is in effect at the time.
+    /// Checks whether `predicate` holds for a quorum of the Raft configuration at `index`, or of any later
+    /// configuration. Later ones count because replicas use their current configuration when they compare the
+    /// checkpoint digests for `index`.
     fn is_quorum(&self, place: ReplicaLocation, index: LogIndex, predicate: impl Fn(ReplicaId) -> bool) -> bool {
         self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&predicate))
     }

@@ -34,7 +34,7 @@ struct Disk {
     vote: Option<ReplicaId>,
     /// The last index of the replica's synced log.
     last: LogIndex,
-    /// The log's truncation point, up to which the replica has a checkpoint instead of entries.
+    /// The Raft log's truncation point. A checkpoint replaces all entries up to this index.
     boundary_index: LogIndex,
 }
 
@@ -53,7 +53,8 @@ impl SyncChecker {
         Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
-    /// Records synced data, or checks that a vote, acknowledgement or commit is backed by it, depending on the fact.
+    /// Processes an event from a replica. A sync updates the tracked disk contents. A vote, acknowledgement or commit
+    /// is checked against those contents.
     ///
     /// # Errors
     /// Fails if a vote or acknowledgement is sent before it is synced, or an entry is committed before a quorum synced

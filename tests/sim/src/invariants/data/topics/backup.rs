@@ -28,8 +28,9 @@ struct PartitionKeys<'a> {
 /// Checks that each topic partition in a backup is consistent and can be restored.
 ///
 /// # Errors
-/// Fails if a partition's head record doesn't match its stored messages, or if a consumer group is unknown to the head
-/// or ahead of it. Also fails if the partition doesn't deliver its messages after a restore.
+/// Fails if a partition's head record (its main metadata) doesn't match the stored messages, or if a consumer group is
+/// missing from that record or is positioned past its last offset. Also fails if the partition doesn't deliver its
+/// messages after a restore.
 pub fn check_backup(entries: &[(Key, Entry)]) -> CheckResult {
     let mut partitions = BTreeMap::<Partition, PartitionKeys<'_>>::new();
     for (key, entry) in entries {

@@ -21,45 +21,47 @@ pub(super) struct Deliveries {
     /// this map.
     states: BTreeMap<u64, DeliveryState>,
     pub(super) prefers_new_message: bool,
-    /// The offsets that had a pending retry timer when the group was rewound. Each can be delivered one more time than
-    /// its state implies.
+    /// The offsets that had a pending retry when the consumer group was rewound to an earlier offset. Each of these
+    /// messages may be delivered one extra time, because the old retry is still scheduled.
     rewound: BTreeSet<u64>,
 }
 
-/// The inputs that determine what a consumer group may claim: the partition's options, and the offsets that its groups
-/// must receive.
+/// The inputs that determine which messages a consumer group may claim: the topic partition's options, and the offsets
+/// of the messages available for delivery.
 #[derive(Clone, Copy)]
 pub(super) struct Rules<'a> {
     pub(super) listed: &'a BTreeSet<u64>,
     pub(super) attempts_max: u32,
     pub(super) tuning: Tuning,
     pub(super) is_ordered: bool,
-    /// Whether new messages are temporarily withheld from claims, because the shard is searching for parked messages.
+    /// Whether claims temporarily get no new messages, because the shard is searching for parked messages (those that
+    /// are stored but missing from the partition's offset list).
     pub(super) is_searching: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum DeliveryState {
     Open(OpenDelivery),
-    /// The message is waiting to be retried, either in a timer or in the group's return queue.
+    /// The message is waiting to be retried, either in a timer or in the consumer group's return queue, which holds
+    /// retries that are already due.
     AwaitingRetry(OpenDelivery),
     Dead,
 }
 
-/// An unsettled delivery of a message. It is held by the claim with `token`, or has no token if it was handed back for
-/// redelivery.
+/// A message delivery that was not acknowledged yet. `token` identifies the claim that holds the delivery, and is
+/// `None` if the consumer handed the message back for redelivery.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenDelivery {
     token: Option<u64>,
     attempts: u32,
     hidden: HiddenPeriod,
-    /// The shard time at which the message returned from a retry timer.
+    /// The time on the shard's clock at which the message became available again after waiting in a retry timer.
     returned: LogTime,
 }
 
 impl OpenDelivery {
-    /// Returns the shard time at which the message is due for redelivery. This is 0 for a message that was released
-    /// without being attempted.
+    /// Returns the time on the shard's clock at which the message is due for redelivery, or 0 if a consumer released
+    /// the message without attempting to process it.
     fn due(&self) -> LogTime {
         self.returned.max(self.hidden.end())
     }
@@ -79,7 +81,8 @@ pub(super) struct HiddenPeriod {
     since: LogTime,
     pub(super) called_micros: u64,
     pub(super) micros: u64,
-    /// Whether the period started at a cluster level that requires the shard to keep its clock running.
+    /// Whether the shard must keep its clock running until this visibility timeout or retry delay elapses. True if the
+    /// period started at feature level 4 or later.
     needs_clock: bool,
 }
 
@@ -105,13 +108,14 @@ impl HiddenPeriod {
     }
 }
 
-/// The retry and the new message that a claim could take next, each as (offset, attempt number).
+/// The two messages that a consumer's claim could get next: a retry and a new message, each as (offset, attempt
+/// number).
 #[derive(Debug)]
 struct ClaimCandidates {
     retry: Option<(u64, u32)>,
     new: Option<(u64, u32)>,
-    /// Whether the retry and the new message compete, in which case claims must alternate between retries and new
-    /// messages.
+    /// Whether a retry and a new message are both available and have equal priority, in which case claims must
+    /// alternate between the two kinds.
     compete: bool,
 }
 
@@ -120,8 +124,8 @@ impl Deliveries {
         offset < self.next && !self.states.contains_key(&offset)
     }
 
-    /// Checks whether the partition's head can omit a message as far as this group is concerned, because the group
-    /// settled it or it is waiting in a retry timer or the return queue.
+    /// Checks whether this consumer group no longer needs the message in the partition's offset list. That is the case
+    /// if the group has settled the message, or if a retry of it is already scheduled.
     pub(super) fn can_unlist(&self, offset: u64) -> bool {
         offset < self.next && matches!(self.states.get(&offset), None | Some(DeliveryState::AwaitingRetry(_)))
     }
@@ -134,7 +138,8 @@ impl Deliveries {
         matches!(self.states.get(&offset), Some(DeliveryState::AwaitingRetry(_)))
     }
 
-    /// Returns the offsets that must have a retry timer or an entry in the group's return queue.
+    /// Returns the offsets for which the shard must have stored a retry, either in a timer or in the consumer group's
+    /// queue of due retries.
     pub(super) fn awaiting_retry(&self) -> impl Iterator<Item = u64> {
         self.states.keys().copied().filter(|offset| self.is_awaiting_retry(*offset) && !self.rewound.contains(offset))
     }
@@ -156,8 +161,8 @@ impl Deliveries {
         self.states.values().map(hidden).max().unwrap_or(0)
     }
 
-    /// Returns the offset of a pending delivery that would be redelivered late if the shard's clock were reset by a
-    /// restart, if there is one.
+    /// Returns the offset of any pending delivery whose visibility timeout or retry delay is still running and depends
+    /// on the shard's clock. Such a message would be redelivered late if a restart reset that clock.
     pub(super) fn needing_clock(&self, listed: &BTreeSet<u64>, times: &CommandTimes<'_>) -> Option<u64> {
         let waits = |open: &OpenDelivery| open.hidden.needs_clock && !open.hidden.is_over(times);
         self.open().find(|(offset, open)| waits(open) && listed.contains(offset)).map(|(offset, _)| offset)
@@ -173,8 +178,8 @@ impl Deliveries {
         (self.states.values().filter(|state| matches!(state, DeliveryState::Dead)).count() as u64) < DEAD_MAX
     }
 
-    /// Discards the state of messages that were dropped from the partition, except for those awaiting a retry. A
-    /// delivery that a consumer still holds is also kept, unless the group has too many pending deliveries.
+    /// Discards the delivery state of messages that the partition has dropped, unless they are awaiting a retry.
+    /// Deliveries that a consumer still holds are also kept, unless the consumer group has too many pending deliveries.
     pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             DeliveryState::Open(open) if open.is_running(times) => true,
@@ -292,8 +297,8 @@ impl Deliveries {
         ClaimCandidates { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
     }
 
-    /// If the group's pending list is full, frees a slot for a new message by moving the idle delivery that is due last
-    /// to a retry timer.
+    /// Frees a slot for a new message if the consumer group's list of pending deliveries is full. Of the deliveries
+    /// that no consumer is processing, the one with the latest due time moves to a retry timer.
     fn evict_idle_delivery(&mut self, times: &CommandTimes<'_>) {
         let idle = self.open().filter(|(_, open)| !open.is_running(times));
         if self.open().count() >= PENDING_MAX
@@ -312,8 +317,8 @@ impl Deliveries {
         }
     }
 
-    /// Applies an acknowledgement to a delivery that was in progress when its ordered group was rewound. Returns
-    /// `false` if `token` doesn't identify such a delivery.
+    /// Applies an acknowledgement to a delivery that was still in progress when its consumer group, on an ordered
+    /// topic, was rewound to an earlier offset. Returns `false` if `token` doesn't identify such a delivery.
     fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &CommandTimes<'_>) -> bool {
         let found = self.open().find(|(_, open)| open.attempts == 0 && open.token == Some(token));
         let Some((offset, &open)) = found else { return false };
@@ -383,8 +388,8 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Resolves the dead-lettered messages among `offsets`. They get a fresh set of attempts if `retries` is set, and
-    /// are settled otherwise.
+    /// Retries or discards the dead-lettered messages among `offsets`. If `retries` is set, each gets a fresh set of
+    /// attempts. Otherwise each is marked as settled.
     pub(super) fn resolve_dead(&mut self, offsets: &[u64], retries: bool) {
         for &offset in offsets {
             match self.is_dead(offset) {
@@ -418,8 +423,9 @@ impl Deliveries {
         }
     }
 
-    /// Advances the group to offset `end`. Retries that are waiting in timers are kept, except for those from before a
-    /// rewind: they may have finished unobserved, so they are no longer required.
+    /// Advances the consumer group to offset `end`. Pending retries are kept, unless they were scheduled before the
+    /// group was rewound. Those older retries may have finished without the checker noticing, so it stops expecting
+    /// them.
     pub(super) fn skip(&mut self, end: u64, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             _ if *offset >= end => true,
@@ -437,12 +443,12 @@ impl Deliveries {
         }
     }
 
-    /// Records that a command took a retry from the return queue while another retry of the same offset is still
-    /// waiting.
+    /// Records that a command took `retry` from the consumer group's queue of due retries while another retry of the
+    /// same offset is still waiting.
     ///
-    /// After a rewind, a single command can move a failed delivery to a timer and bring back the older retry. The
-    /// group's record then lists the offset both before and after the command, so [`Self::written`] alone would miss
-    /// that the delivery was moved.
+    /// After the group is rewound, a single command can move a failed delivery to a timer and bring back an older retry
+    /// of the same message. The group's record then lists the offset both before and after the command, so
+    /// [`Self::written`] alone would miss that the delivery was moved.
     pub(super) fn exchange(&mut self, retry: &Retry, record: &Group, times: &CommandTimes<'_>) {
         let Retry { offset, attempts, .. } = *retry;
         if let Some(&DeliveryState::Open(open)) = self.states.get(&offset)
@@ -454,9 +460,9 @@ impl Deliveries {
         }
     }
 
-    /// Checks a newly written group record and updates the delivery states to match. The shard is free to choose which
-    /// retries wait in timers. The checker only requires that no delivery in progress is moved to a timer, and that no
-    /// retry returns early or unexpectedly.
+    /// Checks a newly written consumer group record and updates the delivery states to match. The shard is free to
+    /// choose which retries it moves out of that record into timers. The checker only requires that no delivery in
+    /// progress is moved, and that no retry comes back early or unexpectedly.
     pub(super) fn written(
         &mut self,
         record: &Group,

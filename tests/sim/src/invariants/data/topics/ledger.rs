@@ -27,12 +27,13 @@ pub struct Ledger {
     /// The partition's head record, as last written by the shard. It is checked against the ledger and never trusted.
     pub(super) head: Head,
     pub(super) records: Records,
-    /// Whether the partition's head record was written. `has_begun` is set once the first command or expiry has run
-    /// since then.
+    /// Whether the topic partition exists, meaning that its head (metadata) record was written. The next field,
+    /// `has_begun`, is set once the partition has processed its first command or expiry.
     pub(super) exists: bool,
     has_begun: bool,
-    /// Whether the partition's last command or expiry ran at cluster level 5 or later. `may_search` is set if, in
-    /// addition, messages parked at level 4 still remained when it began.
+    /// Whether the topic partition's last command or expiry ran at feature level 5 or later, where messages stay in the
+    /// offset list while they await a retry. The next field, `may_search`, is set if messages that level 4 had removed
+    /// from that list also still existed at the time.
     lists_retries: bool,
     may_search: bool,
     limits: Limits,
@@ -40,15 +41,16 @@ pub struct Ledger {
     is_ordered: bool,
     /// Every message ever published to the partition, indexed by offset.
     published: Vec<Value>,
-    /// The offsets of the messages whose keys exist. `listed` is the subset that is not parked.
+    /// The offsets of all messages that the partition stores. The next field, `listed`, is the subset that also appears
+    /// in the partition's offset list.
     stored: BTreeSet<u64>,
     listed: BTreeSet<u64>,
     delayed: Vec<(Value, HiddenPeriod)>,
     ids: BTreeMap<Vec<u8>, Publication>,
     dropped: u64,
     groups: BTreeMap<Name, Deliveries>,
-    /// The messages written by the command or expiry that will be checked next, with their offsets. `deleted` holds the
-    /// offsets that it deleted.
+    /// The offsets and values of the messages written since the last check of a command or expiry. The next field,
+    /// `deleted`, holds the offsets deleted since then.
     written: Vec<(u64, Value)>,
     deleted: Vec<u64>,
     /// The simulated time of the partition's last command or expiry, in microseconds.
@@ -81,7 +83,8 @@ impl Ledger {
         self.tuning.dedup_window
     }
 
-    /// Returns the slots (timers and return queue entries) that hold delayed messages and retries.
+    /// Returns the slots that hold the partition's delayed messages and retries. A slot is either a timer or an entry
+    /// in a consumer group's queue of due retries.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.records.slots.keys().copied()
     }
@@ -109,12 +112,12 @@ impl Ledger {
             .filter(move |offset| self.groups.get(group).is_some_and(|group| group.is_dead(*offset)))
     }
 
-    /// Checks a subscriber's advance from offset `from` to offset `to`. `last` is the only message that it received, if
-    /// any, and must be the one just before `to`.
+    /// Checks a subscriber's advance from offset `from` to offset `to`. `last` is the message that the subscriber
+    /// received in this advance, if any, and must be the one just before `to`.
     ///
     /// # Errors
-    /// Fails if `last` is the wrong message, or if the subscriber skipped a stored message that was always listed in
-    /// the partition's head. Only kv-client scans for messages outside the head.
+    /// Fails if `last` is the wrong message, or if the subscriber skipped a stored message that the partition's head
+    /// record always listed. Other messages may be skipped, because only the real client (kv-client) searches for them.
     pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> CheckResult {
         let passed = from..to - u64::from(last.is_some());
         let is_correct = (from..=self.next()).contains(&passed.end)
@@ -309,8 +312,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Removes the delayed messages and retries that a cancellation was allowed to delete. If the shard deleted more,
-    /// the later count checks detect it.
+    /// Applies a `Cancel` command to the checker's model, by removing the delayed messages and retries that the command
+    /// was allowed to delete. If the shard deleted more, the later checks of the partition's counts detect that.
     fn cancel(&mut self, end: u64, slots: &[Slot]) {
         for (_, timer) in self.records.emptied.iter().filter(|(slot, _)| slots.contains(slot)) {
             match timer {
@@ -405,8 +408,8 @@ impl Ledger {
         self.published.push(message);
     }
 
-    /// Records the messages that the current command or expiry parked (removed from the partition's list without
-    /// deleting them). [`Self::end`] checks them.
+    /// Records the messages that the current command or expiry parked, meaning that it removed them from the
+    /// partition's offset list without deleting them. [`Self::end`] checks these messages.
     fn record_parked(&mut self) {
         let Self { listed, head, deleted, records, .. } = self;
         let parked: Vec<_> = listed
@@ -420,8 +423,8 @@ impl Ledger {
         }
     }
 
-    /// Checks and records the deletion of a message, either by an expiry or by a command `action` that publishes the
-    /// messages in `new`.
+    /// Checks that the deletion of the message at `offset` was justified, and records it. `action` is the command that
+    /// deleted the message, or `None` for an expiry. `new` holds any messages that the command publishes.
     fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> CheckResult {
         let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
         let is_abandoned =

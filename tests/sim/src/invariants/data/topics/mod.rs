@@ -37,25 +37,25 @@ use crate::invariants::facts::{TopicRun, TopicStep};
 pub const STORED_ONCE: &str = "a publish is stored once";
 /// Name of the property that each append starts at the offset right after the previous append.
 pub const NO_GAP: &str = "offsets have no gap";
-/// Name of the property that a claim gets the longest-overdue retry or the oldest new message, one at a time in an
-/// ordered topic, and that a subscriber skips no stored message.
+/// Name of the property that messages are delivered in order. A claim gets the longest-overdue retry or the oldest new
+/// message, and only one at a time in an ordered topic. A subscriber skips no stored message.
 pub const IN_ORDER: &str = "messages come in order";
-/// Name of the property that, from cluster level 4, claims alternate between retries and new messages whenever both are
-/// available.
+/// Name of the property that a consumer group's claims alternate between retries and new messages whenever both are
+/// available. Applies from cluster feature level 4.
 pub const FAIR: &str = "retries and new messages take turns";
 /// Name of the property that a delayed message's timer fires exactly once, and not before the delay has elapsed.
 pub const ON_TIME: &str = "a delayed message comes once, after its delay";
-/// Name of the property that a shard keeps its clock running while a delivery is not yet due. Otherwise a rolling
-/// restart would reset the delivery's visibility timeout or retry delay.
+/// Name of the property that a shard keeps its clock running while a message is waiting for its visibility timeout or
+/// retry delay to elapse. Without this, a rolling restart would reset that wait.
 pub const TIME_RUNS: &str = "a shard keeps its time while a delivery is not due";
-/// Name of the property that a partition only writes the kinds of keys that its shard's level supports. Older builds
-/// apply the same log entries and don't know any other keys.
+/// Name of the property that a topic partition only writes the kinds of keys that its shard's feature level supports.
+/// Older builds apply the same log entries, and don't recognize newer kinds of keys.
 pub const OWN_LEVEL: &str = "a partition follows the rules of its shard's level";
 /// Name of the property that a message is kept until all consumer groups have settled it, unless the topic's age or
 /// size limits drop it earlier.
 pub const KEPT: &str = "a message stays until all groups have settled it";
-/// Name of the property that a partition only rejects messages that exceed its limits, and that its head record counts
-/// every message it stores or drops.
+/// Name of the property that a topic partition only rejects messages that exceed its limits, and that its metadata
+/// counts every message that it stores or drops.
 pub const COUNTED: &str = "a partition keeps its limits and counts";
 /// Name of the property that a message is not redelivered within its visibility timeout. This is measured both on the
 /// shard's clock and in simulated time, allowing for clock rates and jumps.
@@ -63,17 +63,17 @@ pub const ONE_CONSUMER: &str = "one consumer has a message within its visibility
 /// Name of the property that only the current holder of a delivery can settle it. Any other acknowledgement is
 /// rejected, along with its transaction.
 pub const NO_LATE_ACK: &str = "only the holder of a delivery settles it";
-/// Name of the property that, once faults stop, every consumer group settles or dead-letters every stored message, and
-/// every subscriber reads it.
+/// Name of the property that every stored message is delivered once faults stop: each consumer group settles or
+/// dead-letters the message, and each subscriber reads it.
 pub const DELIVERED: &str = "in quiet, every message reaches each group and subscriber";
-/// Name of the property that, from cluster level 5, a stored message always stays in its partition's list and is never
-/// skipped by a claim.
+/// Name of the property that a stored message always stays in its partition's offset list and is never skipped by a
+/// claim. Applies from cluster feature level 5.
 pub const REACHES_ALL: &str = "every message that a topic counts reaches every reader and every group";
 /// Name of the property that a partition's head record, consumer groups and messages are consistent with each other in
 /// a backup.
 pub const BACKED_UP: &str = "a backup has whole partitions";
-/// Name of the property that a restore invalidates all earlier deliveries, and that each consumer group then receives
-/// the messages it had not settled.
+/// Name of the property that restoring a backup invalidates all earlier message deliveries, and that each consumer
+/// group then receives the messages it had not acknowledged.
 pub const RESTORED: &str = "a restored partition delivers what it owes";
 
 /// The result of a topic check. An error holds the name of the violated property and a description of the evidence.
@@ -91,12 +91,13 @@ pub struct TopicChecker {
     calls: BTreeMap<String, u64>,
 }
 
-/// The timing context in which a topic command or expiry ran, along with the features of the shard's level.
+/// The times at which a topic command or expiry ran, and the topic features that the shard's feature level enabled.
 struct CommandTimes<'a> {
     shard: LogTime,
-    /// Whether the shard is at level 4 or later, which adds topic timers.
+    /// Whether the shard is at feature level 4 or later, where topics use timers for delayed messages and retries.
     has_timers: bool,
-    /// Whether the shard is at level 5 or later, where messages stay listed while they await a retry.
+    /// Whether the shard is at feature level 5 or later, where a message stays in its partition's offset list while it
+    /// awaits a retry.
     lists_retries: bool,
     called_micros: u64,
     ran_micros: u64,
@@ -152,9 +153,9 @@ impl TopicChecker {
         Ok(())
     }
 
-    /// Checks a topic command that was executed, attributing all changes recorded since the previous command to it.
-    /// `rate_ppm` is the rate of the fastest clock, in millionths of true time. The TTLs of new messages are recorded
-    /// in `expiry`.
+    /// Checks an executed topic command. All key changes recorded since the previous command are treated as this
+    /// command's changes. `rate_ppm` is the rate of the fastest clock, in millionths of true time. The TTLs of new
+    /// messages are recorded in `expiry`.
     ///
     /// # Errors
     /// Fails if the command's result or changes violate a guarantee.
@@ -169,8 +170,8 @@ impl TopicChecker {
         checked.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
     }
 
-    /// Checks the changes that a shard made after some of a partition's keys expired. The timing parameters are as for
-    /// [`Self::ran`].
+    /// Checks the changes that a shard made after some of a topic partition's keys expired. `ran_micros` is the
+    /// simulated time of the expiry. `rate_ppm` is the rate of the fastest clock, as in [`Self::ran`].
     ///
     /// # Errors
     /// Fails if the changes violate a guarantee.

@@ -11,7 +11,8 @@ use kv_core::{
 
 use super::{COUNTED, CheckResult, ensure, group_of, ledger::size_of_all};
 
-/// The auxiliary records of one topic partition, such as its timers, pins and index pages.
+/// The auxiliary records of one topic partition, such as its timers, the reference counts that keep retried messages
+/// stored, and the overflow pages of its offset list.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     pub(super) extra: Extra,
@@ -20,13 +21,15 @@ pub(super) struct Records {
     index: Index,
     pages: BTreeMap<u64, Offsets>,
     pub(super) has_clock: bool,
-    /// The tuning options in the first version of the partition's `Extra` record, if it has one.
+    /// The retry backoff and deduplication options that the topic partition started with, taken from the first version
+    /// of its `Extra` record. `None` if that record was never written.
     pub(super) first_tuning: Option<Tuning>,
-    /// The offsets of messages that were at some point stored without being listed in the partition's head record.
+    /// The offsets of the messages that were ever missing from the offset list in the partition's head record while
+    /// they were stored.
     pub(super) ever_outside_head: BTreeSet<u64>,
-    /// The offsets of the messages parked by the command or expiry that will be checked next. The following fields hold
-    /// its other changes: the groups that it wrote, the slots that a command emptied, and the deduplication ids that
-    /// expired.
+    /// The offsets of the messages parked (kept, but removed from the partition's offset list) since the last check of
+    /// a command or expiry. The next three fields hold the other changes since that check: the consumer group records
+    /// written, the retries and delayed messages that a command removed, and the deduplication ids that expired.
     pub(super) newly_parked: Vec<u64>,
     pub(super) groups: Vec<(Name, Group)>,
     pub(super) emptied: Vec<(Slot, Timer)>,
@@ -71,7 +74,8 @@ impl Records {
         Ok(())
     }
 
-    /// Returns all message offsets listed in the partition's index pages.
+    /// Returns all message offsets in the partition's overflow pages, which list the offsets that don't fit in its head
+    /// record.
     pub(super) fn paged(&self) -> impl Iterator<Item = u64> {
         self.pages.values().flat_map(|page| page.from(0))
     }
@@ -84,7 +88,8 @@ impl Records {
         self.pins.contains_key(&offset)
     }
 
-    /// Checks whether the current command or expiry may have used its deletion budget on records other than messages.
+    /// Checks whether the current topic command or expiry may have reached its limit on deletions by deleting records
+    /// other than messages.
     pub(super) fn has_swept(&self) -> bool {
         !self.emptied.is_empty() || !self.pins.is_empty() || !self.extra.retired.is_empty()
     }
@@ -107,8 +112,8 @@ impl Records {
         self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
     }
 
-    /// Returns the retries that the current command or expiry took from a group's return queue and whose offsets still
-    /// have another retry waiting.
+    /// Returns the retries that the current command or expiry took from a consumer group's queue of due retries, but
+    /// only those for which another retry of the same message is still waiting.
     pub(super) fn returned_duplicates(&self, name: &Name) -> Vec<Retry> {
         let returned = self.emptied.iter().filter_map(|emptied| match emptied {
             (Slot::Return { group_id, .. }, Timer::Retry(retry)) if self.name_of(*group_id) == Some(name) => {
@@ -120,8 +125,8 @@ impl Records {
         returned.filter(|retry| waiting.contains(&retry.offset)).collect()
     }
 
-    /// Checks that all counts in the partition's records match the keys that exist. `parked` holds the messages that
-    /// are stored but not listed.
+    /// Checks that all counts in the topic partition's records match the keys that exist. `parked` holds the messages
+    /// that are stored but missing from the partition's offset list.
     pub(super) fn check_counts(&self, parked: &BTreeMap<u64, &Value>) -> CheckResult {
         let extra = &self.extra;
         let amount = |(count, bytes)| MessageTotals { count, bytes };

@@ -20,8 +20,8 @@ use super::{CheckResult, RESTORED, ensure};
 pub(super) struct ExpectedDeliveries {
     /// The offsets that must be delivered once: the messages that the group had not settled, and the delayed messages.
     pub(super) once: BTreeSet<u64>,
-    /// The offsets in the group's retry timers and return queue. These can be delivered twice after a rewind, or not at
-    /// all if they have no attempts left.
+    /// The offsets for which the consumer group had a retry scheduled. Such a message may be delivered twice if the
+    /// group was rewound, or not at all if it has no attempts left.
     pub(super) retried: BTreeSet<u64>,
 }
 
@@ -51,8 +51,9 @@ impl<'a> RestoredPartition<'a> {
         restored
     }
 
-    /// Checks that no consumer from the old cluster can settle a message, and that a new consumer receives exactly the
-    /// messages in `expected`. This includes any message that was on its last attempt.
+    /// Consumes a restored partition as the group `name`. Checks that no consumer from before the restore can
+    /// acknowledge a message, and that a new consumer receives exactly the messages in `expected`, even those that were
+    /// on their last attempt.
     pub(super) fn consume(&mut self, name: &Name, before: &Group, expected: &ExpectedDeliveries) -> CheckResult {
         let ack =
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);

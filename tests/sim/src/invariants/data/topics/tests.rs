@@ -296,8 +296,8 @@ fn a_key_of_level_4_is_refused_at_level_3() {
     assert_eq!(fixture.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
 }
 
-/// Level 4 parks the message of the 129th retry, removing it from the partition's list. Checks that this is reported as
-/// a violation for a shard at level 5.
+/// At feature level 4, a consumer group's 129th pending retry removes its message from the partition's offset list.
+/// Checks that the same behaviour is reported as a violation if the shard is at level 5.
 #[test]
 fn a_stored_message_that_leaves_the_list_is_detected() {
     let postpone_by_rules_of = |level| {
@@ -321,15 +321,16 @@ fn a_stored_message_that_leaves_the_list_is_detected() {
     assert_eq!(postpone_by_rules_of(Level::TOPIC_TIMERS), Err(REACHES_ALL));
 }
 
-/// The offset of the first retry that no longer fits in a consumer group's record.
+/// The offset of the first message whose pending retry doesn't fit in the consumer group's record, which holds 128
+/// deliveries.
 const FIRST_OVERFLOW_OFFSET: u64 = 128;
 
 fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
     TopicAction::Ack(name("a"), vec![Settlement { offset, token, verdict: Verdict::RetryAfter(Ttl::clamped(millis)) }])
 }
 
-/// Sets up a queue in which a rewind redelivers a message that already has a retry timer, and the new delivery is then
-/// postponed for a minute.
+/// Sets up a queue in which a consumer group is rewound and receives a message again while an earlier retry of it is
+/// still waiting in a timer. The consumer then postpones the new delivery for a minute.
 fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
     let mut fixture = Fixture::new();
     fixture.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();

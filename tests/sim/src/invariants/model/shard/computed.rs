@@ -39,8 +39,8 @@ impl Shard {
         increments.iter().map(sum).collect()
     }
 
-    /// Executes a transaction's topic command, if any, and then its increments. Returns the command's result and the
-    /// revisions of the increments.
+    /// Executes a transaction's topic command, if any, and then its counter increments. Returns the topic command's
+    /// result and the revision that each increment was assigned.
     pub(super) fn compute(
         &mut self,
         transaction: &Transaction,

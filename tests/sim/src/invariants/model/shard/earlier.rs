@@ -33,7 +33,8 @@ pub struct EarlierState {
     pub entries: BTreeMap<Key, StoredEntry>,
     /// The transaction lock on each locked key.
     pub locks: BTreeMap<Key, KeyLock>,
-    /// The commit list: the locks of committed transactions, each with the ring position of its primary shard.
+    /// The shard's commit list, which records the locks in other shards whose transactions this shard has committed.
+    /// Each lock is paired with the hash ring position of its transaction's primary key.
     pub list: BTreeSet<(Position, LockId)>,
 }
 

@@ -43,7 +43,8 @@ pub(super) struct Shard {
     entries: BTreeMap<Key, StoredEntry>,
     rows: BTreeSet<(LogTime, Key)>,
     locks: BTreeMap<Key, KeyLock>,
-    /// The locks of committed transactions, each with the ring position of its primary shard.
+    /// The locks in other shards whose transactions this shard has committed. Each lock is paired with the hash ring
+    /// position of its transaction's primary key.
     commit_list: BTreeSet<(Position, LockId)>,
     /// The effects of applied commands that the model has not collected yet.
     pub(super) effects: Vec<Effect>,
@@ -59,9 +60,9 @@ pub(super) struct Shard {
     bytes: u64,
     /// The part of `bytes` that is left over from splits and now belongs to other shards.
     leftover_bytes: u64,
-    /// The peak size of the entries in the shard's current arc, in bytes.
+    /// The peak total size of the entries that the shard owns, in bytes, since it was created or last split.
     peak_bytes: u64,
-    /// The value of `peak_bytes` at each of the shard's splits.
+    /// For each split of this shard, the peak size in bytes (`peak_bytes`) that it had reached beforehand.
     pub(super) sizes_at_splits: Vec<u64>,
 }
 
@@ -104,8 +105,8 @@ impl Shard {
         &self.header
     }
 
-    /// Returns the keys owned by this shard that have an expiry deadline, or an obsolete deadline that is still
-    /// recorded.
+    /// Returns the shard's keys that have an expiry deadline. Also includes keys whose old deadline no longer applies
+    /// but is still in the deadline index.
     pub(super) fn keys_with_deadlines(&self) -> impl Iterator<Item = &Key> {
         let timed = self.entries.iter().filter(|(_, stored)| stored.deadline.is_some()).map(|(key, _)| key);
         timed.chain(self.rows.iter().map(|(_, key)| key)).filter(|key| self.owns(key))
@@ -320,8 +321,9 @@ impl Shard {
         CommandOutcome::Divided
     }
 
-    /// Deletes the records of a split-off child shard one by one. The header records their actual checksum and size, so
-    /// a replica's digest differs from the model's if the log entry states wrong values.
+    /// Deletes the records that a split handed over to the child `shard`, and stores their total checksum and size in
+    /// the state header. The model computes both totals from the records themselves, so wrong totals in the log entry
+    /// make a replica's digest differ from the model's.
     fn drop_child(&mut self, shard: ShardId) -> CommandOutcome {
         let Some(at) = self.header.offshoots.iter().position(|child| child.split.child == shard) else {
             return CommandOutcome::Divided;
@@ -356,7 +358,7 @@ impl Shard {
         CommandOutcome::Divided
     }
 
-    /// Removes the record with the given record key, if it is left over from a child shard that was split off.
+    /// Removes the record with the key `record` if it is left over from a split and now belongs to a child shard.
     fn discard(&mut self, record: &[u8]) {
         let arc = self.header.arc.expect("only the meta shard has none");
         let split_children = &self.header.offshoots;

@@ -73,8 +73,8 @@ impl Shard {
         CommandOutcome::Stepped(Box::new(StepOutcome { answer, changes: changes.collect() }))
     }
 
-    /// Describes a lock that is still held in this shard's arc or is still on its commit list, or returns `None` if
-    /// there is no such lock.
+    /// Describes a transaction lock that is still held on one of this shard's keys, or that the shard still lists as
+    /// committed. Returns `None` if there is no such lock.
     pub(in crate::invariants::model) fn leftover_lock(&self) -> Option<String> {
         let lock = self.locks.values().find(|lock| self.owns(&lock.key)).map(|lock| format!("{lock:?} is held"));
         lock.or_else(|| {
@@ -135,8 +135,8 @@ impl Shard {
         outcome
     }
 
-    /// Executes the primary shard's own part of a cross-shard transaction, and merges the results with those of the
-    /// locks granted by other shards.
+    /// Executes the part of a cross-shard transaction that belongs to this shard, which is the transaction's primary.
+    /// Combines the results with the revisions and reads that the other shards returned when they granted their locks.
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
         let whole = &decide.transaction;
         let lock_of = |key: &Key| decide.granted.iter().find(|lock| lock.key == *key);
@@ -233,7 +233,8 @@ impl Shard {
         }
     }
 
-    /// Adds a lock to the primary shard's commit list, or removes it from the list.
+    /// Adds a lock to the shard's commit list if `is_listed` is set, and removes it otherwise. The commit list records
+    /// the locks in other shards whose transactions this shard has committed.
     pub(super) fn set_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
         self.push_undo(Undo::Listed(primary, lock, self.commit_list.contains(&(primary, lock))));
         if is_listed && self.commit_list.insert((primary, lock)) {

@@ -144,7 +144,7 @@ impl Shard {
     }
 
     /// Removes a key's current deadline from the deadline index. If `ttl` is set, adds a new deadline and returns it. A
-    /// blind put doesn't call this, and so leaves the old deadline in the index.
+    /// blind put (one that doesn't read the old entry) doesn't call this, and so leaves the old deadline in the index.
     pub(super) fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
         if let Some(old) = self.entries.get(key).and_then(|held| held.deadline) {
             self.set_deadline_row(old, key, false);
