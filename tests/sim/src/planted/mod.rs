@@ -41,11 +41,13 @@ pub const VARIABLE: &str = "KV_PLANTED";
 /// The directory of the `.bug` files, relative to the workspace root.
 const BUGS: &str = "tests/sim/bugs";
 
-/// The directories that edits are applied to. An edit's search text must occur exactly once across them. The simulator
-/// is included because a few bugs are planted in its own clients and checkers.
+/// The source directories in which bugs are planted for mutation testing. Each edit's search text must occur exactly
+/// once across these directories. The simulator is included because a few bugs are planted in its own clients and
+/// checkers.
 const SOURCE_DIRECTORIES: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
-/// The valid values of the `search` key in a `.bug` file. All except the first are command-line options of `sim`.
+/// The kinds of simulator run that can find a planted bug, as named by the `search` key in a `.bug` file. `seeds` means
+/// ordinary runs, and each of the others is a command-line option of `sim`.
 pub const SEARCHES: [&str; 14] = [
     "seeds",
     "overload",
@@ -66,19 +68,20 @@ pub const SEARCHES: [&str; 14] = [
 /// A planted bug (mutant), parsed from its `.bug` file.
 #[derive(Clone, Debug, Default)]
 pub struct Bug {
-    /// The bug's name, which is its file name without the `.bug` extension.
+    /// The planted bug's name, which is its file name without the `.bug` extension.
     pub name: String,
-    /// The name of the directory that contains the bug's file.
+    /// The name of the directory that contains the planted bug's `.bug` file.
     pub area: String,
-    /// A one-sentence description of the bug.
+    /// A one-sentence description of the planted bug.
     pub what: String,
-    /// The kind of simulator run that finds the bug. One of [`SEARCHES`].
+    /// The kind of simulator run that finds the planted bug. One of [`SEARCHES`].
     pub search: String,
-    /// A reproducing seed: its run fails with the bug enabled and passes without it.
+    /// A seed that reproduces the planted bug: the run fails with the bug enabled and passes without it.
     pub witness: Option<u64>,
-    /// Space-separated `name=value` plan overrides that apply to every run that searches for the bug.
+    /// Space-separated `name=value` overrides of simulation parameters, which make the planted bug more likely to
+    /// trigger. They apply to every run that searches for the bug.
     pub hint: String,
-    /// A test name filter. At least one matching test must fail with the bug enabled.
+    /// A test name filter. At least one matching test must fail with the planted bug enabled.
     pub tests: Option<String>,
     edits: Vec<Edit>,
 }
@@ -116,7 +119,7 @@ impl Bug {
         Ok(bug)
     }
 
-    /// Writes a new reproducing seed (witness) to the bug's file in the workspace at `root`.
+    /// Writes `seed` to the planted bug's `.bug` file, in the workspace at `root`, as the seed that reproduces the bug.
     ///
     /// # Errors
     /// Fails if the file can't be read or written.
@@ -139,7 +142,8 @@ fn with_witness(text: &str, seed: u64) -> String {
     changed + edits
 }
 
-/// Returns the command-line arguments that make `sim` run the given search, starting at seed `first`.
+/// Returns the command-line arguments that make `sim` search for a planted bug, starting at seed `first`. `search` is
+/// the kind of run, and `hint` holds space-separated parameter overrides.
 #[must_use]
 pub fn search_arguments(search: &str, hint: &str, first: u64) -> Vec<String> {
     let mut arguments = vec!["--brief".to_owned(), "--shrink-secs=0".to_owned(), format!("--seed={first}")];

@@ -128,7 +128,8 @@ impl BootstrapCluster {
         self.run();
     }
 
-    /// Runs the members until they are idle, apart from writes to held disks. Returns the trace since the last call.
+    /// Runs the bootstrapping nodes until they are idle, and returns the trace since the last call. Writes to disks
+    /// that the script has suspended stay pending.
     pub fn settle(&mut self) -> Vec<String> {
         self.run();
         std::mem::take(&mut self.trace)
@@ -232,8 +233,8 @@ impl BootstrapCluster {
         format!("the record of {}", members.join(" "))
     }
 
-    /// Returns a one-letter name for an incarnation id. Letters are assigned in order of first appearance: A, B, and so
-    /// on.
+    /// Returns a one-letter name for an incarnation id (the random id of a data directory). Letters are assigned in
+    /// order of first appearance: A, B, and so on.
     fn incarnation(&mut self, incarnation: Incarnation) -> String {
         let at = intern(&mut self.incarnations, incarnation);
         char::from(b'A' + u8::try_from(at % 26).expect("below 26")).to_string()

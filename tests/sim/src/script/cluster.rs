@@ -29,10 +29,12 @@ use super::{
     host::Host,
 };
 
-/// Maximum number of rounds in one script step. A step that needs more is assumed to be an infinite loop.
+/// Maximum number of rounds of message delivery and node work before a scripted cluster must be idle. A cluster that
+/// needs more is assumed to be in an infinite loop.
 const ROUNDS_MAX: usize = 20_000;
 
-/// The start of the id range for background requests, which a script can't refer to as `c1`, `c2` and so on.
+/// The first request id used for background requests. A test script refers to its own requests as `c1`, `c2` and so on,
+/// and background requests stay out of that numbering.
 pub const UNNUMBERED: u64 = 1 << 32;
 
 /// The shard that golden scripts operate on and trace.
@@ -58,7 +60,7 @@ pub struct Cluster {
     pub held_files: BTreeSet<NodeId>,
     in_flight: BTreeMap<(NodeId, NodeId), Vec<PeerMessage>>,
     requests: u64,
-    /// Whether nodes are notified of their peers' connections and feature levels. Set by `connect_all`.
+    /// Whether each node is notified of its connections to its peers and of their feature levels. Set by `connect_all`.
     are_connected: bool,
 }
 
@@ -116,8 +118,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Notifies every running node that it is connected to all other running nodes, and that they support the newest
-    /// feature level.
+    /// Notifies every running node that it is connected to all other running nodes, and that those peers support the
+    /// newest feature level.
     pub fn connect_all(&mut self) {
         self.are_connected = true;
         let running: Vec<_> = self.hosts.iter().filter(|(_, host)| host.process.is_some()).map(|(id, _)| *id).collect();
@@ -194,8 +196,8 @@ impl Cluster {
         id
     }
 
-    /// Sets the counter for request ids: subsequent ids follow `first`. With `None`, numbering resumes after the
-    /// highest id below `UNNUMBERED`.
+    /// Sets the request id counter, so that the next request gets the id `first + 1`. If `first` is `None`, numbering
+    /// resumes after the script's own last request, which has the highest id below `UNNUMBERED`.
     pub fn number_from(&mut self, first: Option<u64>) {
         let numbered = self.answers.keys().map(|id| id.0).filter(|id| *id < UNNUMBERED);
         self.requests = first.unwrap_or_else(|| numbered.max().unwrap_or(0));
@@ -209,7 +211,8 @@ impl Cluster {
         self.settle();
     }
 
-    /// Runs the cluster until it is idle, apart from work on held links, disks and checkpoint workers.
+    /// Runs the cluster until it is idle. Work stays pending on any links, disks and checkpoint workers that the script
+    /// has suspended.
     ///
     /// # Panics
     /// Panics if the cluster never becomes idle.

@@ -239,7 +239,8 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the id of the snapshot that was opened by the request whose number is given in `opening`.
+/// Returns the id of the snapshot that an earlier request in the script opened. `opening` is that request's number,
+/// such as `3` for `c3`.
 fn snapshot(cluster: &Cluster, opening: &str) -> Result<SnapshotId, String> {
     if let Some(Some(Ok(Answer::Snapshot(answer)))) = cluster.answers.get(&RequestId(parsed(opening)?))
         && let SnapshotAnswer::Table(table) = &**answer

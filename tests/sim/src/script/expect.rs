@@ -45,8 +45,8 @@ pub fn check(cluster: &Cluster, line: &str, output: &[String]) -> Result<(), Str
     }
 }
 
-/// Evaluates an `expect` assertion about the trace in `output`. Returns `None` if `line` is a different kind of
-/// assertion.
+/// Evaluates a script's `expect` assertion against the trace lines in `output`. Returns `None` if `line` asserts
+/// something other than the contents of the trace.
 pub(super) fn check_trace(line: &str, output: &[String]) -> Option<Result<(), String>> {
     let (word, text) = line.split_once(' ')?;
     let count = |text: &str| output.iter().filter(|line| line.contains(text)).count();

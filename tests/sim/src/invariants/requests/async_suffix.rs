@@ -38,7 +38,7 @@ impl AsyncSuffix {
         Self { bounds, accepted: BTreeMap::new(), lost: BTreeMap::new(), applied: BTreeMap::new() }
     }
 
-    /// Checks an observed fact against the guarantees on async write loss.
+    /// Checks an event reported by the simulator against the guarantees on which async writes may be lost.
     ///
     /// # Errors
     /// Fails if the acknowledged but uncommitted writes exceed the bounds, or if a write survives although an earlier
@@ -93,8 +93,8 @@ impl AsyncSuffix {
         Ok(())
     }
 
-    /// Resolves the pending async writes when `index` is first applied. A write acknowledged at that index survives if
-    /// its term is `applied_term`, and is lost otherwise.
+    /// Resolves the pending async writes when the log entry at `index` is first applied. A write that was acknowledged
+    /// at that index survives if it was acknowledged in `applied_term`, and is lost otherwise.
     fn commit(&mut self, shard: ShardId, index: LogIndex, applied_term: Term) -> Result<(), String> {
         let all_terms = (shard, Term(0))..=(shard, Term(u64::MAX));
         for ((_, term), uncommitted) in self.accepted.range_mut(all_terms) {

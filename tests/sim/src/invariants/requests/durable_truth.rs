@@ -23,8 +23,8 @@ pub struct DurableTruth {
     terms: BTreeMap<(ShardId, LogIndex), Term>,
     highest: BTreeMap<ShardId, Term>,
     lost: BTreeSet<Token>,
-    /// The shard, session and sequence number of each executed write. Puts are also recorded in `values`, by their
-    /// unique value.
+    /// The shard, session and sequence number of each executed write. The next field, `values`, also identifies each
+    /// executed put by its value, which is unique in the run.
     stamps: BTreeSet<(ShardId, SessionId, Sequence)>,
     values: BTreeSet<Name>,
 }
@@ -32,10 +32,11 @@ pub struct DurableTruth {
 const PROPERTY: &str = "wait_durable";
 
 impl DurableTruth {
-    /// Checks an observed fact for consistency with the responses of `wait_durable`.
+    /// Checks that the responses to `wait_durable` requests are consistent with the applied log entries, given one more
+    /// event from a replica.
     ///
     /// # Errors
-    /// Fails if a response is wrong, or if a token that was reported as lost is applied later.
+    /// Fails if a response is wrong, or if an async write that was reported as lost is applied later.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let what = match fact {
             Fact::Applied { place, entry, commands, .. } => {
@@ -71,10 +72,11 @@ impl DurableTruth {
         self.values.extend(write.value.clone());
     }
 
-    /// Checks at the end of the run that each async write took effect if and only if its token is durable.
+    /// Checks at the end of the run that each async write took effect if and only if the log entry named in its token
+    /// was committed.
     ///
     /// # Errors
-    /// Fails if a write with a lost token took effect, or a write with a durable token did not.
+    /// Fails if a write took effect although that entry was lost, or had no effect although that entry was committed.
     pub fn finish(&self, history: &History) -> Result<(), Violation> {
         for operation in history.operations() {
             let Some((at, Answer::Accepted { token })) = &operation.completed else { continue };

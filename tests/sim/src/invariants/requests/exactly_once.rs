@@ -24,9 +24,11 @@ use crate::invariants::facts::{AppliedCommand, AppliedWrite, Fact};
 pub struct ExactlyOnce {
     last: BTreeMap<ShardId, LogIndex>,
     outcomes: BTreeMap<(ShardId, SessionId, Sequence), Effect>,
-    /// Maps each shard that was created by a split to its ancestor, the shard that owned its range at bootstrap.
+    /// Maps each shard that was created by a split to its ancestor: the initial shard that owned the same keys at
+    /// bootstrap.
     origins: BTreeMap<ShardId, ShardId>,
-    /// Where each value was put: the shard's ancestor at bootstrap, and the revision.
+    /// For each written value, the shard and revision at which it was put. A shard created by a split is recorded as
+    /// the initial shard that it descends from.
     values: BTreeMap<Name, (ShardId, Revision)>,
     /// The key and value that were written at each revision of each shard. The value is `None` for a delete.
     revisions: BTreeMap<(ShardId, Revision), (Name, Option<Name>)>,

@@ -98,8 +98,9 @@ impl NothingReadVanishes {
     }
 }
 
-/// Checks that no linearizable read returns an older entry than any client had seen before the read was invoked. `ends`
-/// lists the completion event, key and revision of each observation, sorted by event.
+/// Checks that no linearizable read returns an entry older than one that any client had seen before the read was
+/// invoked. `ends` has the completion event number, key and revision of every operation that returned an entry, sorted
+/// by event number.
 fn check_later_reads(history: &History, ends: &[(u64, &Name, Revision)]) -> Result<(), Violation> {
     let mut highest: BTreeMap<&Name, Revision> = BTreeMap::new();
     let mut ends = ends.iter().peekable();

@@ -17,19 +17,20 @@ pub struct PermissionChecker {
 }
 
 impl PermissionChecker {
-    /// Records that a node has stored this version of the user table, and would therefore confirm it.
+    /// Records that a node has stored this version of the user table, after which it must never enforce an older
+    /// version.
     pub fn confirmed(&mut self, node: usize, version: u64) {
         let confirmed = self.confirmed.entry(node).or_default();
         *confirmed = version.max(*confirmed);
     }
 
-    /// Resets a node's confirmed version of the user table because its disk was replaced by an empty one or an older
-    /// copy. No node can retain its version across that.
+    /// Resets the user table version recorded for a node, because the node's disk was replaced by an empty one or an
+    /// older copy and no longer holds that version.
     pub fn disk_replaced(&mut self, node: usize) {
         self.confirmed.remove(&node);
     }
 
-    /// Returns the newest version of the user table that the node has confirmed, or 0 if there is none.
+    /// Returns the newest version of the user table that the node has confirmed storing, or 0 if there is none.
     #[must_use]
     pub fn version_of(&self, node: usize) -> u64 {
         self.confirmed.get(&node).copied().unwrap_or(0)
@@ -41,11 +42,12 @@ impl PermissionChecker {
         self.tables.last_key_value().map_or(0, |(version, _)| *version)
     }
 
-    /// Records that a node now enforces the given user table, or no table if `users` is `None`.
+    /// Records that a node now enforces the permissions in the given user table, or no permissions if `users` is
+    /// `None`.
     ///
     /// # Errors
-    /// Fails if the node already confirmed a newer version, or if another node has a different table with the same
-    /// version.
+    /// Fails if the node already confirmed storing a newer version, or if another node has a different table with the
+    /// same version.
     pub fn record_enforced(&mut self, node: usize, users: Option<&Arc<Users>>) -> Result<(), String> {
         let version = users.map_or(0, |users| users.version());
         let confirmed = self.version_of(node);
@@ -58,8 +60,8 @@ impl PermissionChecker {
         Ok(())
     }
 
-    /// Records that the cluster was recovered from the disks of the nodes in `left`. Each of these nodes must then
-    /// reach the newest user table version that any of them confirmed.
+    /// Records that the cluster was recovered from the disks of the surviving nodes in `left`. Each survivor must then
+    /// reach the newest version of the user table that any survivor had stored.
     pub fn recovered(&mut self, left: &[usize]) {
         let kept = left.iter().map(|node| self.version_of(*node)).max().unwrap_or(0);
         self.tables.retain(|version, _| *version <= kept);

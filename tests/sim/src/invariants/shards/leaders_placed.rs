@@ -12,9 +12,9 @@ use kv_core::{
 /// The property name that failure reports use when leader placement doesn't match the cluster settings.
 pub const NAME: &str = "in quiet, leaders are where the settings put them";
 
-/// Checks that each shard's preferred leader matches the cluster settings. Skips the shards in `chosen`, whose leader
-/// an operator picked, and shards with a node for which `serves` returns false. Assumes that all nodes have the same
-/// weight.
+/// Checks that each shard's preferred leader matches the cluster settings, assuming that all nodes have the same
+/// weight. A shard is skipped if an operator picked its leader (it is in `chosen`), or if `serves` returns false for
+/// any of its nodes.
 ///
 /// # Errors
 /// Returns a description of a shard that should prefer a different node.

@@ -14,7 +14,8 @@ use kv_core::{
 /// The property name that failure reports use when a replica move doesn't finish in time.
 pub const NAME: &str = "moves end";
 
-/// Checks that replica moves finish in bounded time. Tracks each pending placement plan and when it was first seen.
+/// Checks that replica moves finish in bounded time, by tracking when each pending move first appeared in the shard
+/// map.
 #[derive(Debug)]
 pub struct MovesEnd {
     micros_max: u64,
@@ -22,17 +23,17 @@ pub struct MovesEnd {
 }
 
 impl MovesEnd {
-    /// Creates a checker that allows each placement plan at most `micros_max` microseconds to finish.
+    /// Creates a checker that allows each planned replica move at most `micros_max` microseconds to finish.
     #[must_use]
     pub fn within(micros_max: u64) -> Self {
         Self { micros_max, plans: BTreeMap::new() }
     }
 
-    /// Checks the pending placement plans in the latest shard map. Call this only after fault injection has stopped.
-    /// Returns whether all plans have finished.
+    /// Checks the pending replica moves in the latest shard map, and returns whether all of them have finished. Call
+    /// this only after fault injection has stopped.
     ///
     /// # Errors
-    /// Fails if a plan has been pending for too long.
+    /// Fails if a move has been pending for too long.
     pub fn check(&mut self, now_micros: u64, map: &ShardMap) -> Result<bool, String> {
         self.plans.retain(|shard, (number, _)| map.members.plans.get(shard).is_some_and(|plan| plan.number == *number));
         for (shard, plan) in &map.members.plans {

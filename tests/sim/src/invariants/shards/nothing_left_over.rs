@@ -19,18 +19,18 @@ pub const NAME: &str = "nothing is left over";
 pub struct NodeContents {
     /// The id of the node that this inventory describes.
     pub node: NodeId,
-    /// The id of the node's replica for each shard that it hosts.
+    /// For each shard that the node hosts, the id of the node's replica.
     pub replicas: BTreeMap<ShardId, ReplicaId>,
     /// The replicas that have a directory on the node's disk.
     pub directories: BTreeSet<ReplicaId>,
-    /// The replicas that have a tree in the node's key index.
+    /// The replicas for which the node's key index (its lookup structure for checkpoint files) still holds data.
     pub trees: BTreeSet<ReplicaId>,
     /// Paths of staging directories, which hold files that were received from peers but never installed.
     pub staging: Vec<String>,
 }
 
-/// Checks that finished moves left nothing behind, either in the Raft configurations or on the nodes. `nodes` should
-/// omit nodes that are permanently down, because they can't delete anything.
+/// Checks that finished replica moves left no learners, joint configurations or replica data behind. `nodes` should
+/// omit nodes that are permanently down, because those can't delete anything.
 ///
 /// # Errors
 /// Returns a description of the first leftover found.

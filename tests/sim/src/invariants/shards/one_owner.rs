@@ -11,17 +11,19 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::Fact;
 
-/// Checks that each position on the hash ring has at most one owner per epoch. Records each shard's arc at every epoch.
+/// Checks that each position on the hash ring is owned by at most one shard per shard map epoch. Records each shard's
+/// hash range at every epoch.
 #[derive(Debug, Default)]
 pub struct OneOwner {
     arcs: BTreeMap<(ShardId, Epoch), Arc>,
 }
 
 impl OneOwner {
-    /// Checks the arc of the hash ring that a replica claims against all earlier claims.
+    /// Checks the hash range that a replica reports for its shard against all ranges reported earlier.
     ///
     /// # Errors
-    /// Fails if two shards own the same position at one epoch, or if a shard has two different arcs at one epoch.
+    /// Fails if two shards own the same hash ring position at one epoch, or if a shard has two different ranges at one
+    /// epoch.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let Fact::View(view) = fact else { return Ok(()) };
         let Some(arc) = view.arc else { return Ok(()) };

@@ -34,8 +34,9 @@ impl RepairRate {
         }
     }
 
-    /// Checks the transfer rate of the shard's largest snapshot stream, which is assumed to be a repair.
-    /// `move_bytes_per_second` must be at most twice the default.
+    /// Checks the transfer rate of the shard's largest Raft snapshot stream, which is assumed to be rebuilding a lost
+    /// replica. `move_bytes_per_second` is the configured rate limit for replica moves, and must be at most twice the
+    /// default.
     ///
     /// # Errors
     /// Fails if the stream was too slow, or if it exceeded a rate limit that was lowered below the default.
@@ -58,8 +59,8 @@ impl RepairRate {
 mod tests {
     use super::*;
 
-    /// Returns whether the checker accepts a repair that sends 11 chunks in the time that the move rate limit allows
-    /// for `pieces_allowed` chunks.
+    /// Returns whether the checker accepts a replica repair that sends 11 snapshot chunks in a period for which the
+    /// rate limit `move_bytes_per_second` allows `pieces_allowed` chunks.
     fn holds(move_bytes_per_second: u64, pieces_allowed: u64) -> bool {
         const PIECE_BYTES: u64 = 1_000;
         let shard = ShardId(1);

@@ -6,11 +6,11 @@
 pub const NAME: &str = "splits stay within their bound";
 
 /// Checks that shards were only split after exceeding `split_bytes`. `sizes` holds the peak size of each shard before
-/// its split. Up to `others` splits may have a reason other than size.
+/// its split. `others` is the number of splits that are allowed for reasons other than size.
 ///
 /// # Errors
 /// Fails if more than `others` shards were split without exceeding the limit. If `split_bytes` is 0, no shard counts as
-/// exceeding it.
+/// exceeding the limit.
 pub fn check(sizes: &[u64], split_bytes: u64, others: u64) -> Result<(), String> {
     let small: Vec<_> = sizes.iter().filter(|bytes| split_bytes == 0 || **bytes <= split_bytes).collect();
     if small.len() as u64 > others {

@@ -41,7 +41,8 @@ pub enum Burst {
     Transfers,
     /// A node gets only 5% of its CPU time.
     Starve,
-    /// A node pauses after an event loop turn, before it performs the turn's outputs.
+    /// A node pauses after one iteration of its event loop, before it sends the resulting messages or performs any
+    /// other output.
     PauseInTurn,
     /// A node pauses after its WAL is synced, before it is notified of the sync.
     PauseAfterSync,
@@ -67,8 +68,9 @@ pub enum Burst {
 
 /// Number of variants of `Burst`.
 pub const KINDS: usize = 25;
-/// Number of burst kinds whose rates are generated before the burst duration. The count is fixed so that adding a kind
-/// doesn't change a seed's other random choices.
+/// Number of fault burst kinds whose rates are drawn from the random number generator before the burst duration is.
+/// Kinds added later are drawn after the duration, so that adding one doesn't change the values that existing seeds
+/// produce.
 const KINDS_BEFORE_LENGTH: usize = 19;
 
 /// Every kind of fault burst, with its name and its approximate number of occurrences per simulated minute in seeds
@@ -141,7 +143,7 @@ impl Bursts {
         ALL.into_iter().zip(self.per_minute).map(|((_, name, _), per_minute)| (name, per_minute))
     }
 
-    /// Returns whether bursts may change clock rates in this run, which can slow a clock to half speed.
+    /// Returns whether fault bursts may change clock rates in this run. Such a burst can slow a clock to half speed.
     #[must_use]
     pub fn change_rates(&self) -> bool {
         self.per_minute[Burst::ClockRate as usize] > 0.0

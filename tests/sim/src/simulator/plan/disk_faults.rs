@@ -10,7 +10,7 @@ pub enum DiskFault {
     FailedWrite,
     /// The next disk read fails: either the first read at startup, or a read by the checkpoint thread.
     FailedRead,
-    /// A running node loses its key index.
+    /// A running node loses its key index, which locates keys in its checkpoint files.
     TreeLost,
     /// A running node gets an error when it reads its key index.
     TreeFails,
@@ -39,7 +39,7 @@ pub(crate) const KINDS: [(DiskFault, &str, f64); 8] = [
 pub(crate) const FAILED_NAMES: &str = "failed-names";
 /// Name of the fault counter for key indexes that lost their most recent writes.
 pub(crate) const TREE_WENT_BACK: &str = "tree-went-back";
-/// Name of the fault counter for power losses that truncate a node's persisted file indexes.
+/// Name of the fault counter for power losses that truncate the on-disk indexes of a node's checkpoint files.
 pub(crate) const VALUES_WERE_LOST: &str = "values-were-lost";
 
 /// Returns the names of all disk faults that are not part of [`crate::simulator::plan::Faults`].

@@ -220,15 +220,16 @@ fn draw_waiting_requests_max(seed: u64) -> usize {
     if rng.u32(..4) == 0 { rng.usize(2..=8) } else { Settings::default().waiting_requests_max }
 }
 
-/// Chooses how full the memtable or Raft log gets, in percent, before a checkpoint is due: early, at the default, or
-/// just below the limit at which a checkpoint stops waiting for its mark.
+/// Chooses how full the memtable or Raft log gets, in percent, before a checkpoint is due. The threshold is low, the
+/// default, or very high. The highest is just below the limit at which a replica stops waiting for the log entry (the
+/// mark) that coordinates checkpoints.
 fn draw_checkpoints(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "checkpoints"));
     [50, 65, 65, 90][rng.usize(..4)]
 }
 
-/// Chooses the maximum extra WAL latency for a snapshot install, in microseconds. It is nonzero in a third of all runs,
-/// so that the next Raft snapshot can arrive during an install.
+/// Chooses the maximum extra WAL latency for installing a Raft snapshot, in microseconds. The latency is nonzero in a
+/// third of all runs, so that the next snapshot can arrive during an install.
 fn draw_install(seed: u64) -> u64 {
     let mut rng = Rng::with_seed(mix(seed, "installs"));
     [0, 0, 0, 0, 1_000_000, 8_000_000][rng.usize(..6)]
@@ -248,8 +249,8 @@ fn draw_slice(seed: u64) -> usize {
     if rng.u32(..4) == 0 { [1, 4, 16][rng.usize(..3)] } else { STEP_RECORDS_MAX }
 }
 
-/// Chooses the number of delta files that triggers a compaction. In a quarter of all runs it is small, so that
-/// compactions run constantly.
+/// Chooses how many delta files (incremental checkpoint files) trigger a compaction. In a quarter of all runs the
+/// number is small, so that compactions run constantly.
 fn draw_compaction_deltas(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "merges"));
     if rng.u32(..4) == 0 { [2, 4, 8][rng.usize(..3)] } else { COMPACTION_TRIGGER_FILES }

@@ -70,7 +70,7 @@ pub struct Plan {
     pub chunk_bytes_max: usize,
     /// Maximum number of records that the checkpoint thread processes in one step.
     pub slice_records_max: usize,
-    /// Number of delta files that triggers a compaction regardless of their size.
+    /// Number of delta files (incremental checkpoint files) that triggers a compaction, regardless of their size.
     pub merge_deltas: usize,
     /// Parameters for file compression and for the disk headroom that nodes reserve for compactions.
     pub storage: Storage,
@@ -98,14 +98,15 @@ pub struct Plan {
     pub losses: LeaderLosses,
     /// How often a leader is prevented from learning that it was deposed.
     pub unaware: StaleLeaders,
-    /// How often directory operations such as renames fail, and whether key indexes can lose recent writes.
+    /// How often directory operations such as renames fail, and whether a node's key index can lose its most recent
+    /// writes when the process exits.
     pub names: DirectoryFaults,
-    /// Number of snapshot streams to interrupt for so long that the receiver deletes the partial files.
+    /// Number of Raft snapshot transfers to interrupt for long enough that the receiver deletes its partial files.
     pub streams_cut: u64,
-    /// Number of compactions that should run into a full disk.
+    /// Number of compactions during which the simulator fills up the disk.
     pub full_merges: u64,
-    /// Number of checkpoints to corrupt right after they arrive from a peer. The node is then killed while it fetches
-    /// the checkpoint again.
+    /// Number of times to corrupt a checkpoint right after a node receives it from a peer. The node is then killed
+    /// while it fetches the checkpoint again.
     pub refetched: u64,
     /// Parameters for simulated cache misses in key lookups.
     pub cold: ColdReads,
@@ -149,7 +150,7 @@ pub struct Costs {
     /// Maximum extra time to write a WAL block that contains a snapshot install, in microseconds. Only applies during
     /// the fault phase.
     pub install_micros_max: u64,
-    /// Duration of one step of the checkpoint thread, in microseconds.
+    /// Time that the checkpoint thread takes for one step (a bounded unit of its work), in microseconds.
     pub step_micros: u64,
     /// Time from the start of a process until it serves requests, in microseconds.
     pub start_micros: u64,
@@ -162,7 +163,7 @@ pub struct Links {
     pub delay_micros_min: u64,
     /// Mean of the exponentially distributed extra delay of each message, in microseconds.
     pub jitter_micros: u64,
-    /// Whether messages on the same connection (lane) are delivered in order, as with TCP.
+    /// Whether messages on the same connection are delivered in order, as with TCP.
     pub ordered: bool,
     /// Probability that a message is dropped, in parts per million.
     pub drop_ppm: u32,
@@ -201,7 +202,8 @@ pub struct Workload {
     pub conditions_percent: u32,
     /// Percentage of writes that request the key's previous entry.
     pub previous_percent: u32,
-    /// Percentage of writes that are asynchronous, among those that are eligible.
+    /// Percentage of eligible writes that are asynchronous. A write is eligible if it is unconditional and doesn't
+    /// request the key's previous entry.
     pub async_percent: u32,
 }
 
@@ -237,7 +239,7 @@ pub struct Faults {
     pub rot_file: f64,
     /// Rate per minute at which a node loses its key index while it is down.
     pub store_lost: f64,
-    /// Rate per minute at which one of a node's persisted file indexes is deleted or has a bit flipped while the node
+    /// Rate per minute at which the on-disk index of a checkpoint file is deleted or has a bit flipped while its node
     /// is down.
     pub store_altered: f64,
     /// Rate per minute of leadership transfers requested by an operator.

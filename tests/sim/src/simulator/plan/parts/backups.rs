@@ -12,17 +12,18 @@ pub struct Backups {
     pub operators: usize,
     /// Maximum pause between two backups by the same operator, in microseconds.
     pub pause_micros_max: u64,
-    /// Maximum delivery delay for a step of the backup cut, in microseconds. For one step in fifty, the maximum is ten
-    /// times higher. In the quiet phase, every step is delayed by exactly this amount.
+    /// Maximum delivery delay for the requests with which a backup fixes a consistent position in all shards, in
+    /// microseconds. For one request in fifty, the maximum is ten times higher. Once fault injection stops, every such
+    /// request is delayed by exactly this amount.
     pub delay_micros_max: u64,
-    /// Percentage of backup cuts in which one shard receives its steps much later than the others. This replaces the
-    /// usual random delays.
+    /// Percentage of backups in which one shard receives the operator's backup requests much later than the other
+    /// shards. This replaces the usual random delays.
     pub lopsided_percent: u32,
 }
 
 impl Plan {
-    /// Turns the plan into a run that focuses on backups. A third of these runs stay at feature level 4, where the
-    /// operator's own cut steps pause the writes.
+    /// Turns the plan into a run that focuses on backups. A third of these runs stay at cluster feature level 4, where
+    /// the operator taking a backup sends the requests that pause writes.
     pub fn focus_on_backups(&mut self) {
         self.add_backups();
         if self.stream("level of backups").u32(..3) == 0 {
@@ -30,9 +31,9 @@ impl Plan {
         }
     }
 
-    /// Adds backup operators to the plan. Three quarters of the runs also become short runs with many cross-shard
-    /// transactions, moves and splits. The rest keep their generated parameters, such as joins, older builds and state
-    /// corruption.
+    /// Adds simulated operators who take backups. In three quarters of the runs, also makes the run short, with many
+    /// cross-shard transactions, replica moves and splits. The remaining runs keep their generated parameters, such as
+    /// node joins, older builds and state corruption.
     pub(super) fn add_backups(&mut self) {
         self.disable_cuts();
         let mut rng = self.stream("aimed at backups");

@@ -22,9 +22,11 @@ pub struct BootstrapPlan {
     pub early_micros: u64,
     /// Number of disks wiped per simulated minute, after the initial `early_micros` period.
     pub wipe: f64,
-    /// Number of nodes started with wrong settings per simulated minute, after the initial `early_micros` period.
+    /// Average number of times per simulated minute that a node is started with wrong bootstrap settings, after the
+    /// initial `early_micros` period.
     pub otherwise: f64,
-    /// Percentage of identity file writes that are interrupted by a crash.
+    /// Percentage of writes to a node's identity file that are interrupted by a crash. That file stores the node's
+    /// bootstrap state.
     pub cut_percent: u32,
     /// Number of times per simulated minute that a disk is copied, or rolled back to its earlier copy.
     pub put_back: f64,

@@ -13,13 +13,14 @@ pub struct Clients {
     pub one_endpoint: bool,
     /// Whether clients start with an outdated shard map, in which shards have different owners.
     pub old_map: bool,
-    /// Whether nodes push newer shard maps along with their responses, as they do on the batch stream.
+    /// Whether nodes push newer shard maps to clients along with their responses, as a real server does on a client's
+    /// batch request stream.
     pub pushes: bool,
     /// Maximum time that a client waits for a response, in microseconds, or 0 to use the router's timeout.
     pub answer_micros_max: u64,
     /// Maximum time that the network may delay a client request, in microseconds, so that later requests overtake it.
     pub held_micros_max: u64,
-    /// Percentage of client requests that are exempt from the `held_micros_max` delay.
+    /// Percentage of client requests that are exempt from the extra network delay of up to `held_micros_max`.
     pub prompt_percent: u32,
     /// Percentage of writes that open a new session although the client's current session is still open.
     pub churn_percent: u32,
@@ -43,9 +44,9 @@ impl Clients {
     }
 }
 
-/// Randomly lowers the session limits in `settings`: the per-shard limits for a third of the seeds, and the per-session
-/// limits for a fifth. All nodes get the same limits. As in production, clients also respect the limit on a session's
-/// in-flight writes.
+/// Randomly lowers the client session limits in `settings`. A third of the seeds lower the limits per shard, and a
+/// fifth lower the limits per session. All nodes get the same limits. As in production, clients also respect the limit
+/// on a session's in-flight writes.
 pub(crate) fn draw_session_bounds(seed: u64, mut settings: Settings) -> Settings {
     let mut sizes = Rng::with_seed(mix(seed, "session sizes"));
     if sizes.u32(..5) == 0 {

@@ -5,11 +5,11 @@ use crate::simulator::plan::Plan;
 /// How often simulated key lookups miss the cache, and how long the resulting disk fetches take.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ColdReads {
-    /// Percentage of lookups that miss the cache. Data that was just fetched is exempt.
+    /// Percentage of key lookups that miss the cache. Lookups of data that was just fetched from disk never miss.
     pub miss_percent: u32,
-    /// Percentage of fetches whose data is evicted before it is used.
+    /// Percentage of disk fetches whose data is evicted from the cache before it is used.
     pub lost_percent: u32,
-    /// Maximum duration of a fetch, in microseconds, unless a fault has slowed the disk.
+    /// Maximum time to fetch data from disk after a cache miss, in microseconds, unless a fault has slowed the disk.
     pub fetch_micros_max: u64,
 }
 

@@ -14,20 +14,22 @@ pub struct Data {
     pub watches: usize,
     /// Maximum TTL of a key, in milliseconds.
     pub ttl_millis_max: u64,
-    /// Percentage of watch responses after which the client either pauses reading or restarts the watch from its token.
+    /// Percentage of watch responses after which the client either pauses reading or restarts the watch from its resume
+    /// token.
     pub interrupted_percent: u32,
     /// Maximum time for which a client pauses reading from a watch, in microseconds.
     pub pause_micros_max: u64,
-    /// Percentage of data operations that are transactions across several hash tags, and so potentially across shards.
+    /// Percentage of data operations that are transactions on keys with different hash tags, which may therefore be in
+    /// different shards.
     pub spread_percent: u32,
-    /// Number of partitions in the simulated topic, or 0 for no topic. If nonzero, transactions also include
-    /// increments.
+    /// Number of partitions in the simulated topic, or 0 for no topic. Runs with a topic also have transactions that
+    /// increment counters.
     pub partitions: u32,
     /// Average pause between the messages of each topic publisher, in milliseconds. Consumer timing is derived from
     /// this value.
     pub publish_millis: u64,
-    /// Average pause between the writes of the forger, a simulated user who writes arbitrary records into a second
-    /// topic's keys, in milliseconds. 0 disables the forger.
+    /// Average pause between the writes of the forger, in milliseconds, or 0 to disable it. The forger is a simulated
+    /// user who writes arbitrary records directly to the internal keys of a separate topic.
     pub forge_millis: u64,
 }
 
@@ -72,8 +74,8 @@ impl Plan {
         self.settings.waiting_requests_max = self.settings.waiting_requests_max.max(self.data.watches + 1);
     }
 
-    /// Enables the forger, a simulated user who writes arbitrary records into a topic's keys, in a quarter of the runs
-    /// that have a topic.
+    /// Enables the forger in a quarter of the runs that have a topic. The forger is a simulated user who writes
+    /// arbitrary records directly to a topic's internal keys.
     pub(super) fn draw_forger(&mut self) {
         let mut rng = self.stream("forger");
         if self.data.partitions > 0 && rng.u32(..4) == 0 {
@@ -82,8 +84,8 @@ impl Plan {
     }
 
     /// Disables cross-shard transactions if the run corrupts replica states. The simulator hides a corrupted replica's
-    /// responses from clients, but a leader also responds to two-phase commit steps, and a wrong response there would
-    /// affect other shards.
+    /// responses from clients, but not its responses to two-phase commit requests, which would spread the corruption to
+    /// other shards.
     fn keep_altered_states_from_spreading(&mut self) {
         if self.divergences.often > 0.0 {
             self.data.spread_percent = 0;
@@ -91,8 +93,8 @@ impl Plan {
     }
 
     /// Turns the plan into a short run that focuses on scans, transactions and other data operations, with many watches
-    /// and splits. In a quarter of these runs, clocks jump frequently. Independently, in a quarter of them, network
-    /// partitions last longer than a watch's idle timeout.
+    /// and splits. A quarter of these runs have frequent clock jumps. Another quarter, chosen independently, have
+    /// network partitions that last longer than a watch's idle timeout.
     pub fn focus_on_data(&mut self) {
         let mut rng = self.stream("aimed at data");
         self.disable_cuts();

@@ -6,13 +6,14 @@ use kv_core::types::ShardId;
 
 use crate::simulator::plan::{FaultSelection, Plan, mix};
 
-/// Percentage of seeds that inject stale leader faults.
+/// Percentage of seeds that inject stale leader faults, which keep a leader from learning that it was deposed.
 const SHARE_PERCENT: u32 = 20;
 
 /// Parameters for the fault that prevents a leader from learning that it was deposed.
 #[derive(Clone, Debug, Default)]
 pub struct StaleLeaders {
-    /// Average number of stale leader faults per simulated minute, or 0 to disable them.
+    /// Average number of times per simulated minute that a leader is kept from learning that it was deposed, or 0 to
+    /// disable this fault.
     pub often: f64,
     /// Which of the generated stale leader faults are actually injected. Shrinking keeps only those that a failing run
     /// needs.
@@ -20,8 +21,8 @@ pub struct StaleLeaders {
 }
 
 impl Plan {
-    /// Enables stale leader faults for some seeds. They require at least three voters, because with two, neither can be
-    /// elected without the other's vote.
+    /// For some seeds, enables the fault that keeps a leader from learning that it was deposed. The fault requires at
+    /// least three voters, because with two, neither can be elected without the other's vote.
     pub(crate) fn draw_stale_leaders(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "unaware leaders"));
         if rng.u32(..100) < SHARE_PERCENT && self.voters(ShardId(1)) >= 3 && self.faults.any_enabled() {

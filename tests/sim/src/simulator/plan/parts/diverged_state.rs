@@ -10,7 +10,8 @@ use crate::simulator::plan::{FaultSelection, mix};
 pub struct Divergences {
     /// Average number of state corruptions per simulated minute, or 0 to disable them.
     pub often: f64,
-    /// Whether half of the corruptions target records in the key index instead of the in-memory state.
+    /// Whether half of the injected state corruptions hide a record from the replica's key index, instead of altering
+    /// its in-memory state.
     pub trees: bool,
     /// Which of the generated state corruptions are actually injected. Shrinking keeps only those that a failing run
     /// needs.
@@ -18,8 +19,8 @@ pub struct Divergences {
 }
 
 impl Divergences {
-    /// Generates the state corruption parameters for a seed. Most seeds have no corruption. It requires at least three
-    /// replicas, because two can't outvote each other.
+    /// Generates the state corruption parameters for a seed. Most seeds have no corruption. The fault requires at least
+    /// three replicas, so that the correct replicas can outvote the corrupted one.
     pub(crate) fn draw(seed: u64, replicas: u64, has_faults: bool) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "divergence"));
         let is_wanted = rng.u32(..4) == 0 && replicas >= 3 && has_faults;

@@ -6,8 +6,8 @@ use kv_core::file_tree::{IndexPlan, SECTION_BYTES};
 use crate::simulator::plan::Plan;
 
 impl Plan {
-    /// Generates the checkpoint file index settings for a process from its seed. Simulated files are small, so most
-    /// settings use small index sections. Some allow too little memory for a Bloom filter.
+    /// Generates the settings for a process's checkpoint file indexes from the process's seed. Simulated files are
+    /// small, so the indexes usually get small sections. Some seeds leave too little memory for a Bloom filter.
     pub(crate) fn indexes(seed: u64) -> IndexPlan {
         let mut rng = Rng::with_seed(seed);
         IndexPlan {

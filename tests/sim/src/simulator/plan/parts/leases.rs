@@ -9,8 +9,8 @@ use crate::simulator::plan::{
 /// Percentage of seeds that enable read leases.
 const SHARE_PERCENT: u32 = 15;
 
-/// Maximum clock drift in lease runs, in parts per million. With this drift in opposite directions, one clock runs
-/// almost 1.5 times as fast as another.
+/// Maximum clock drift in runs with read leases, in parts per million. If two clocks drift this much in opposite
+/// directions, one runs almost 1.5 times as fast as the other.
 const DRIFT_PPM_MAX: u64 = 199_000;
 
 impl Plan {

@@ -6,23 +6,27 @@ use kv_core::types::ShardId;
 
 use crate::simulator::plan::{FaultSelection, Plan, mix};
 
-/// Percentage of seeds that inject leader losses.
+/// Percentage of seeds in which leaders are made to fail and lose async writes that they just acknowledged.
 const SHARE_PERCENT: u32 = 15;
 
 /// Parameters for the fault in which a leader fails and loses the async writes that it just acknowledged.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderLosses {
-    /// Average number of leader losses per simulated minute, or 0 to disable them.
+    /// Average number of times per simulated minute that a leader fails and loses recently acknowledged async writes,
+    /// or 0 to disable this fault.
     pub often: f64,
-    /// Maximum time for which a leader is partitioned from the other nodes before it fails, in microseconds.
+    /// Maximum time for which a leader is partitioned from the other nodes before the simulator takes it down, in
+    /// microseconds.
     pub cut_micros_max: u64,
-    /// Which of the generated leader losses are actually injected. Shrinking keeps only those that a failing run needs.
+    /// Which of the generated leader failures are actually injected. When a failing run is minimized, only the failures
+    /// needed to reproduce it are kept.
     pub kept: FaultSelection,
 }
 
 impl Plan {
-    /// Enables leader losses for some seeds, along with a workload that makes them matter: few shards, many async
-    /// writes, short client timeouts, and a client network that delays requests for longer than an election takes.
+    /// For some seeds, enables leader failures that lose recently acknowledged async writes. Also sets a workload that
+    /// exposes such losses: few shards, many async writes, short client timeouts, and a client network that delays
+    /// requests for longer than an election takes.
     pub(crate) fn draw_losses(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "lost leaders"));
         if rng.u32(..100) >= SHARE_PERCENT || self.voters(ShardId(1)) < 3 || !self.faults.any_enabled() {

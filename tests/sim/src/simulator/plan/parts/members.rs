@@ -6,7 +6,7 @@ use kv_core::{level::Level, settings::Settings};
 
 use crate::simulator::plan::{FaultSelection, Plan, mix};
 
-/// A generous upper bound on the number of splits per run that are abandoned in favour of a placement plan. Each
+/// A generous upper bound on the number of shard splits per run that are abandoned in favour of a replica move. Each
 /// abandoned split uses up a shard id.
 const ABANDONED_SPLITS_MAX: u64 = 64;
 
@@ -17,21 +17,23 @@ pub struct Members {
     pub level: u32,
     /// Number of initial members that start with an older build. If 0, no node is ever downgraded.
     pub older: u64,
-    /// Number of nodes whose older build is release 0.1.1 instead of 0.1.0. Applies both to nodes that start with an
-    /// older build and to nodes that are downgraded.
+    /// Number of nodes that use release 0.1.1 instead of 0.1.0 when they run an older build, whether from the start or
+    /// after a downgrade.
     pub second: u64,
-    /// Number of nodes whose older build is release 0.1.2 instead of an earlier release. Either none or all of them.
+    /// Number of nodes that use release 0.1.2 instead of an earlier release when they run an older build. This is
+    /// either 0 or the number of nodes.
     pub third: u64,
-    /// Number of nodes whose older build is release 0.1.3 instead of 0.1.2.
+    /// Number of nodes that use release 0.1.3 instead of 0.1.2 when they run an older build.
     pub fourth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
-    /// Percentage of build changes that choose the node's older build instead of the newest one. It has no effect if
+    /// Percentage of node version changes that pick the node's older build instead of the newest one. Has no effect if
     /// `older` is 0.
     pub back_percent: u32,
     /// Number of machines that join the cluster during the run.
     pub joins: u64,
-    /// Number of joining nodes that run on the host of an initial member, at two per host.
+    /// Number of joining nodes that share a host (a server process) with an initial member. Each such host gets two of
+    /// them.
     pub hosted: u64,
     /// Average number of replica moves that an operator requests per simulated minute.
     pub moves: f64,
@@ -45,8 +47,8 @@ pub struct Members {
     pub users: f64,
     /// Average number of changes that an operator makes to the cluster settings per simulated minute.
     pub settings: f64,
-    /// Whether each initial member is in a zone, which the operator can select as the leader zone. If so, each client
-    /// also gets a random zone.
+    /// Whether the initial members are assigned to zones, one of which the operator can select to hold the leaders. If
+    /// so, each client is also assigned a random zone.
     pub has_zones: bool,
     /// Number of consecutively numbered nodes that share a zone.
     pub zone_nodes: u64,
@@ -82,8 +84,8 @@ impl Default for Members {
 }
 
 impl Members {
-    /// Generates the membership parameters for a seed. A third of all seeds run mixed builds. Most of the others add
-    /// and remove nodes and replicas from the start.
+    /// Generates the membership parameters for a seed. In a third of all seeds, nodes run a mix of older and newer
+    /// builds. Most other seeds add and remove nodes and replicas from the start of the run.
     pub(crate) fn draw(seed: u64, nodes: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "members"));
         let is_mixed = rng.u32(..3) == 0;
@@ -151,8 +153,8 @@ impl Plan {
         self.nodes + self.members.joins
     }
 
-    /// Returns the highest feature level that the initial members may use to choose the shard layout. The checkers need
-    /// the layout in advance, so it must not depend on whether nodes are upgraded before bootstrap.
+    /// Returns the highest feature level that the initial members may use when they choose the initial shard map. The
+    /// checkers need that map in advance, so the map must not depend on whether nodes are upgraded before bootstrap.
     pub(crate) fn bootstrap_level(&self) -> Level {
         if self.members.older > 0 && self.members.third == 0 { Level::MEMBERS } else { self.members.newest() }
     }
@@ -185,9 +187,9 @@ impl Plan {
     }
 }
 
-/// Generates two durations, in ticks: how long all nodes must run a new build before the cluster's feature level is
-/// raised, and the length of the "minute" in which the cluster measures how long a node is unresponsive. Both are
-/// usually much shorter than in production.
+/// Generates two durations, in ticks. The first is how long all nodes must run a new build before the cluster's feature
+/// level is raised. The second is the failure detection interval, which is a minute in production. Both are usually
+/// much shorter than in production.
 pub(crate) fn draw_membership_timeouts(seed: u64) -> (u64, u64) {
     let mut rng = Rng::with_seed(mix(seed, "patience"));
     ([2, 40, 200][rng.usize(..3)], [20, 100, 1_200][rng.usize(..3)])
