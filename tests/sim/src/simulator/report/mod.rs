@@ -32,8 +32,8 @@ pub struct Counts {
     pub streams_cut: u64,
     /// Number of compactions that ran into a full disk.
     pub disk_full_compactions: u64,
-    /// Number of checkpoints that were corrupted right after arriving from a peer, and whose node was killed while
-    /// fetching them again.
+    /// Number of times a checkpoint was corrupted right after a node received it from a peer, and the node was then
+    /// killed while fetching it again.
     pub refetched: u64,
     /// Number of times a node process was started.
     pub starts: u64,
@@ -68,11 +68,13 @@ pub struct Counts {
     pub stale_leaders_drawn: u64,
     /// Number of leaders that a fault prevented from learning that they were deposed.
     pub stale_leaders: u64,
-    /// Number of stale leaders that still acted as leader in their term while another node was leader in a newer term.
+    /// Number of leaders that a fault kept from learning of a newer term, and that still acted as leader after another
+    /// node was elected.
     pub stale_leaders_deposed: u64,
     /// Number of graceful stop requests. A node transfers its leaderships before it stops.
     pub asked_to_stop: u64,
-    /// Number of nodes that stayed unavailable in the quiet phase until the remaining nodes had served all requests.
+    /// Number of nodes that stayed unavailable after fault injection stopped, until the remaining nodes had served all
+    /// requests.
     pub away: u64,
     /// Number of state corruption faults generated, including those that were not injected.
     pub divergences_drawn: u64,
@@ -104,11 +106,12 @@ pub struct Counts {
     pub joined: u64,
     /// Number of operator commands generated, including those that were not issued.
     pub operations_drawn: u64,
-    /// Number of replica placement plans that the cluster accepted.
+    /// Number of requests to move a shard's replicas that the cluster accepted.
     pub moves: u64,
     /// Number of shard split requests that the cluster accepted.
     pub splits: u64,
-    /// Number of split child replicas that nodes created from their local replica of the parent shard.
+    /// Number of replicas that nodes created during shard splits, by copying from their local replica of the parent
+    /// shard.
     pub split_children: u64,
     /// Number of accepted operator requests to drain a node.
     pub drained: u64,

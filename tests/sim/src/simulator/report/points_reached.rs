@@ -20,7 +20,8 @@ use kv_core::points::{Counts, Point};
 
 use super::Report;
 
-/// Coverage points that one simulated day rarely or never reaches, but that a campaign of many days must reach.
+/// Coverage points (marked code branches) that are too rare to require in one day of simulated time, but that a
+/// campaign of many simulated days must reach.
 pub const RARE: &[Point] = &[
     Point::AsyncWaitedForAFullSession,
     Point::AsyncWaitedForCommands,
@@ -83,7 +84,7 @@ impl fmt::Display for CoveringTest {
 /// The set of coverage points that a batch of simulator runs is required to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Required {
-    /// The coverage points that every simulated day reaches.
+    /// The coverage points that random runs reliably reach within one day of simulated time.
     Day,
     /// All coverage points that random runs reach, including the rare ones.
     Runs,

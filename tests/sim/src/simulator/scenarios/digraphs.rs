@@ -50,12 +50,12 @@ impl Digraph {
         (0..NODES).any(|node| self.reaches_quorum(node))
     }
 
-    /// Finds a node that can block all elections if it is the leader when the links are cut.
+    /// Finds a node that can block all elections if it is the leader when the network's links are cut.
     ///
-    /// Such a leader can't reach a quorum itself, but its last entries still reach some voters. None of the nodes that
-    /// can reach a quorum receives those entries, and each of them needs the vote of a voter that did. That voter has
-    /// newer entries, which may be committed as far as it knows, so Raft requires it to reject the vote request. The
-    /// voter can't become leader itself, and no other node can forward the entries to the candidates.
+    /// Such a leader can't reach a quorum, but its last log entries still reach some voters. The nodes that could win
+    /// an election don't receive those entries, and each of them needs the vote of a node that did. Raft requires that
+    /// voter to reject a candidate with an older log, because its newer entries might be committed. The voter can't
+    /// become leader itself, and no other node can forward the entries to the candidates.
     #[must_use]
     pub fn trap(self) -> Option<usize> {
         let candidates = || (0..NODES).filter(|node| self.reaches_quorum(*node));

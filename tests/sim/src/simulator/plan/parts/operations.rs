@@ -5,17 +5,18 @@ use fastrand::Rng;
 use crate::simulator::plan::mix;
 
 /// Operational parameters of a simulated cluster. By default, the cluster has one, three or five nodes, writes are
-/// synchronous, there are no planned stops, and all nodes return in the quiet phase.
+/// synchronous, there are no graceful shutdowns, and all nodes come back once fault injection stops.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OperationsPlan {
     /// Whether writes are asynchronous unless the client specifies otherwise.
     pub async_by_default: bool,
     /// Number of nodes that an operator stops gracefully per simulated minute. Each transfers its leaderships first.
     pub stops: f64,
-    /// Maximum number of nodes that stay unavailable in the quiet phase until the remaining nodes have served all
-    /// requests.
+    /// Maximum number of nodes that stay unavailable after fault injection stops. They return once the remaining nodes
+    /// have served all requests.
     pub away: u64,
-    /// Whether the nodes that stay unavailable in the quiet phase are partitioned. If false, they are powered off.
+    /// Whether the nodes that stay unavailable after fault injection stops are partitioned from the network. If false,
+    /// they are powered off.
     pub away_cut_off: bool,
 }
 

@@ -18,11 +18,12 @@ use fastrand::Rng;
 use crate::simulator::plan::{Plan, mix};
 
 /// Maximum total size of the values in one Raft entry, in bytes. An entry contains all writes that clients send in one
-/// event loop turn, and must fit in a WAL segment after the shard table that starts every segment.
+/// event loop turn. It must fit in one WAL segment, together with the table of shards at the start of that segment.
 const VALUES_IN_FLIGHT_BYTES_MAX: usize = 100 * 1024;
 
 impl Plan {
-    /// Lowers a random subset of the plan's limits, in a third of all seeds.
+    /// Lowers a random subset of the plan's size and count limits, so that a short run can reach them. Only a third of
+    /// all seeds are affected.
     pub(crate) fn tighten(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "tight bounds"));
         if rng.u32(..3) > 0 {

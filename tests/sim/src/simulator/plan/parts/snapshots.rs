@@ -14,14 +14,16 @@ pub struct Snapshots {
     pub users: u64,
     /// Maximum pause between two snapshots of the same reader, in microseconds.
     pub pause_micros_max: u64,
-    /// Maximum time that a reader keeps a snapshot open, in microseconds. Three in four snapshots are kept for at most
-    /// a twentieth of this time.
+    /// Maximum time that a reader keeps a snapshot open, in microseconds. For three in four snapshots, the maximum is
+    /// only a twentieth of this value.
     pub keep_micros_max: u64,
     /// Percentage of snapshots that their reader never closes.
     pub abandoned_percent: u32,
-    /// Probability that a step of a snapshot cut triggers a fault on its sender or receiver, in parts per million.
+    /// Probability, in parts per million, that a message of the protocol for taking a consistent snapshot triggers a
+    /// fault on its sender or receiver.
     pub fault_ppm: u32,
-    /// Maximum number of obsolete checkpoint files that a node's snapshot pins may keep open.
+    /// Maximum number of obsolete checkpoint files that a node may keep open for the snapshots that clients are
+    /// reading.
     pub replaced_files_max: u64,
 }
 

@@ -8,8 +8,8 @@ use kv_core::checkpoint::COMPRESSED_BLOCK_BYTES;
 
 use crate::simulator::plan::mix;
 
-/// Compression block sizes, in bytes, that are small enough for a simulated file to have several blocks. With header
-/// and framing overhead, an even smaller block would rarely save a quarter of its size.
+/// Compression block sizes, in bytes, that are small enough for a simulated file to have several blocks. With even
+/// smaller blocks, header and framing overhead would rarely let compression save a quarter of the size.
 const SMALL_BLOCK_BYTES: [usize; 3] = [128, 512, 2_048];
 
 /// Storage parameters of a simulation run, such as compression and compaction headroom. By default nothing is
@@ -18,9 +18,11 @@ const SMALL_BLOCK_BYTES: [usize; 3] = [128, 512, 2_048];
 pub struct Storage {
     /// Percentage of node starts that enable compression for new files.
     pub compression_percent: u32,
-    /// Percentage of node starts with compression that use smaller blocks than production does.
+    /// Of the node starts that enable compression, the percentage that use smaller compression blocks than production
+    /// does.
     pub small_blocks_percent: u32,
-    /// Percentage of node starts in which the node reserves disk headroom for a compaction when it accepts puts.
+    /// Percentage of node starts after which the node only accepts puts while it has enough free disk space for a
+    /// compaction.
     pub merge_room_percent: u32,
     /// Percentage of written values that consist of random, incompressible bytes. The others repeat a single byte.
     pub random_values_percent: u32,

@@ -15,9 +15,10 @@ use crate::{
     },
 };
 
-/// Limits the memory for Raft log entries to about two seconds of writes. Writes arrive at about half the rate limit
-/// for moves, and each written byte lets a snapshot stream send two extra bytes, so files are sent four times as fast
-/// as new data is written.
+/// Limits the memory for Raft log entries to about two seconds of writes.
+///
+/// Checkpoint files are still sent four times as fast as new data is written. The rate limit for replica moves is about
+/// twice the write rate, and each written byte raises that limit by two more bytes.
 pub(super) fn little_memory(plan: &mut Plan) {
     plan.workload.keys = 1_000;
     plan.workload.value_bytes_max = 1_000;
@@ -32,13 +33,15 @@ pub(super) fn little_memory(plan: &mut Plan) {
     plan.storage = Storage::default();
 }
 
-/// Like `little_memory`, but snapshot streams time out before all files are sent.
+/// Applies `little_memory`, which limits the memory for Raft log entries, and makes Raft snapshot streams time out
+/// before all files are sent.
 pub(super) fn short_streams(plan: &mut Plan) {
     little_memory(plan);
     plan.settings.stream_ticks_max = 40;
 }
 
-/// Like `little_memory`, but with enough memory and a WAL so small that the move would fill it.
+/// Uses the write-heavy workload of `little_memory`, but allows enough memory for Raft log entries. Instead, the WAL is
+/// so small that retaining all entries during a replica move would fill it.
 pub(super) fn little_log(plan: &mut Plan) {
     little_memory(plan);
     plan.settings.kept_node_bytes_max = 1024 * 1024;
@@ -67,7 +70,8 @@ pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
     streams(stage.world, receiver).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
 }
 
-/// Cuts the receiver's power at a random disk operation around the install of its second Raft snapshot.
+/// Cuts the power of a node that is receiving a moved replica, at a random disk operation around the time that it
+/// installs its second Raft snapshot.
 pub(super) fn crash_in_second_round(stage: &mut ScenarioDriver) -> StepResult {
     let (_, receiver) = begin(stage)?;
     stage.until("a further round begins", |world| {
@@ -89,8 +93,8 @@ pub(super) fn crash_in_second_round(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// A transfer to the preferred leader becomes due while the current leader is sending files for a move. The transfer
-/// must wait for the move.
+/// A leadership transfer to the preferred leader becomes due while the current leader is sending files for a replica
+/// move. The leadership transfer must wait until the move finishes.
 pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = fill(stage);
     stage.reorder(SHARD, &[b, a, c])?;
@@ -107,7 +111,8 @@ pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the preferred leader leads", |world| world.leader_of(SHARD) == Some(b))
 }
 
-/// Moves the leader's own replica, and makes the new replica fall behind the Raft log just as it is promoted to voter.
+/// Moves the leader's own replica to another node. Just as the new replica is promoted to voter, isolates it so that it
+/// falls behind the leader's Raft log.
 pub(super) fn leader_removed_while_receiver_lags(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = fill(stage);
     stage.request_move(SHARD, &[d, b, c])?;

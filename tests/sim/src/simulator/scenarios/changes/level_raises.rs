@@ -36,8 +36,8 @@ pub(super) fn third_level_and_frequent_marks(plan: &mut Plan) {
     third_level(plan);
 }
 
-/// Raises the feature level while a move is sending the base file. A later catch-up round must add compressed deltas on
-/// top of that uncompressed base.
+/// Raises the cluster's feature level to 4, which enables compression, while a replica move is sending the uncompressed
+/// base file. A later Raft snapshot must add compressed delta files on top of that base.
 pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     upgrade_with_a_hold(stage)?;
     let (_, receiver) = catch_up::begin(stage)?;
@@ -50,8 +50,8 @@ pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     has_arrived
 }
 
-/// Raises the feature level during a split, after a node has started writing the child's base file but before the split
-/// entry.
+/// Raises the cluster's feature level during a shard split, after a node has started writing the child shard's base
+/// file but before the Raft entry that performs the split.
 pub(super) fn during_a_split(stage: &mut ScenarioDriver) -> StepResult {
     upgrade_with_a_hold(stage)?;
     let [a, b, c, ..] = stage.nodes(SHARD);
@@ -77,8 +77,8 @@ pub(super) fn during_a_split(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_split()
 }
 
-/// Requests a split, and raises the feature level once `node` has started copying the child's files. Returns the
-/// directory of the node's replica of the child.
+/// Requests a shard split, and raises the cluster's feature level once `node` has started copying files for the child
+/// shard. Returns the directory of that node's replica of the child shard.
 fn raise_after_the_first_copy(stage: &mut ScenarioDriver, node: usize) -> Result<String, &'static str> {
     stage.request_split()?;
     let split = stage.world.membership.map.members.splits.get(&SHARD).ok_or("the split is planned")?;
@@ -91,8 +91,8 @@ fn raise_after_the_first_copy(stage: &mut ScenarioDriver, node: usize) -> Result
     Ok(directory)
 }
 
-/// Upgrades the older node while an upgrade hold keeps the cluster at level 3. The level can then be raised without
-/// another restart.
+/// Upgrades the one node that runs an older build, while holding the cluster at feature level 3. The scenario can then
+/// raise the level at any time, without another restart.
 fn upgrade_with_a_hold(stage: &mut ScenarioDriver) -> StepResult {
     hold_level(stage.world, true);
     stage.world.upgrade_all();

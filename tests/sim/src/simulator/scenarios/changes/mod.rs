@@ -155,8 +155,8 @@ fn short_log(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 10;
 }
 
-/// Makes checkpoint marks frequent, and uses enough keys that a corrupted record isn't overwritten before the next
-/// mark.
+/// Makes replicas take checkpoints and compare their state digests frequently. Also uses enough keys that a corrupted
+/// record isn't overwritten before the next comparison.
 fn frequent_marks(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
     plan.workload.keys = 200;

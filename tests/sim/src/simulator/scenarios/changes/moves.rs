@@ -18,8 +18,8 @@ pub(super) fn writes_step(world: &World, node: usize, predicate: fn(&Configurati
     })
 }
 
-/// After each committed step of a move, isolates the leader from its Raft group, so that its next proposal is lost. The
-/// leader can still reach the meta shard.
+/// After each committed configuration change of a replica move, isolates the leader from its Raft group, so that the
+/// leader's next proposal is lost. The leader can still reach the meta shard.
 pub(super) fn leaders_cut_off(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -39,8 +39,8 @@ pub(super) fn leaders_cut_off(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// One of a move's two new replicas never comes up. The old voters must remain and still tolerate a failure, since a
-/// learner doesn't count towards the quorum.
+/// Moves two replicas of a shard, but one of the new replicas never comes up. The old voters must remain and still
+/// tolerate a failure, since a learner doesn't count towards the quorum.
 pub(super) fn unresponsive_successor(stage: &mut ScenarioDriver) -> StepResult {
     let [a, _, _, d, e, _] = stage.nodes(SHARD);
     stage.lose(e);
@@ -70,8 +70,8 @@ pub(super) fn unresponsive_survivor(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_move(SHARD, &[a, c])
 }
 
-/// Replaces an unresponsive voter, and then the leader. The second learner is added after the latest checkpoint was
-/// taken.
+/// Replaces an unresponsive voter, and then replaces the leader's replica. The second replacement joins as a learner
+/// after the shard's latest checkpoint was taken.
 pub(super) fn unresponsive_voter(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.lose(c);
@@ -86,8 +86,9 @@ pub(super) fn leader_replaced(stage: &mut ScenarioDriver) -> StepResult {
     stage.move_to(SHARD, &[d, b, c])
 }
 
-/// Grows the group from three voters to five while `c` is isolated and the acknowledgements of `b` are delayed. Then
-/// partitions `b` and `c` from the rest. They form a quorum of the old configuration, but must not elect a leader.
+/// Checks that a quorum of an outdated Raft configuration can't elect a leader. The group grows from three voters to
+/// five while follower `c` is isolated and the acknowledgements of follower `b` are delayed. `b` and `c`, a quorum of
+/// the old configuration, are then partitioned from the rest.
 pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
@@ -106,8 +107,8 @@ pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Runs `old_quorum_isolated`, then restarts `b` and makes it slow to load its state. `b` can only learn about the new
-/// voters from its Raft log.
+/// Runs `old_quorum_isolated`, then restarts follower `b` and makes it slow to load its state. That follower can then
+/// only learn about the new voters from its Raft log.
 pub(super) fn old_quorum_restarts(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, ..] = stage.nodes(SHARD);
     old_quorum_isolated(stage)?;
@@ -117,9 +118,9 @@ pub(super) fn old_quorum_restarts(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Grows the group from three voters to five while `b` is down. `b` then receives all entries together, writes them in
-/// several WAL blocks, and crashes before the last block, which has the commit index. Finally, it is isolated together
-/// with `c`, whose log is shorter.
+/// Grows the Raft group from three voters to five while follower `b` is down. `b` then receives all missed entries
+/// together and writes them in several WAL blocks, but crashes before the last block, which has the commit index.
+/// Finally, `b` is partitioned together with follower `c`, whose log is shorter.
 pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.crash(b);
@@ -141,8 +142,8 @@ pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// The leader fails when only the outgoing voter `c` knows that the joint configuration was left. The other replicas
-/// still need the vote of `c` to elect a leader.
+/// Crashes the leader when only one other replica, the voter being removed, knows that the group has left its joint
+/// configuration. The remaining replicas still need that replica's vote to elect a leader.
 pub(super) fn leader_lost_while_leaving(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -156,7 +157,8 @@ pub(super) fn leader_lost_while_leaving(stage: &mut ScenarioDriver) -> StepResul
     Ok(())
 }
 
-/// Cancels a move, then transfers leadership to a replica whose outdated shard map still contains that move.
+/// Cancels a replica move, then transfers leadership to a replica whose outdated shard map still lists the move as
+/// pending.
 pub(super) fn outdated_plan(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.crash(d);
@@ -168,7 +170,8 @@ pub(super) fn outdated_plan(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the replica with the old map leads", |world| world.leader_of(SHARD) == Some(b))
 }
 
-/// `c` misses the move that removes `b`, and requests a vote from `b` both before and after `b` restarts.
+/// Isolates follower `c` during a move that removes follower `b`. `c` then requests a vote from the removed replica,
+/// both before and after that replica's node restarts.
 pub(super) fn removed_replica_asked(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, f] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::All);
@@ -224,8 +227,8 @@ pub(super) fn slow_installs(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Two of six nodes are unresponsive for twenty of the cluster's shortened minutes. Neither may be declared dead until
-/// one returns, and then the other must be.
+/// Keeps two of six nodes unresponsive for twenty failure detection intervals. Neither node may be declared dead while
+/// both are down. Once one returns, the other must be declared dead.
 pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(META_SHARD);
     stage.crash(b);
@@ -246,8 +249,9 @@ pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the other node is replaced", moves)
 }
 
-/// Corrupts the state of `b` while `c` is isolated, then requests the removal of `c`, the only replica that can decide
-/// whose state is correct. `c` reconnects to the leader first, and to `b` a while later.
+/// Corrupts the state of follower `b` while follower `c` is isolated. Then requests the removal of `c`, the only
+/// replica that can break the tie between the leader's state and that of `b`. `c` reconnects to the leader first, and
+/// to `b` a while later.
 pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
@@ -260,8 +264,8 @@ pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Isolates two of five voters and corrupts the state of `b`. The two correct replicas that remain are not a majority
-/// until the group has shrunk.
+/// Isolates two of five voters and corrupts the state of a third. The two correct replicas that remain can't outvote
+/// the corrupted one with a quorum until the Raft group has shrunk.
 pub(super) fn dispute_among_five(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.move_to(SHARD, &[a, b, c, d, e])?;
@@ -271,7 +275,8 @@ pub(super) fn dispute_among_five(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_group("the group has shrunk", |group| group.nodes.len() == 3)
 }
 
-/// Corrupts the replica state on node `b`, and waits until node `a` reports the digest mismatch as a dispute.
+/// Corrupts the replica state on node `b`, and waits until node `a` reports that the replicas' state digests differ and
+/// no quorum agrees on one.
 fn dispute(stage: &mut ScenarioDriver, a: usize, b: usize) -> StepResult {
     let is_disputed = |world: &World| world.machines[a].shard_status(SHARD).is_some_and(|status| status.disputed);
     let mut random = stage.world.plan.stream("altered record");

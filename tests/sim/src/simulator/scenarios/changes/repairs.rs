@@ -15,8 +15,8 @@ use crate::{
     },
 };
 
-/// Sets up a repair with the default rate limit for moves. Enlarges the WAL to fit large values, and shortens the
-/// cluster's failure detection "minute" to one second.
+/// Configures a replica repair scenario with the default rate limit for replica moves. Enlarges the WAL to fit large
+/// values, and shortens the failure detection interval from a minute to one second.
 pub(super) fn default_rate(plan: &mut Plan) {
     plan.segment_bytes = 1024 * 1024;
     plan.settings.block_bytes_max = 256 * 1024;
@@ -34,8 +34,8 @@ pub(super) fn chosen_rate(plan: &mut Plan) {
     plan.chunk_bytes_max = 64 * 1024;
 }
 
-/// Checks that a repair of 12 MiB runs faster than the rate limit for moves. At the default rate, it would take seven
-/// ticks.
+/// Checks that rebuilding a lost 12 MiB replica runs faster than the rate limit for replica moves. At the default
+/// limit, the transfer would take seven ticks.
 pub(super) fn accelerated_repair(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 192)
 }

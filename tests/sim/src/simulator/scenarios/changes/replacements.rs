@@ -21,8 +21,8 @@ pub(super) fn short_minutes(plan: &mut Plan) {
     plan.settings.silence_ticks = 20;
 }
 
-/// An empty node claims the address of a member that was already declared dead. The address is free by then, but the
-/// old member must still be removed.
+/// A new, empty node requests to replace a member that was already declared dead, using the same address. The address
+/// is free by then, but the old member must still be removed.
 pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
@@ -31,8 +31,8 @@ pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, lost)
 }
 
-/// An empty node claims the address of a live member, which must not be replaced. The member restarts occasionally, and
-/// so does the meta shard leader that decides on the claim.
+/// A new, empty node requests to replace a live member, which must not be replaced. That member restarts occasionally,
+/// and so does the meta shard's leader, which decides on the request.
 pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("restarts");
     let member = rng.usize(..6);
@@ -54,8 +54,8 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, member)
 }
 
-/// An empty node claims a lost member's address while a partition leaves the shard without a quorum. The replacement
-/// must wait until the partition heals.
+/// A new, empty node requests to replace a lost member while a network partition leaves that member's shard without a
+/// quorum. The replacement must wait until the partition heals.
 pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     let [_, lost, away, ..] = stage.nodes(SHARD);
     cut_off(stage.world, away);

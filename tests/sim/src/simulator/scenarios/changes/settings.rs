@@ -32,7 +32,7 @@ pub(super) fn five_and_back(stage: &mut ScenarioDriver) -> StepResult {
 }
 
 /// Checks that an unresponsive node isn't declared dead before the configured repair delay elapses, or while repairs
-/// are paused. In this scenario, each minute of the delay lasts one second.
+/// are paused. The delay is configured in minutes, which this scenario shortens to one second each.
 pub(super) fn repair_waits(stage: &mut ScenarioDriver) -> StepResult {
     set(stage, Setting::RepairMinutes, Some(30))?;
     let lost = stage.nodes(SHARD)[1];

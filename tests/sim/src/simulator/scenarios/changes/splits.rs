@@ -10,7 +10,7 @@ use kv_core::{
 use super::stage::{CHILD, SECOND, SHARD, ScenarioDriver, StepResult, holds, writes, writes_entry};
 use crate::simulator::world::cluster::disturbances::MessageFilter;
 
-/// Requests a split, and waits until `node` is about to write the split entry to its WAL.
+/// Requests a shard split, and waits until `node` is about to write the Raft entry for the split to its WAL.
 fn propose(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     let is_split = |entry: &LogEntry| {
         decode_batch(&entry.data)
@@ -20,8 +20,8 @@ fn propose(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     stage.until("the split is proposed", |world| writes_entry(world, node, is_split))
 }
 
-/// Stalls the followers' disks so that the split entry stays uncommitted. Writes queue up behind it, and the leader
-/// proposes the split again.
+/// Stalls the followers' disks so that the Raft entry for a shard split stays uncommitted. Writes queue up behind that
+/// entry, and the leader proposes the split again.
 pub(super) fn uncommitted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
@@ -31,7 +31,8 @@ pub(super) fn uncommitted(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_split()
 }
 
-/// Crashes all replicas after the split entry has divided the shard's range, but before any disk has the new shard.
+/// Crashes all replicas after a split's Raft entry has divided the shard's hash range, but before any node has stored
+/// the new shard on disk.
 pub(super) fn all_crash(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
@@ -45,7 +46,8 @@ pub(super) fn all_crash(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Slows one node during a split, so that the new shard elects a leader while that node is still copying its files.
+/// Slows one node during a shard split, so that the new shard elects a leader while the slow node is still copying
+/// files for its own replica.
 pub(super) fn slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let [a, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
@@ -57,8 +59,9 @@ pub(super) fn slow_node(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the slow node has the new shard", |world| holds(world, a, CHILD))
 }
 
-/// Crashes a node after it writes the split child's files, but before it records the replica's creation in its WAL. The
-/// node returns after the split, creates an empty replica, and crashes again before that replica receives its data.
+/// Crashes a node during a split, after it writes the child shard's files but before it records the new replica in its
+/// WAL. The node returns after the split, creates an empty replica, and crashes again before that replica receives its
+/// data.
 pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.request_split()?;
@@ -76,8 +79,8 @@ pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Requests a split during a move, while a learner has no state yet. The split must wait, because the shard is about to
-/// move to other nodes.
+/// Requests a shard split during a replica move, while a learner has not received any data yet. The split must wait,
+/// because the shard is about to move to other nodes.
 pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     let [.., d, e, f] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[d, e, f])?;
@@ -85,8 +88,9 @@ pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_split()
 }
 
-/// Crashes the leader before it can commit the drop of the child's records, which loses the digest sum it computed for
-/// them. After the next leader's drop, all replicas restart and load files that still contain those records.
+/// After a split, crashes the parent shard's leader before it can commit the entry that drops the child shard's
+/// records. The checksum that the leader computed for those records is lost. Once the next leader has dropped them, all
+/// replicas restart and load files that still contain the records.
 pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     let is_drop = |entry: &LogEntry| {
@@ -106,9 +110,9 @@ pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Keeps a node down during two splits. After it restarts, it is still busy with the first checkpoint mark while it
-/// applies the rest of the log. Its next checkpoint therefore contains both writes to a child's range and the drop of
-/// that range.
+/// Keeps a node down during two shard splits. After restarting, the node is still busy with its first checkpoint while
+/// it applies the rest of the Raft log. Its next checkpoint therefore contains both writes to a child shard's range and
+/// the deletion of that range from the parent.
 pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
@@ -120,8 +124,9 @@ pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Keeps a node down until it is too late for it to copy the split child locally. By then the child is itself being
-/// split and loses another node, so the second split can't finish without the late node.
+/// Keeps a node down during a split until it can no longer create the child shard from its own copy of the parent. By
+/// the time it returns, the child is itself being split and has lost another node, so the second split can't finish
+/// without the returning node.
 pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
@@ -137,8 +142,8 @@ pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Requests a move right after a split while checkpoint threads are slow, so that the new replica may receive a base
-/// file that still contains the child's records.
+/// Requests a replica move right after a split, while checkpoint threads are slow. The new replica may then receive a
+/// base file that still contains the records of the split-off child shard.
 pub(super) fn move_after_drop(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_split()?;
@@ -146,8 +151,8 @@ pub(super) fn move_after_drop(stage: &mut ScenarioDriver) -> StepResult {
     stage.move_to(SHARD, &[a, b, d])
 }
 
-/// Waits until `node` has a confirmed checkpoint that includes the drop of the child's records, which makes a
-/// compaction due. Also slows down all checkpoint threads.
+/// Waits until `node` has a quorum-confirmed checkpoint in which the parent shard of a split has dropped the child
+/// shard's records. That makes a compaction due. Also slows down all checkpoint threads.
 fn until_drop_confirmed(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     stage.until_dropped(1)?;
     let index = stage.world.observer.header(SHARD).map(|header| header.index);

@@ -26,8 +26,8 @@ pub(crate) const SHARD: ShardId = ShardId(1);
 pub(crate) const CHILD: ShardId = ShardId(2);
 /// One second, in microseconds.
 pub(crate) const SECOND: u64 = 1_000_000;
-/// An effectively infinite duration for the fault phase, in microseconds, so that a plan's joins and splits only happen
-/// when a scenario requests them.
+/// An effectively infinite duration for the fault phase, in microseconds. Node joins and shard splits are scheduled at
+/// random within that phase, so with this duration they only happen when a scenario requests them.
 pub(crate) const NEVER_MICROS: u64 = 1 << 60;
 /// Size of a [`large_value`], in bytes.
 pub(crate) const LARGE_VALUE_BYTES: usize = 64 * 1024;
@@ -42,7 +42,7 @@ pub(crate) type StepResult = Result<(), &'static str>;
 /// inject faults.
 pub(crate) struct ScenarioDriver<'a> {
     pub(crate) world: &'a mut World,
-    /// The nodes that stay down in the quiet phase until the remaining nodes have served all requests.
+    /// The nodes that stay down after fault injection stops, until the remaining nodes have served all requests.
     away: Vec<usize>,
     /// The plan's original duration of a checkpoint thread step, in microseconds, which is restored after a slowdown.
     step_micros: u64,
@@ -62,8 +62,8 @@ impl<'a> ScenarioDriver<'a> {
         Ok(())
     }
 
-    /// Returns the indexes of all six nodes: first the shard's leader, then its other replicas, then the remaining
-    /// nodes.
+    /// Returns the indexes of the cluster's six nodes, ordered by their role in `shard`: first the leader, then the
+    /// nodes with its other replicas, then the remaining nodes.
     pub(super) fn nodes(&self, shard: ShardId) -> [usize; 6] {
         let mut nodes = [0, 1, 2, 3, 4, 5];
         nodes.sort_by_key(|node| (self.world.leader_of(shard) != Some(*node), !holds(self.world, *node, shard)));
@@ -113,7 +113,8 @@ impl<'a> ScenarioDriver<'a> {
         Err("the operation is taken")
     }
 
-    /// Requests that a shard's replicas move to the given nodes, and waits until the plan appears in the shard map.
+    /// Requests that a shard's replicas move to the given nodes, and waits until the shard map lists the move as
+    /// pending.
     pub(super) fn request_move(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         let are_these = |places: &[ReplicaPlace]| places.iter().map(|place| &place.node).eq(&nodes);
@@ -173,7 +174,8 @@ impl<'a> ScenarioDriver<'a> {
         self.until("the split is done", |world| world.membership.map.members.splits.is_empty())
     }
 
-    /// Waits until [`SHARD`] has committed the drop of the records of at least `children` split children.
+    /// Waits until the shard [`SHARD`] has dropped the records that splits left behind for at least `children` child
+    /// shards.
     pub(crate) fn until_dropped(&mut self, children: usize) -> StepResult {
         self.until("the child is dropped", |world| {
             world.observer.header(SHARD).is_some_and(|header| header.dropped.len() >= children)
@@ -189,8 +191,8 @@ impl<'a> ScenarioDriver<'a> {
         self.until(description, |world| world.observer.groups.newest(SHARD).is_some_and(&predicate))
     }
 
-    /// Waits until [`SHARD`] has entered and left a joint configuration. At that point, only the leader knows that the
-    /// change is committed.
+    /// Waits until the shard [`SHARD`] has entered and left a joint Raft configuration. When this returns, only the
+    /// leader knows that the change is committed.
     pub(super) fn until_voters_changed(&mut self) -> StepResult {
         let before = self.world.observer.groups.newest(SHARD).map(|group| group.voters.clone());
         self.until_group("the voters have changed", |group| !group.is_joint() && Some(&group.voters) != before.as_ref())
@@ -230,13 +232,14 @@ impl<'a> ScenarioDriver<'a> {
         self.world.schedule_start(node, 0);
     }
 
-    /// Crashes a node and keeps it down into the quiet phase, so that the other nodes must serve without it.
+    /// Crashes a node and keeps it down even after fault injection stops, so that the other nodes must serve requests
+    /// without it.
     pub(super) fn lose(&mut self, node: usize) {
         self.crash(node);
         self.away.push(node);
     }
 
-    /// Heals all faults and starts the quiet phase. Nodes that were stopped with `lose` stay down.
+    /// Heals all faults and starts the run's final, fault-free phase. Nodes that were stopped with `lose` stay down.
     pub(super) fn heal_faults(mut self) {
         self.unmute();
         self.slow_checkpoints(None);

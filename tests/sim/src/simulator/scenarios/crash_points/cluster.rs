@@ -6,11 +6,12 @@ use fastrand::Rng;
 use super::recording::Recording;
 use crate::simulator::{report::trace::Trace, world::World};
 
-/// Replays the recorded scenario `times` times, each time cutting the power at a random disk step. The runs cycle
-/// through the recording's parts. Increments `count` for each successful run.
+/// Replays the recorded scenario `times` times, each time cutting the recorded machine's power at a random disk
+/// operation and letting the cluster continue. Successive runs crash in successive phases of the recording. Increments
+/// `count` for each successful run.
 ///
 /// # Errors
-/// Returns the first property violation, along with the step of the crash.
+/// Returns the first property violation, along with the number of the disk operation at which the crash happened.
 pub(super) fn continue_after_crashes(recording: &Recording, times: u64, count: &mut u64) -> Result<(), String> {
     let mut rng = Rng::with_seed(recording.plan.seed);
     for (_, part) in (0..times).zip(recording.parts.iter().cycle()) {

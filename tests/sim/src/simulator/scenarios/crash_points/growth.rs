@@ -30,8 +30,8 @@ use crate::{
 /// Index of the joining node, whose disk is recorded.
 pub(super) const NODE: usize = 3;
 
-/// Returns the plan for the growth run. It has a single shard, so the planner doesn't move any replica to the new node
-/// automatically.
+/// Returns the plan for the run in which a new node joins the cluster. The plan has a single shard, so the cluster
+/// doesn't automatically rebalance any replica onto the new node.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..recording::plan(seed) };
     plan.members.joins = 1;
@@ -72,13 +72,14 @@ pub(super) fn join_response(world: &World, moments: &[(Image, ExpectedState)]) -
     Some(JoinResponse { map: moments.iter().find_map(stored), ..machine.join_response.clone()? })
 }
 
-/// Divides the recorded run into its parts (join, move here, split, move away). Each part ends at the first step at
-/// which the disk shows its result.
+/// Divides the recorded run into its phases: the node joins, receives a replica, takes part in a split, and has the
+/// replica moved away. Each phase ends at the first disk image that shows its result.
 ///
 /// # Errors
-/// Names the first part whose result never appears on disk.
+/// Names the first phase whose result never appears on disk.
 pub(super) fn parts(moments: &[(Image, ExpectedState)]) -> Result<Vec<Part>, String> {
-    /// Checks whether the data directory's file names and the synced WAL show that a part of the run has completed.
+    /// Checks whether the data directory's file names and the synced WAL show that a given phase of the run, such as
+    /// the join, has completed.
     type PartPredicate = fn(&[String], &Recovered) -> bool;
     let results: [(&str, PartPredicate); 4] = [
         ("join", |names, _| names.iter().any(|name| name == IDENTITY)),

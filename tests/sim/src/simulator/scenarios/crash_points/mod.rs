@@ -45,7 +45,8 @@ pub struct CrashTestConfig {
     pub seed: u64,
     /// Approximate number of post-crash disk states to check.
     pub states: u64,
-    /// Number of additional runs in which the whole cluster keeps running after a crash.
+    /// Number of additional runs that crash one machine and then keep the whole cluster running, instead of restarting
+    /// that machine in isolation.
     pub clusters: u64,
 }
 
@@ -54,7 +55,8 @@ pub struct CrashTestConfig {
 pub struct Summary {
     /// Statistics on what happened in the recorded run.
     pub stats: RecordingStats,
-    /// The parts of the recorded run, each with the number of crash states checked.
+    /// The phases of the recorded run, such as a join or a split, each with the number of post-crash disk states
+    /// checked in it.
     pub parts: Vec<Part>,
     /// Number of disk states checked after a single crash.
     pub first: u64,
@@ -62,16 +64,18 @@ pub struct Summary {
     pub complete: u64,
     /// Number of disk states checked after a second crash during recovery from the first.
     pub in_recovery: u64,
-    /// Number of disk states checked after a second crash while a WAL batch was being written over a torn one.
+    /// Number of disk states checked after a second crash that happened while a new WAL batch was overwriting the batch
+    /// torn by the first crash.
     pub same_block: u64,
-    /// Number of disk states checked after a process kill, including those from crashes during or after the next start.
+    /// Number of disk states checked after the process was killed without a power loss. Includes the states left by a
+    /// further crash during or after the restart.
     pub after_kill: u64,
     /// Number of recovered replica states whose digest was compared with the recorded run.
     pub compared: u64,
-    /// Number of recovered replica states that couldn't be compared, because the recorded run has no digest for their
-    /// log index.
+    /// Number of recovered replica states that couldn't be checked, because the original run recorded no state digest
+    /// at their log index.
     pub not_seen: u64,
-    /// Number of runs in which the whole cluster kept running after a crash and passed all checks.
+    /// Number of runs that crashed one machine, kept the whole cluster running, and passed all checks.
     pub clusters: u64,
     /// A description of the first failure and the step at which it occurred, if any.
     pub failure: Option<String>,
@@ -163,10 +167,12 @@ struct Crasher<'a> {
 }
 
 impl Crasher<'_> {
-    /// Checks crash states at every disk step of the recording. Half of the state budget goes to first crashes, spread
-    /// evenly over the steps, with any unused share carried over to later steps. If the budget is smaller than the
-    /// number of steps, steps are sampled at random. An eighth of the budget goes to process kills, and the rest to
-    /// second crashes.
+    /// Simulates crashes at every disk operation of the recording, and checks the resulting disk states, up to a
+    /// configured total.
+    ///
+    /// Half of that total goes to single crashes. It is spread evenly over the operations, and any unused share carries
+    /// over to later ones. If there are more operations than states to check, operations are sampled at random. An
+    /// eighth of the total goes to process kills, and the rest to second crashes.
     fn crash_everywhere(&mut self, recording: &Recording) -> Result<(), String> {
         let steps = recording.moments.len() as u64;
         for (number, (image, expected)) in (0..).zip(&recording.moments) {
@@ -197,8 +203,9 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Restarts the machine from `disk` and checks it. Until `second_most` states have been checked after second
-    /// crashes, half of the restarts are also crashed at every step of recovery.
+    /// Restarts the machine from `disk` and checks its recovery. Half of the time, also simulates a second crash at
+    /// every disk operation of that recovery, unless `second_most` disk states from second crashes were already
+    /// checked.
     fn crash_twice(&mut self, disk: &SimDisk, expected: &ExpectedState, second_most: u64) -> Result<(), String> {
         if self.summary.in_recovery + self.summary.same_block >= second_most || self.rng.bool() {
             return self.restarter.restart_and_check(disk.clone(), expected, None).map(drop);
@@ -209,8 +216,8 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Restarts the machine as if its process had been killed, then crashes it at every step of recovery. Does nothing
-    /// once `most` states have been checked after kills.
+    /// Restarts the machine as if its process had been killed, then crashes it at every disk operation of its recovery.
+    /// Does nothing if `most` disk states resulting from kills were already checked.
     fn kill_first(&mut self, image: &Image, expected: &ExpectedState, most: u64) -> Result<(), String> {
         if self.summary.after_kill < most {
             let (in_recovery, same_block) = self.crash_at_each_recovery_step(&image.disk(), expected)?;
@@ -219,16 +226,16 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Returns a copy of `expected` whose key index is rolled back to an older state half of the time, because the index
-    /// is never synced.
+    /// Returns a copy of `expected`. Half of the time, the copy's key index is rolled back to an older state, which a
+    /// crash can cause because the index is never synced.
     fn with_stale_tree(&mut self, recording: &Recording, number: usize, expected: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
         let (_, older) = &recording.moments[number.saturating_sub(back)];
         ExpectedState { tree: older.tree.clone(), ..expected.clone() }
     }
 
-    /// Restarts the machine, then crashes it at every disk step of its recovery and of the next WAL batch. Returns the
-    /// number of states checked in each of those two phases.
+    /// Restarts the machine, then crashes it at every disk operation, first during recovery and then while it writes
+    /// its next WAL batch. Returns the number of disk states checked for the recovery and for the batch.
     fn crash_at_each_recovery_step(&mut self, disk: &SimDisk, expected: &ExpectedState) -> Result<(u64, u64), String> {
         let mut tape = Tape::new(self.restarter.node, disk);
         let recovered_log = self.restarter.restart_and_check(disk.clone(), expected, Some(&mut tape))?;

@@ -159,7 +159,8 @@ impl Recording {
     /// Executes a run of the given kind and records one machine's disk.
     ///
     /// # Errors
-    /// Fails if a property is violated even without an injected crash, or if one of the run's parts is missing.
+    /// Fails if a property is violated even without an injected crash, or if one of the run's expected phases, such as
+    /// a split, left no evidence on disk.
     pub(super) fn record(kind: Kind, seed: u64) -> Result<Self, String> {
         let plan = if kind == Kind::Growth { growth::plan(seed) } else { plan(seed) };
         let node = kind.node();

@@ -39,8 +39,8 @@ pub(super) struct Restarter<'a> {
     machine: Machine,
     outputs: Vec<Output>,
     inputs: Vec<Input>,
-    /// Number of recovered replica states whose digest was compared with the recorded run. `not_seen` counts those for
-    /// which that run has no digest.
+    /// Number of recovered replica states whose digest was compared with the digest from the original run. The next
+    /// field, `not_seen`, counts the states for which the original run recorded no digest.
     pub(super) compared: u64,
     pub(super) not_seen: u64,
 }
@@ -95,8 +95,8 @@ impl<'a> Restarter<'a> {
         Ok(recovered_log)
     }
 
-    /// Makes the restarted machine write another WAL batch with a payload of `bytes` bytes, at the position where the
-    /// first crash may have left a torn batch.
+    /// Makes the restarted machine write one more WAL batch, with a payload of `bytes` bytes. The batch goes at the
+    /// position where the preceding crash may have left a torn write.
     pub(super) fn write_another(
         &mut self,
         recovered_log: &Recovered,

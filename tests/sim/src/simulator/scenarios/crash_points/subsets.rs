@@ -11,15 +11,15 @@ use fastrand::Rng;
 /// A subset of the unsynced disk changes, identified by their indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subset {
-    /// The indexes whose bit is set in this mask.
+    /// The disk changes whose index corresponds to a set bit in this mask.
     Bits(u64),
-    /// All indexes below the given one.
+    /// All disk changes before the given index.
     First(usize),
-    /// All indexes from the given one upwards.
+    /// All disk changes from the given index onwards.
     From(usize),
-    /// Only the given index.
+    /// Only the disk change at the given index.
     Only(usize),
-    /// All indexes except the given one.
+    /// All disk changes except the one at the given index.
     Without(usize),
     /// A pseudorandom subset, given by a seed and the percentage probability that each index is included.
     Drawn(u64, u8),

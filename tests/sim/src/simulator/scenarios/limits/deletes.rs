@@ -17,7 +17,8 @@ const MIB: u64 = 1024 * 1024;
 /// Capacity of the disk in the full-disk scenarios, in bytes. Deleting two fifths of the values that fit on it is
 /// enough to trigger a major compaction.
 const DISK_BYTES: u64 = 36 * MIB;
-/// Number of writes per second in the full-disk scenarios. A node learns the size of its files about once per second.
+/// Number of writes per second in the full-disk scenarios. The rate takes into account that a node only learns the size
+/// of its files about once per second.
 const WRITES_PER_SECOND: u64 = 20;
 
 pub(crate) fn always_compressed(plan: &mut Plan) {
@@ -26,7 +27,7 @@ pub(crate) fn always_compressed(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
 }
 
-/// Checks that deleting 2 MiB of compressible values frees their disk space. They only take an eighth of that size on
+/// Checks that deleting 2 MiB of compressible values frees their disk space. The compressed values only take 256 KiB on
 /// disk, which alone wouldn't justify a compaction.
 pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     const VALUES: usize = 32;
@@ -58,8 +59,8 @@ pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Checks that idle nodes eventually compress the last delta of a bulk load, which is written uncompressed and is too
-/// small to trigger a compaction.
+/// Checks that idle nodes eventually compress the last delta file that a bulk load produces. That file is written
+/// uncompressed, and is too small to trigger a compaction.
 pub(crate) fn bulk_load(stage: &mut ScenarioDriver) -> StepResult {
     // Enough values to outweigh the initial base file, so that they are compacted into a compressed base.
     const BASE_VALUES: usize = 80;
@@ -101,9 +102,9 @@ pub(crate) fn one_small_disk(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
 }
 
-/// Like `one_small_disk`, but with a disk reserve set by the operator, so puts leave headroom only for the WAL and not
-/// for a compaction. With all its spare segments the WAL would take half the disk, but the writes are too slow for it
-/// to grow that large.
+/// Configures a single node with a small disk, like `one_small_disk`, but with a disk reserve set by the operator. Puts
+/// then leave free space only for the WAL, and not for a compaction. The WAL would take half the disk if it used all
+/// its spare segments, but the writes are too slow for that.
 pub(crate) fn chosen_reserve(plan: &mut Plan) {
     one_small_disk(plan);
     plan.storage.merge_room_percent = 0;
@@ -139,7 +140,8 @@ pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Sends a single write without retries. Returns whether it succeeded by the time the next write is due.
+/// Sends a single write without retries, and runs the simulation for one interval at the rate `WRITES_PER_SECOND`.
+/// Returns whether the write succeeded in that time.
 fn is_written(stage: &mut ScenarioDriver, number: usize, action: Action) -> bool {
     let write =
         Write { key: key(0, number), action, condition: Condition::Always, return_previous: false, session: None };

@@ -21,7 +21,8 @@ use crate::simulator::{
     world::data::key,
 };
 
-/// Maximum number of keys that one Raft entry expires, unless recent writes set new deadlines.
+/// Maximum number of keys that one Raft entry expires. The shard may exceed this to keep up with recent writes that set
+/// new deadlines.
 const KEYS_PER_EXPIRY_MAX: usize = 256;
 /// Number of keys per hash tag, all of which are written by one transaction.
 const KEYS_PER_TAG: usize = 128;
@@ -59,8 +60,8 @@ fn transfer(stage: &mut ScenarioDriver, to: usize) -> StepResult {
     stage.until("the leadership has moved", |world| world.leader_of(SHARD) == Some(to))
 }
 
-/// Writes a key with a TTL so long that the shard only records its time every 8 s. Returns the simulated time at which
-/// the key should expire.
+/// Writes a key with a TTL so long that the shard only writes its clock to the Raft log every 8 s. Returns the
+/// simulated time at which the key should expire.
 fn write_with_long_ttl(stage: &mut ScenarioDriver) -> Result<u64, &'static str> {
     stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::SHARED_TIME))?;
     write_with_ttl(stage, 0, 250)
@@ -89,9 +90,12 @@ pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Runs the simulation for `micros` microseconds, and returns how long the shard was leaderless while a time entry was
-/// in a log but not yet applied anywhere. Replicas measure time from when they apply such an entry, so the shard's time
-/// falls behind by that amount. `timed` tracks the index of the latest time entry.
+/// Runs the simulation for `micros` microseconds, and returns by how much the shard's clock fell behind in the
+/// meantime.
+///
+/// The clock falls behind while the shard is leaderless and a `Time` command is in a Raft log but not yet applied
+/// anywhere, because replicas measure elapsed time from when they apply that command. `timed` tracks the log index of
+/// the latest `Time` command.
 fn run_measuring_lost_time(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex>) -> u64 {
     const STEP_MICROS: u64 = 10_000;
     let note = |entry: &LogEntry| {
@@ -114,8 +118,8 @@ fn run_measuring_lost_time(stage: &mut ScenarioDriver, micros: u64, timed: &Cell
 }
 
 /// Checks that rolling restarts don't delay a key's expiry. Each round restarts both followers and then the leader, so
-/// every new leader has only just started, and a quorum is always up. In every second round, the leader is back before
-/// the others notice its absence.
+/// a quorum is always up but every new leader has only just started. In every second round, the leader is back before
+/// the followers notice its absence.
 pub(crate) fn rolling_restarts(stage: &mut ScenarioDriver) -> StepResult {
     let mut due = write_with_long_ttl(stage)?;
     let timed = Cell::default();
@@ -144,9 +148,9 @@ pub(crate) fn restart_of_all(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Checks that a deposed leader's outdated time estimate doesn't expire a key early. The followers restart while the
-/// leader is paused, so the shard's time falls behind that estimate. A key is then written with a TTL, and the old
-/// leader becomes leader again.
+/// Checks that a deposed leader's outdated estimate of the shard's clock doesn't expire a key early. The followers
+/// restart while the leader is paused, so the shard's clock falls behind that estimate. A key is then written with a
+/// TTL, and the old leader regains leadership.
 pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
     let first_due = write_with_long_ttl(stage)?;
     stage.run_for(6 * SECOND);
@@ -161,8 +165,8 @@ pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Checks that no key expires during a restore. A restore writes keys in any order, so a topic's timer could otherwise
-/// fire too early.
+/// Checks that no key expires while a backup is being restored. A restore writes keys in any order, so if keys did
+/// expire, a topic's timer could fire too early.
 pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
     let note = |stage: &mut ScenarioDriver, progress| {
         let restore = Restore { number: 1, backup: 1, progress };
@@ -224,8 +228,8 @@ pub(crate) fn slow_syncs(plan: &mut Plan) {
     plan.costs.sync_micros_max = 40_000;
 }
 
-/// Checks that expiry keeps up with writers that set 512 deadlines per WAL sync for two seconds. With a fixed batch
-/// size of 256 keys, expiry would fall further and further behind.
+/// Checks that key expiry keeps up when clients write 512 keys with a TTL per WAL sync, for two seconds. If each Raft
+/// entry expired a fixed batch of 256 keys, expiry would fall further and further behind.
 pub(crate) fn writers_outrun_commits(stage: &mut ScenarioDriver) -> StepResult {
     const TAGS: usize = 200;
     stage.world.closing = true;

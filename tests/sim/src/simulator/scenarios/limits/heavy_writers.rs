@@ -95,8 +95,8 @@ pub(super) fn small_puts(stage: &mut ScenarioDriver) -> StepResult {
     (refused > 0).then_some(()).ok_or("long puts are refused")
 }
 
-/// Configures a spare node, a failure detection "minute" of one second, and moves so slow that the leader can't retain
-/// its Raft log while the shard is copied.
+/// Configures a spare node and a failure detection interval of one second. Also makes replica moves so slow that the
+/// leader has to truncate its Raft log while the shard is being copied.
 pub(super) fn slow_moves(plan: &mut Plan) {
     plan.nodes = 4;
     plan.settings.silence_ticks = 20;
@@ -107,8 +107,8 @@ pub(super) fn slow_moves(plan: &mut Plan) {
     plan.storage = Storage::default();
 }
 
-/// Crashes a node while its shard is overwritten at one to six times the rate limit for moves. The replacement replica
-/// must be in place before the shard has been overwritten three times.
+/// Crashes a follower while clients overwrite its shard at one to six times the rate limit for replica moves. The
+/// replacement replica must be in place before the shard's data has been overwritten three times.
 pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
     const KEYS: usize = 256;
     const VALUE_BYTES: usize = 4 * KIB;

@@ -56,17 +56,18 @@ const SCENARIOS: &[Scenario] = &[
     ),
 ];
 
-/// Number of limit scenarios. This many consecutive seeds run each scenario once.
+/// Number of scenarios that check latency and resource limits. Any range of this many consecutive seeds runs each
+/// scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
-/// Runs the limit scenario that `seed` selects, and checks the run for violations.
+/// Runs the latency or resource limit scenario that `seed` selects, and checks the run for violations.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize], seed, trace)
 }
 
-/// Runs the limit scenario with the given name, and checks the run for violations. A seed saved with a scenario name
-/// keeps its meaning when more scenarios are added.
+/// Runs the latency or resource limit scenario with the given name, and checks the run for violations. Selecting by
+/// name keeps a saved seed reproducible when more scenarios are added.
 ///
 /// # Panics
 /// Panics if there is no scenario with that name.

@@ -15,10 +15,11 @@ use crate::simulator::{
 };
 
 const VALUE_BYTES: usize = 64 * 1024;
-/// The numbers of the keys to delete. Their values add up to three times the work limit of one scan page.
+/// The numbers of the keys that the scenario deletes. Their values add up to three times as many bytes as a scan may
+/// read for one page.
 const DELETED: std::ops::Range<usize> = 100..196;
-/// Maximum number of bytes that a scan may read in one event loop turn: the turn's budget, plus the work limit of one
-/// page, plus that page's last read.
+/// Maximum number of bytes that a scan may read in one event loop turn. This is the turn's byte budget, plus the read
+/// limit for one page of results, plus the final read that exceeds that limit.
 const TURN_BYTES_MAX: usize = VALUE_BYTES + (2 << 20) + ((1 << 20) + 2 * VALUE_BYTES);
 
 pub(crate) fn small_turns(plan: &mut Plan) {

@@ -33,7 +33,7 @@ fn ttl(micros: u64) -> Ttl {
     Ttl::from_millis(micros / 1_000).expect("the times are short")
 }
 
-/// Creates a topic partition that is stored in [`SHARD`].
+/// Creates a topic partition whose keys belong to the shard [`SHARD`].
 pub(crate) fn create_partition(stage: &mut ScenarioDriver) -> Result<Partition, &'static str> {
     stage.until("the shard has level 5", |world| world.observer.level(SHARD) >= Some(Level::FAIR_EXPIRY))?;
 
@@ -113,8 +113,8 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
     Ok(())
 }
 
-/// Keeps `readers` read-only transactions in flight for `micros` microseconds. Each reads one key in its primary shard
-/// and one key in the topic partition.
+/// Keeps `readers` read-only transactions in flight for `micros` microseconds. Each transaction reads one key in the
+/// shard `primary`, which decides its commit, and one key in the topic partition.
 fn read_for(
     world: &mut World,
     partition: &Partition,
@@ -153,8 +153,8 @@ fn read_for(
     Ok(())
 }
 
-/// Configures a single node with a small disk. Half of the seeds simulate a reserve set by the operator, with no
-/// compaction headroom.
+/// Configures a single node with a small disk. Half of the seeds simulate a disk reserve set by the operator, in which
+/// case the node keeps no extra space free for compactions.
 pub(crate) fn small_disk(plan: &mut Plan) {
     one_small_disk(plan);
     if plan.stream("reserve").bool() {
@@ -162,8 +162,9 @@ pub(crate) fn small_disk(plan: &mut Plan) {
     }
 }
 
-/// Fills the disk with delayed messages that all come due together. The node must keep enough free space for deletes,
-/// and a key with a later deadline must still expire. Once the disk is enlarged, all messages must be delivered.
+/// Fills the disk with delayed topic messages that all come due together. The node must keep enough free space for
+/// deletes, and an unrelated key that is due after the messages must still expire. Once the disk is enlarged, all
+/// messages must be delivered.
 pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     let partition = create_partition(stage)?;
@@ -207,8 +208,8 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
     Ok(())
 }
 
-/// Writes large values under timer keys that declare a size of zero. These forged timers must expire like ordinary
-/// keys.
+/// Writes large values directly to a topic's timer keys, although the keys declare a message size of zero. These
+/// invalid timers must expire like ordinary keys.
 pub(crate) fn forged_timers(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     create_partition(stage)?;

@@ -21,17 +21,19 @@ use crate::simulator::{
 const OTHER_SHARD: ShardId = ShardId(2);
 /// Length of one measurement period, in microseconds. Readers must make progress in every period.
 const PERIOD_MICROS: u64 = 4 * SECOND;
-/// Number of periods over which the writer's throughput is measured. A single period is too noisy: the writer only gets
-/// three turns in it, and random backoff delays the start of each.
+/// Number of periods over which the writer's throughput is measured. A single period is too noisy: the writer takes
+/// turns with the readers and only gets three turns per period, each delayed by a random backoff.
 const PERIODS: usize = 6;
 
 pub(crate) fn two_shards(plan: &mut Plan) {
     plan.shards = 2;
 }
 
-/// Clients without sessions repeatedly write, or only read, the same two keys in transactions. Half of them use each
-/// key's shard as the primary, and either one or two nodes coordinate. Their retries stay in lockstep unless they back
-/// off for different times. At least one transaction must commit every second.
+/// Checks that at least one transaction commits every second when transactions lock two keys in opposite orders.
+///
+/// Clients without sessions repeatedly write the same two keys, or in some runs only read them. Half of the clients use
+/// the first key's shard as the primary shard, and half use the second key's. Either one or two nodes coordinate the
+/// transactions. Retries stay in lockstep unless they back off for different times.
 pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("callers");
     let callers = [8, 32][rng.usize(..2)];
@@ -70,8 +72,8 @@ pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Sends a transaction that writes or reads one key in each of two shards. It also reads a key that is never written,
-/// which makes the transaction unique.
+/// Sends a transaction that accesses one key in each of two shards: it writes both if `writes` is set, and reads both
+/// otherwise. The transaction also reads a fresh key that is never written, which makes the transaction unique.
 fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bool) -> (RequestId, Transaction) {
     world.data.last += 1;
     let mutations =
@@ -113,8 +115,9 @@ pub(crate) fn readers_yield_to_writer(stage: &mut ScenarioDriver) -> StepResult 
     Ok(())
 }
 
-/// Runs one writer concurrently with `readers` readers for `N` periods, and returns the commits per period of the
-/// writer and of the readers. Half of the readers use each key's shard as their primary.
+/// Runs one writer concurrently with `readers` readers on two keys for `N` periods. Returns the writer's commits per
+/// period, and then the readers'. Half of the readers use the first key's shard as their transactions' primary shard,
+/// and half use the second key's.
 fn contend<const N: usize>(world: &mut World, readers: usize) -> Result<[[u64; N]; 2], &'static str> {
     let [one, other] = tags(world)?;
     let start = world.now;

@@ -10,11 +10,12 @@ use crate::simulator::{
 };
 
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
-/// Maximum time to elect a new leader with read leases enabled, in microseconds. The followers' lease promises expire
-/// after 375 ms, which they notice on their next tick.
+/// Maximum time to elect a new leader with read leases enabled, in microseconds. To protect the old leader's lease,
+/// followers withhold their votes for 375 ms, and only notice on their next tick that this time is up.
 const ELECTION_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
-/// Maximum time to elect a new leader when the election involves a slow node, in microseconds. Each step of the
-/// election waits for a slow sync. The slow node's own election timeout is over a second.
+/// Maximum time to elect a new leader when the election involves a node with a slow disk, in microseconds. This allows
+/// for a slow WAL sync in each phase of the election, but not for the slow node's own election timeout, which is over a
+/// second.
 const ELECTION_WITH_SLOW_NODE_MICROS_MAX: u64 = 700 * MILLI;
 const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
 
@@ -44,8 +45,8 @@ pub(super) fn kill_with_leases(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Kills a leader whose last appends reach one follower only as the connection closes, so that follower's log is
-/// shorter than the other's. Writes must still resume quickly.
+/// Kills a leader whose last appends to one follower are delayed until the connection closes, so that this follower's
+/// log is shorter than the other follower's. Writes must still resume quickly.
 pub(super) fn kill_with_late_messages(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let kill_at = stage.world.now + 200 * MILLI;
@@ -81,8 +82,8 @@ pub(super) fn kill_gathered(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Kills a leader whose last appends only reached the follower on a slow node, so the healthy follower can't win the
-/// election. A leader must still be elected in time.
+/// Kills a leader whose last appends only reached the follower with a slow disk, so that the healthy follower can't win
+/// the election. A leader must still be elected in time.
 pub(super) fn kill_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let slow = stage.draw_leader();
     stage.world.set_slow(slow, SlownessKind::Disk, true);

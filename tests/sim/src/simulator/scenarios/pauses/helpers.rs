@@ -57,8 +57,8 @@ impl ScenarioDriver<'_> {
         self.run_for(micros);
     }
 
-    /// Switches the cluster to the `gathered` leader mode, waits until one node leads all shards, and returns that
-    /// node.
+    /// Switches the cluster to the `gathered` leader placement mode, which puts all leaders on one node. Waits until
+    /// one node leads all shards, and returns that node.
     pub(super) fn gather(&mut self) -> Result<usize, &'static str> {
         self.set_leaders("gathered")?;
         self.settle_within(20);
@@ -95,8 +95,8 @@ impl ScenarioDriver<'_> {
     }
 
     /// Runs the simulation for two seconds, and fails the run if a write in a session fails or takes more than
-    /// `micros_max`. The time is measured from now or from the write's start, whichever is later. Writes without a
-    /// session are exempt, because they can only wait for their original node.
+    /// `micros_max`. Each write is timed from its start or from this call, whichever is later. Writes without a session
+    /// are exempt, because they can't be retried on another node.
     pub(super) fn assert_pause_at_most(&mut self, micros_max: u64) {
         let from = self.world.now;
         self.run_for(2 * SECOND);

@@ -54,10 +54,12 @@ const SCENARIOS: &[Scenario] = &[
     ("equal nodes are in distant sites", slow_nodes::several_nodes, slow_nodes::sites),
 ];
 
-/// Number of pause scenarios. This many consecutive seeds run each scenario once.
+/// Number of scenarios that check client-visible pauses and leader placement. Any range of this many consecutive seeds
+/// runs each scenario once.
 pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
-/// Runs the pause scenario that `seed` selects, and checks the run for violations.
+/// Runs one of the scenarios that check client-visible pauses and leader placement, as selected by `seed`, and checks
+/// the run for violations.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Timeout for leaders to settle a second time, in seconds. A leader waits one minute between two transfers of the same
-/// shard to its preferred leader.
+/// Timeout for all shards to reach their preferred leaders again after a placement change, in seconds. It allows for
+/// the one-minute wait between two transfers of the same shard to its preferred leader.
 const SETTLE_AGAIN_SECONDS: u64 = 80;
 
 pub(super) fn any_size(plan: &mut Plan) {
@@ -43,8 +43,8 @@ pub(super) fn one_large_key(plan: &mut Plan) {
     plan.workload.operations_per_second = 10;
 }
 
-/// Fails the run unless leaderships are evenly spread. Leadership can only move to another replica of the same shard,
-/// so each leader is only compared with the nodes that host those replicas.
+/// Fails the run unless leaderships are evenly spread over the nodes. Leadership can only move to another replica of
+/// the same shard, so a leader's shard count is only compared with those of the nodes that host such replicas.
 fn expect_even(stage: &mut ScenarioDriver) {
     let counts = leaderships(stage.world);
     let is_uneven = stage.world.membership.map.shards[1..].iter().any(|row| {
@@ -97,8 +97,8 @@ pub(super) fn modes(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// An operator makes one node the preferred leader of two thirds of the shards, and later reverts that. The choice must
-/// persist until then.
+/// An operator makes one node the preferred leader of two thirds of the shards, and later has the leaders spread evenly
+/// again. The cluster must not override the operator's choice in between.
 pub(super) fn choices(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.plan.workload.operations_per_second = 10;
     stage.settle_within(20);

@@ -13,8 +13,8 @@ use crate::simulator::{
 const HIDDEN: &str = "a slow node slows no client";
 const STEADY: &str = "leaderships do not flap";
 
-/// Makes each input about fifty times as expensive as on a real machine, so that it is feasible to simulate an
-/// overload.
+/// Makes each input to a node's event loop about fifty times as expensive as on a real machine, so that it is feasible
+/// to simulate an overload.
 pub(super) fn weak_machines(plan: &mut Plan) {
     plan.costs.input_micros = 500;
     plan.inbox.turn_inputs_max /= 50;
@@ -106,8 +106,8 @@ pub(super) fn all_are_slow(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Overloads the node that leads all shards, and checks that it keeps its leaderships. It responds to pings late while
-/// its followers respond immediately, but they would do no better as leader.
+/// Overloads the node that leads all shards, and checks that it keeps its leaderships. The node responds to pings later
+/// than its followers do, but a follower would be just as overloaded if it became leader.
 pub(super) fn overload(stage: &mut ScenarioDriver) -> StepResult {
     stage.gather()?;
     let usual = stage.world.plan.workload.operations_per_second;

@@ -131,8 +131,8 @@ pub(super) fn kill_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult 
     Ok(())
 }
 
-/// Kills a node repeatedly, and checks that it stops receiving leaderships from the third crash on. Each time, the node
-/// stays up long enough for a normal leadership transfer.
+/// Kills a node repeatedly, and checks that no leadership is transferred back to it from the third crash on. Between
+/// crashes, the node stays up long enough that it would normally regain leaderships.
 pub(super) fn crash_loop(stage: &mut ScenarioDriver) -> StepResult {
     stage.settle_within(20);
     let victim = stage.draw_leader();
