@@ -18,7 +18,7 @@ use super::{
     run,
 };
 
-/// The smallest failing run that shrinking found.
+/// The smallest run found that still reproduces a failure.
 pub struct ShrunkRun {
     /// The final report of the shrunk run.
     pub report: Report,

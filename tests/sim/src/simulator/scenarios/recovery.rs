@@ -59,7 +59,7 @@ const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
 pub struct RecoveryStats {
     /// Number of shards that had no surviving replica and were recreated.
     pub recreated: usize,
-    /// Number of shards that lost committed entries in the recovery.
+    /// Number of shards that lost committed entries when the cluster was recovered from its surviving nodes.
     pub truncated: usize,
     /// Number of shards that kept all their committed entries.
     pub intact: usize,
@@ -105,8 +105,8 @@ pub fn run_without_logs(seed: u64, trace: Trace) -> Result<RecoveryStats, String
     recovered_after(seed, 0, trace, lose_logs).map(|(_, stats)| stats)
 }
 
-/// Generates the plan for a seed. Each shard gets capacity for one more waiting request, for the watch of a client that
-/// outlives a restore.
+/// Generates the simulation plan for a seed. Each shard's limit on waiting requests leaves space for one extra watch,
+/// which belongs to a client that keeps running across a restore.
 pub(super) fn draw_plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options::default());
     plan.settings.waiting_requests_max = plan.settings.waiting_requests_max.max(plan.data.watches + 1);
@@ -117,8 +117,8 @@ pub(super) fn draw_plan(seed: u64) -> Plan {
 
 /// Runs the recovery scenario like [`run`], and also returns the recovered cluster if any node survived.
 ///
-/// Every value of `future` recovers the same disks. Each increment moves the recovery an hour later and changes the
-/// random numbers.
+/// `future` selects one of several alternative continuations, which all recover the same disks. Each increment moves
+/// the recovery an hour later and changes the random numbers.
 pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, RecoveryStats), String> {
     recovered_after(seed, future, trace, |_, _| Ok(Vec::new()))
 }
@@ -205,7 +205,8 @@ fn recovered_after(
 }
 
 impl World {
-    /// Checks whether some shard's longest Raft log ends in an older term than the log of another of its replicas.
+    /// Checks whether any shard has a replica whose Raft log is the longest but ends in an older term than another
+    /// replica's log.
     fn has_long_stale_log(&self) -> bool {
         self.shards().into_iter().any(|shard| {
             let statuses = self.machines.iter().filter_map(|machine| machine.shard_status(shard));
@@ -223,8 +224,8 @@ impl World {
         self.shards().into_iter().filter_map(newest).collect()
     }
 
-    /// Tries to resume a watch from a revision in the shard's previous incarnation, and fails the run if the shard
-    /// allows it. Such a watch may have received changes that were lost.
+    /// Tries to resume a watch from a revision that the shard issued before the cluster recovery, and fails the run if
+    /// the shard allows it. Such a watch may have received changes that were lost.
     fn resume_watch(&mut self, shard: ShardId, after: Revision) {
         let Some(leader) = self.leader_of(shard).filter(|_| self.failure.is_none()) else { return };
         let Some(arc) = self.machines[leader].shard_status(shard).and_then(|status| status.arc) else { return };
@@ -296,8 +297,8 @@ impl World {
         left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
     }
 
-    /// Recovers the cluster, retrying after random interruptions. Returns the recovery plan of the first attempt, and
-    /// the state of the surviving nodes before that attempt.
+    /// Recovers the cluster from the surviving nodes in `left`, retrying after randomly injected interruptions. Returns
+    /// the first attempt's recovery plan, and the state of the surviving nodes before that attempt.
     fn recover(
         &mut self,
         left: &[usize],
@@ -377,8 +378,8 @@ impl World {
         Ok((recovery, first))
     }
 
-    /// Checks the recovered disks and starts the surviving nodes. From then on, replicas are compared with a model
-    /// rebuilt from the kept Raft logs.
+    /// Checks the disks after a cluster recovery and starts the surviving nodes. From then on, replicas are compared
+    /// with a reference model that is rebuilt from the Raft logs that the recovery kept.
     fn begin_incarnation(
         &mut self,
         recovery: &Recovery,

@@ -30,7 +30,8 @@ use crate::simulator::{report::trace::Trace, world::World};
 
 /// Name of the property that the restore scenario checks, as shown in failure reports.
 const NAME: &str = "a restore does no harm to clients that live on";
-/// The key that the surviving client writes. It has the same hash tag as the client's topic partition.
+/// The key written by the client that keeps running across the restore. Its hash tag places it in the same shard as
+/// that client's topic partition.
 const KEY: &str = "{survivor/0}key";
 /// The client's response timeout in microseconds, and its maximum number of attempts.
 const TIMEOUT_AND_ATTEMPTS: (u64, u32) = (1_100_000, 20);
@@ -42,7 +43,8 @@ pub enum Restore {
     OfStopped,
     /// The disks of the running nodes were copied at the same instant, and the nodes restart from the copies.
     OfRunning,
-    /// Cluster recovery runs a second time on the same copy of the disks.
+    /// The cluster is recovered from its surviving nodes' disks, and later recovered again from a copy of the same
+    /// disks.
     Recovered,
 }
 
@@ -62,7 +64,7 @@ struct Consumer {
     message: Entry,
 }
 
-/// Returns the name used for both the client's topic and its consumer group.
+/// Returns the name of the topic that the scenario's client uses, which is also the name of its consumer group.
 fn name() -> Name {
     Name::new("survivor").expect("it is a name")
 }
@@ -108,8 +110,9 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
     }
 }
 
-/// Runs a cluster through its faults until it is healthy again. Returns `None` if an initial member never came back, so
-/// that the cluster never reached the feature level that introduces generations.
+/// Runs a cluster through its faults until it is healthy again, and returns it. Returns `None` if an initial member
+/// never came back, because the cluster then can't reach the feature level at which it detects sessions and watch
+/// tokens that a restore invalidated.
 fn copied(seed: u64, trace: Trace) -> Option<World> {
     let mut plan = recovery::draw_plan(seed);
     plan.faults_micros = plan.faults_micros.min(8_000_000);
@@ -122,7 +125,8 @@ fn copied(seed: u64, trace: Trace) -> Option<World> {
 }
 
 impl World {
-    /// Restarts all running nodes. Each value of `future` gives the nodes different random numbers.
+    /// Restarts all running nodes. `future` is mixed into their random seeds, so that different values lead to
+    /// different continuations of the run.
     fn restart_all(&mut self, future: u64) {
         for node in (0..self.machines.len()).filter(|node| self.machines[*node].runs()).collect::<Vec<_>>() {
             self.stop(node, true, "stops with all others");
@@ -161,8 +165,9 @@ impl World {
         Some(SurvivingClient { session, first_write: first_write?, place: *place })
     }
 
-    /// Simulates a client that creates a topic, publishes a message and claims it. The lost and the restored cluster
-    /// may do this at the same revisions, but `future` makes them do it at different times.
+    /// Simulates a client that creates a topic, publishes a message and claims it. The scenario calls this on both the
+    /// original and the restored cluster. The revisions may be the same on both, but a different `future` makes the
+    /// timing differ.
     fn serve_a_consumer(&mut self, future: u64) -> Option<Consumer> {
         self.observer.map().filter(|map| map.members.level >= Level::TOPICS)?;
         let put = Some((Value::new(Head::default().encode()).ok()?, Lifetime::Forever));
@@ -269,8 +274,8 @@ impl World {
     }
 }
 
-/// Builds a request for the changes to the client's key after the position `place`, or for the current position if
-/// `place` is `None`.
+/// Builds a watch request for the changes to the scenario's key since the earlier response `place`. If `place` is
+/// `None`, the request only fetches the current watch position.
 fn changes_after(place: Option<&Changes>) -> Operation {
     let position = ring::position(KEY.as_bytes());
     Operation::Changes(Box::new(ChangesRequest {

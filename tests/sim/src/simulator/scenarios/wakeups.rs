@@ -46,8 +46,8 @@ pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 const NODES: u64 = 3;
 const ROUNDS: u64 = 40;
-/// Number of idle ticks after which a new cluster has reached its feature level, and no replica still counts as watched
-/// because of an earlier request.
+/// Number of idle ticks after which a new cluster has raised its feature level, and replicas no longer treat earlier
+/// watch requests as active.
 const IDLE_TICKS: u64 = 90;
 const DEADLINE_MILLIS: u64 = 10_000;
 /// The keys that the watch scenario writes and watches. Some are prefixes of others.
@@ -187,7 +187,8 @@ impl Run {
         run
     }
 
-    /// Simulates random activity before a caller arrives, and returns the node that the caller will contact.
+    /// Lets a random number of idle ticks pass, and sometimes issues a bounded-staleness read, to vary the cluster's
+    /// state before a caller arrives. Returns the node that the caller will contact.
     fn simulate_earlier_activity(&mut self) -> NodeId {
         let node = self.draw_node();
         let ticks = if self.rng.bool() { IDLE_TICKS } else { self.rng.u64(..IDLE_TICKS) };
@@ -205,7 +206,8 @@ impl Run {
         node
     }
 
-    /// Simulates random activity while the watches wait: possibly some ticks, and possibly a leadership transfer.
+    /// Releases any suspended disks and links while the watches wait. Then randomly lets some ticks pass, transfers
+    /// leadership, or does both or neither.
     fn simulate_activity_while_waiting(&mut self) {
         self.release_in_turn();
         if self.rng.u32(..3) == 0 {
@@ -239,7 +241,7 @@ impl Run {
         (self.ask(node, Operation::Changes(Box::new(request))), range)
     }
 
-    /// Commits a command through the leader while some disks and links are delayed.
+    /// Commits a write through the leader while a random set of disks and network links is temporarily suspended.
     fn call_with_delays(&mut self, operation: Operation) -> RoundResult {
         self.hold_some();
         let request = self.ask(self.leader(), operation);
@@ -259,7 +261,7 @@ impl Run {
         }
     }
 
-    /// Releases the held disks and links one at a time, letting the cluster settle after each.
+    /// Resumes the suspended disks and network links one at a time, running the cluster until it is idle after each.
     fn release_in_turn(&mut self) {
         while !(self.cluster.held.is_empty() && self.cluster.held_disks.is_empty()) {
             let from = self.draw_node();

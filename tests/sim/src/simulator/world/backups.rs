@@ -40,10 +40,11 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// Time until a backup operator notices a lost step, in microseconds. It is also the interval at which the operator
-/// checks whether the target node stopped.
+/// Time until a backup operator notices that one of its requests was lost, in microseconds. This is also the interval
+/// at which the operator checks whether a request's target node has stopped.
 const POLL_MICROS: u64 = 200_000;
-/// Time after which an operator abandons a backup cut if no replica completes a step, in microseconds.
+/// Time after which an operator abandons its attempt to fix a consistent position for a backup if no replica completes
+/// a request, in microseconds.
 const CUT_TIMEOUT_MICROS: u64 = 1_000_000;
 
 /// A scheduled event of a simulated backup operator.
@@ -51,10 +52,10 @@ const CUT_TIMEOUT_MICROS: u64 = 1_000_000;
 pub(crate) enum BackupEvent {
     /// An operator starts a new backup.
     Begin,
-    /// A backup step arrives at its target node.
+    /// One of a backup operator's requests arrives at its target node.
     Arrive(RequestId, CutId, Call),
-    /// Times out a pending backup step, unless the process that received it (given as node and start number) is still
-    /// running.
+    /// Times out a backup operator's pending request, unless the process that received it is still running. The tuple
+    /// identifies that process by its node index and its sequence number on that node.
     Poll(RequestId, Option<(usize, u64)>),
 }
 
@@ -76,10 +77,10 @@ pub(crate) struct Backups {
 struct RunningBackup {
     began: Moment,
     cut: Cut,
-    /// The shard whose backup steps are deliberately delayed, if the cut is lopsided.
+    /// The shard whose backup requests are deliberately delayed relative to the other shards', if this backup has one.
     late_shard: Option<ShardId>,
-    /// Whether the backup must be a point-in-time view of all shards. False if the backup found the cluster below the
-    /// feature level that guarantees this.
+    /// Whether the backup must be a point-in-time view of all shards. False if the cluster's feature level was too low
+    /// to guarantee this when the backup was taken.
     is_one_moment: bool,
     round_began: u64,
     awaited: usize,
@@ -92,7 +93,8 @@ struct RunningBackup {
 struct ShardCopy {
     node: NodeId,
     offer: OfferedFiles,
-    /// Index of the offered file that is being copied. `read` holds the bytes received so far.
+    /// Index of the file that is being copied, among the checkpoint files that the node offered for the backup. The
+    /// next field, `read`, holds the bytes received so far.
     file: usize,
     read: Vec<u8>,
 }
@@ -141,7 +143,8 @@ fn path_of(file: &FileDescription) -> String {
     format!("{BACKUP_DIRECTORY}/{}", file.hash)
 }
 
-/// Returns the delay of a backup step in a lopsided cut, in microseconds. Only steps for `late_shard` are delayed.
+/// Returns the delay of a backup request, in microseconds, for a backup in which one shard lags behind the others. Only
+/// requests to `late_shard` are delayed.
 fn lopsided_delay(call: Call, late_shard: Option<ShardId>, rng: &mut Rng) -> u64 {
     match call.step {
         _ if late_shard != Some(call.shard) => 0,
@@ -172,8 +175,8 @@ impl Backups {
 }
 
 impl RunningBackup {
-    /// Processes the results of one round of calls and returns the calls for the next round. Returns no calls once all
-    /// files are in the backup store.
+    /// Processes the responses to the backup's last round of requests, and returns the requests for the next round.
+    /// Returns an empty list once all files are in the backup store.
     fn advance(&mut self, now: u64, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
         let mut results = std::mem::take(&mut self.results);
         let round_micros = now - std::mem::replace(&mut self.round_began, now);
@@ -294,7 +297,8 @@ impl World {
         }
     }
 
-    /// Handles the result of a backup step. Once its round is complete, starts the next round or finishes the backup.
+    /// Handles the response to a backup request. Once all requests of the current round are answered, starts the next
+    /// round or finishes the backup.
     pub(crate) fn backup_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let Backups { rng, running, in_flight, store, .. } = &mut self.backups;
         let Some((id, call)) = in_flight.remove(&request) else { return };
@@ -358,8 +362,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the computed differences between the previous backup and this one, both for all keys and for a one-byte
-    /// key prefix.
+    /// Computes the differences between the previous backup and the given one, as `kv undo` does, and checks them
+    /// against the reference model. Does this once for all keys and once for a one-byte key prefix.
     fn check_undo(&self, shards: &[BackupShard], later: &ExpectedContents) -> Result<(), String> {
         let Some((parents, earlier)) = &self.backups.last_checked else { return Ok(()) };
         let pairs = shards.iter().map(|shard| Some((parents.iter().find(|parent| parent.contains(shard))?, shard)));
@@ -373,8 +377,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks a backup against the model at the log indexes of its marks, and returns the model's state at those
-    /// indexes.
+    /// Checks a backup against the reference model, at the log index at which each shard was backed up. Returns the
+    /// model's contents at those indexes.
     fn check_marks(
         &mut self,
         backup: &RunningBackup,
@@ -393,7 +397,7 @@ impl World {
         Ok(contents)
     }
 
-    /// Checks that a backup started in the fault-free quiet phase eventually succeeds.
+    /// Checks that a backup started after fault injection has stopped eventually succeeds.
     pub(super) fn end_backups(&mut self) {
         let since = self.now;
         while self.plan.backups.operators > 0 && self.backups.last_began < since && self.failure.is_none() {

@@ -87,8 +87,8 @@ pub(super) fn inject_faults(stage: &mut ScenarioDriver, concurrent_faults: usize
 }
 
 impl Victim {
-    /// Transfers the leadership of most shards to the victim node, as an operator would. Otherwise the node would
-    /// rarely lead after its first fault.
+    /// Transfers the leadership of most shards to the node that the faults target, as an operator would. Without this,
+    /// the node would rarely be a leader after its first fault.
     fn take_leaderships(&mut self, world: &mut World) {
         for shard in world.shards() {
             if let Some(leader) = world.leader_of(shard)

@@ -20,9 +20,11 @@ pub(super) const POLL_MICROS: u64 = SECOND / 2;
 
 pub(super) struct ProgressChecker {
     late_micros_max: u64,
-    /// Whether a disk is full, in which case delayed messages may be late because they wait for free space.
+    /// Whether a node's disk is full. If so, delayed topic messages are allowed to be late, because they wait for free
+    /// space.
     pub(super) is_disk_full: bool,
-    /// The time at which each shard last responded to a probe, or was first seen.
+    /// For each shard, the time at which it last committed one of the checker's probe writes, or else the time at which
+    /// the checker first saw the shard.
     committed_at: BTreeMap<ShardId, u64>,
     probes: Vec<(ShardId, RequestId)>,
 }

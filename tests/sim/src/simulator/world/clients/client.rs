@@ -52,11 +52,11 @@ use crate::simulator::{
 const SESSIONLESS_PERCENT: u32 = 8;
 /// Percentage of asynchronous writes whose durability the client later checks.
 const DURABILITY_CHECK_PERCENT: u32 = 70;
-/// Maximum number of sessionless writes to a key that may end with an unknown outcome in the quiet phase. The next
-/// write must succeed.
+/// Maximum number of sessionless writes to a key that may have an unknown outcome after fault injection has stopped.
+/// The next write to that key must succeed.
 const UNCERTAIN_MAX: u32 = 3;
-/// Timeout of a sessionless write in the quiet phase, in microseconds. A partitioned node never responds, and there
-/// must be time left for another write.
+/// Timeout of a sessionless write after fault injection has stopped, in microseconds. If the write goes to a node that
+/// is still partitioned, it gets no response, so the timeout must leave time for another write.
 const SESSIONLESS_TIMEOUT_MICROS: u64 = 10_000_000;
 /// Size of the range of request ids that is reserved for each client.
 const REQUESTS_PER_CLIENT: u64 = 1 << 32;
@@ -72,9 +72,9 @@ pub struct Client {
     workload: Workload,
     pub(crate) rng: Rng,
     pub(crate) sessions: BTreeMap<ShardId, Session>,
-    /// The open sequence numbers of each session, including replaced sessions. An operation stays in the session in
-    /// which it started, and holds back that session's floor (its lowest unanswered sequence number) even when a newer
-    /// session exists.
+    /// The sequence numbers of the unanswered writes in each session, including sessions that were replaced. A write
+    /// stays in the session in which it started. That session's lowest unanswered sequence number can't advance past
+    /// the write, even when a newer session exists.
     pub(crate) windows: BTreeMap<(ShardId, SessionId), Window>,
     pub(crate) open: BTreeMap<u64, PendingOperation>,
     /// The operation number and the target node of each in-flight request.
@@ -100,11 +100,11 @@ pub(crate) struct PendingOperation {
     pub(crate) shard: Option<ShardId>,
     /// Whether the operation must run in a session. The session is chosen once the operation's shard is known.
     pub(crate) in_session: bool,
-    /// Set in the quiet phase, where the operation must succeed. The value is the number of further writes that may end
-    /// with an unknown outcome.
+    /// `Some` if the operation is issued after fault injection has stopped, and therefore must succeed. The value is
+    /// how many more times the write may be reissued after an unknown outcome.
     pub(crate) must_succeed: Option<u32>,
-    /// The number of the scan or call in [`crate::simulator::world::data`] that this operation belongs to, if any. Such
-    /// operations are not recorded in the history.
+    /// The sequence number of the scan, transaction or other request from [`crate::simulator::world::data`] that this
+    /// operation belongs to, if any. Such operations are not recorded in the client history.
     pub(crate) data: Option<u64>,
 }
 
@@ -187,7 +187,7 @@ impl World {
         self.begin(client, operation, self.now + work.deadline_micros, None);
     }
 
-    /// Starts a write to `key` in the quiet phase. The write must succeed.
+    /// Starts a write to `key` after fault injection has stopped. The write must succeed.
     pub(crate) fn final_put(&mut self, client: usize, key: Key, deadline: u64) {
         self.retry_final_put(client, key, deadline, UNCERTAIN_MAX);
     }
@@ -198,7 +198,7 @@ impl World {
         self.begin(client, operation, deadline, Some(uncertain_max));
     }
 
-    /// Starts a linearizable read of `key` in the quiet phase. The read must succeed.
+    /// Starts a linearizable read of `key` after fault injection has stopped. The read must succeed.
     pub(crate) fn final_get(&mut self, client: usize, key: Key, deadline: u64) {
         self.begin(client, Operation::Get { key, consistency: Consistency::Linearizable }, deadline, Some(0));
     }
@@ -212,8 +212,8 @@ impl World {
         self.open(client, operation, deadline, Some(recorded), None, must_succeed);
     }
 
-    /// Starts a client operation and takes its first step. The operation is either recorded in the history (`recorded`)
-    /// or belongs to a scan or call of the data clients (`data`).
+    /// Starts a client operation. For an ordinary read or write, `recorded` is its number in the client history. For an
+    /// operation of the scan, transaction and topic workload, `data` is its sequence number in that workload.
     pub(crate) fn open(
         &mut self,
         client: usize,

@@ -20,7 +20,7 @@ use kv_core::{
 use super::record;
 use crate::simulator::world::{World, cluster::requests::DIRECT_CALLERS};
 
-/// Maximum time that a direct caller's request may wait in the node, in microseconds.
+/// Timeout for a request that is sent directly to a node, bypassing the simulated network, in microseconds.
 const DEADLINE_MICROS: u64 = 1_000_000;
 
 /// The pending requests of all direct callers, which reach a node without going through the simulated network.
@@ -38,8 +38,8 @@ struct PendingCall {
 }
 
 impl World {
-    /// Sends a linearizable read of `key` directly to a node that [`crate::simulator::world::faults::deposed_leaders`]
-    /// is testing.
+    /// Sends a linearizable read of `key` directly to a possibly stale leader, bypassing the network. Used by
+    /// [`crate::simulator::world::faults::deposed_leaders`].
     pub(crate) fn read_directly(&mut self, node: usize, shard: ShardId, key: Key, episode: u64) {
         self.ask_directly(node, shard, Operation::Get { key, consistency: Consistency::Linearizable }, episode);
     }
@@ -70,7 +70,8 @@ impl World {
         self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
-    /// Records the response to a direct caller's request in the history.
+    /// Records in the client history the response to a request that was sent directly to a node, bypassing the
+    /// simulated network.
     pub(crate) fn answered_directly(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let pending = self.direct_callers.pending.remove(&request);
         let PendingCall { episode, recorded, operation } = pending.expect("a direct caller's request is answered once");

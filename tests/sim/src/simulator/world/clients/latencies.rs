@@ -12,7 +12,8 @@ pub(crate) struct CompletedCall {
     pub(crate) began: u64,
     pub(crate) ended: u64,
     pub(crate) is_in_session: bool,
-    /// The kind of error that the operation failed with, or `None` if it succeeded or only hit a conflict.
+    /// The kind of error that the operation failed with, or `None` if it succeeded. A conflict (a failed write
+    /// condition) doesn't count as an error.
     pub(crate) failure: Option<ErrorKind>,
 }
 

@@ -76,8 +76,8 @@ impl World {
         }
     }
 
-    /// Sends the node's shard map to the client ahead of a response, if the plan enables pushes and this connection has
-    /// not yet carried that version or a newer one.
+    /// Sends the node's shard map to the client ahead of a response, unless the client's connection has already carried
+    /// that version or a newer one. Does nothing if the plan disables pushing shard maps.
     pub(crate) fn push_map(&mut self, client: usize, node: usize) {
         let Some(process) = self.machines[node].process.as_ref().filter(|_| self.plan.clients.pushes) else { return };
         let version = process.node.map().version;

@@ -8,8 +8,8 @@ use kv_core::{
     types::{Key, ShardId},
 };
 
-/// Returns the kind and destination that the router needs for an operation. Every key write is classified as a session
-/// write.
+/// Returns the operation's kind and destination, which the client's router uses to send and retry it. Every write to a
+/// key is classified as a session write.
 pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
     let reading = |consistency: &Consistency| match consistency {
         Consistency::Linearizable => OperationKind::Read,

@@ -8,8 +8,8 @@ use kv_core::{
 };
 use kv_judge::history::{self, Name, ObservedEntry};
 
-/// Converts an operation into a history call. The node measures staleness with a clock that may run slow, so the bound
-/// of a bounded read is widened slightly to what the caller can rely on.
+/// Converts an operation into the form that the client history records. A node measures staleness with a clock that may
+/// run slow, so the staleness limit of a bounded read is increased to allow for `slow_ppm_max`.
 #[must_use]
 pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) -> history::Call {
     match operation {
@@ -40,8 +40,8 @@ pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) ->
     }
 }
 
-/// Converts a successful response into a history answer. The age in a read's response must already be in simulated
-/// time.
+/// Converts a successful response into the form that the client history records. The staleness reported by a read must
+/// already be converted to simulated time.
 #[must_use]
 pub fn answer(answer: &Answer) -> history::Answer {
     match answer {
@@ -67,7 +67,7 @@ pub fn answer(answer: &Answer) -> history::Answer {
     }
 }
 
-/// Converts an error into a failed history answer.
+/// Converts an error into the form in which the client history records a failed operation.
 #[must_use]
 pub fn failure(error: &Error) -> history::Answer {
     history::Answer::Failed { kind: error.kind(), outcome: error.outcome(), current: error.current() }
@@ -113,7 +113,7 @@ pub fn result_label(answer: &history::Answer) -> &'static str {
     }
 }
 
-/// Returns the history's name for the value that a write stores, or `None` for a delete.
+/// Returns the value that a write stores, in the form that the client history records, or `None` for a delete.
 #[must_use]
 pub fn value(action: &Action) -> Option<Name> {
     action.value().map(|value| Name::of(value.as_bytes()))

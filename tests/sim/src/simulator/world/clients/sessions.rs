@@ -94,8 +94,9 @@ impl World {
         self.advance_operation(client, number, LastResult::Nothing);
     }
 
-    /// Makes a write wait for capacity in a full session, or fails it if its deadline is near. A session is full when
-    /// its oldest open write holds back the floor and the shard cannot track any more writes above it.
+    /// Makes a write wait until its session has capacity, or fails the write if its deadline is near. A shard tracks
+    /// only a limited window of sequence numbers per session, starting at the oldest unanswered write. The session is
+    /// full when that window is used up.
     fn await_session_capacity(&mut self, client: usize, number: u64) {
         let now = self.now;
         self.trace.log(now, || format!("c{client} waits for room in a session"));
@@ -132,8 +133,8 @@ impl World {
         }
     }
 
-    /// Looks up the shard of a write's key and continues in that shard's session. A client without a shard map requests
-    /// one and retries until the write's deadline.
+    /// Looks up the shard that owns a write's key, and sends the write in the client's session with that shard. A
+    /// client without a shard map requests one, and retries until the write's deadline.
     pub(crate) fn find_shard(&mut self, client: usize, number: u64) {
         let here = &mut self.clients[client];
         let open = here.open.get_mut(&number).expect("the caller has just seen it open");

@@ -78,8 +78,8 @@ impl Clock {
         ((i128::from(own_micros) * 1_000_000 + rate - 1) / rate) as u64
     }
 
-    /// Returns the latest simulated time, no later than `by`, at which the clock read `own`. The result is in
-    /// microseconds, rounded down. If a jump skipped that reading, returns the time of the jump.
+    /// Returns the latest simulated time, no later than `by`, at which this clock showed the time `own`. The result is
+    /// in microseconds, rounded down. If the clock jumped over `own`, returns the time of the jump.
     #[must_use]
     pub fn shown_at(&self, own: Time, by: u64) -> u64 {
         let has = |piece: &ClockSegment| piece.from_micros <= by && piece.start_reading <= own.0;

@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// Key prefix of the topic whose records the simulated forger writes directly.
+/// Key prefix of the topic whose internal keys a simulated user (the forger) overwrites with arbitrary records.
 pub(crate) const FORGED_PREFIX: &[u8] = b"topics/forged/";
 
 /// Maximum number of fetched lookups in the simulated cache. The oldest is evicted first.
@@ -40,15 +40,15 @@ pub struct ColdStore {
 struct Cache {
     plan: ColdReads,
     rng: Rng,
-    /// The lookups that were fetched into the cache, each identified by its replica and its key (or the start key of
-    /// its span).
+    /// The lookups whose data was fetched into the cache. Each is identified by its replica and its key, or its start
+    /// key for a range scan.
     fetched: VecDeque<(ReplicaId, Bytes)>,
-    /// Number of cache misses that were not yet followed by a blocking lookup.
+    /// Number of cache misses that were not yet followed by a blocking lookup. Each miss permits one such lookup.
     misses: usize,
     /// Number of lookups that blocked on the disk in the current event loop turn.
     waits: usize,
-    /// The end key of the last span scan that blocked in this turn. The later spans of a page have the same end key, so
-    /// they count as one blocking lookup.
+    /// The replica and end key of the last range scan that blocked on the disk in this event loop turn. All range scans
+    /// for one page of results have the same end key, so together they count as one blocking lookup.
     waiting_span: Option<(ReplicaId, Bytes)>,
 }
 
@@ -65,8 +65,8 @@ impl ColdStore {
         Self { store, cache: Rc::new(RefCell::new(cache)), replaced_files_max: plan.snapshots.replaced_files_max }
     }
 
-    /// Checks that the number of blocking lookups since the last call is within the limit for one turn, and resets the
-    /// count.
+    /// Checks that the number of lookups that blocked on the disk since the last call is within the limit for one event
+    /// loop turn, and resets the count.
     pub(super) fn end_turn(&self) -> Result<(), String> {
         let mut cache = self.cache.borrow_mut();
         let waits = std::mem::take(&mut cache.waits);
@@ -141,7 +141,8 @@ impl StateStore for ColdStore {
         self.store.scan_in_turn(tree, span)
     }
 
-    /// Reads a range without simulating cache misses. Used for the state digests that the observer requests.
+    /// Reads a range without simulating cache misses. Used when the simulator computes a replica's state digest for its
+    /// checks.
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.store.range(tree, from, count_max)
     }

@@ -30,7 +30,7 @@ pub struct Disturbances {
 /// The effect of the current network disturbances on an envelope that would otherwise be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DisturbanceEffect {
-    /// The envelope is unaffected.
+    /// The message batch is delivered normally.
     Unchanged,
     /// The envelope is lost. The plan determines whether its sender is notified.
     Lost,
@@ -95,8 +95,8 @@ pub(crate) enum MessageFilter {
     All,
     /// Matches the messages for the given shard.
     Shard(ShardId),
-    /// Matches every message except those for the given shard. A node that receives none of the matching messages keeps
-    /// its current shard map.
+    /// Matches every message except those for the given shard. Dropping these messages keeps a node from receiving
+    /// newer shard maps.
     AllBut(ShardId),
 }
 

@@ -31,8 +31,8 @@ impl World {
         self.schedule_start(node, 200_000);
     }
 
-    /// Fails the run if a node stopped without a valid reason. Each stop must be explained by a fault that the disk
-    /// reported since the process started. A corrupt file explains only one stop.
+    /// Fails the run if a node stopped itself without a valid reason. Each stop must be explained by a fault that the
+    /// disk reported since the process started. A corrupt file is accepted as the reason only once.
     fn check_stop_reason(&mut self, node: usize, reason: &str) {
         let names = |(at, path): &(usize, String)| *at == node && reason.contains(path.as_str());
         let damaged = self.damaged_paths.iter().find(|damaged| names(damaged)).cloned();

@@ -47,13 +47,14 @@ use crate::{
     simulator::plan::Plan,
 };
 
-/// A CPU-starved node runs for `1 / STARVED_PART` of each throttling period.
+/// A CPU-starved node runs for `1 / STARVED_DIVISOR` of each throttling period.
 pub(crate) const STARVED_DIVISOR: u64 = 20;
 
 /// Number of parallel connections (lanes) between two nodes.
 pub const LANES: usize = Lane::Snapshot as usize + 1;
 
-/// Number of WAL batches between idle moments, in which the simulated WAL thread prepares the next segment.
+/// Number of WAL batches after which the simulated WAL thread has an idle moment, which it uses to prepare the next
+/// segment.
 const SYNCS_BETWEEN_IDLE: u64 = 16;
 
 /// Name of the identity file, which marks a data directory as belonging to a node.
@@ -100,7 +101,8 @@ pub struct Machine {
     pub(crate) member: Option<Member>,
     /// Feature level of the build that the machine is running or will start next.
     pub(crate) build: Level,
-    /// Minimum feature level that the process requires of its peers. It has no connections to older builds.
+    /// Minimum feature level that the process requires of its peers. The process has no connections to peers whose
+    /// builds are below this level.
     pub(crate) required: Level,
     /// The response that the machine received when it joined the cluster. `None` for an initial member, or if the
     /// machine has not joined yet.
@@ -142,7 +144,8 @@ pub struct Process {
     pub writing_since: u64,
     /// Outputs of the last event loop turn that are held back because the node was paused before performing them.
     pub held: Vec<Output>,
-    /// Whether the node is paused between an event loop turn and its outputs, which wait in `held`.
+    /// Whether the node is paused after an event loop turn, before performing that turn's outputs. The outputs wait in
+    /// `held`.
     pub holds: bool,
     /// Whether the node's next event loop turn is already scheduled.
     pub turn_scheduled: bool,
@@ -150,7 +153,8 @@ pub struct Process {
     pub step_scheduled: bool,
     /// Simulated time until which the node's event loop thread is busy.
     pub busy_until: u64,
-    /// Time spent in event loop turns since the last CPU usage report to the node, in microseconds.
+    /// Time that the node's event loop has been busy since the simulator last reported CPU usage to the node, in
+    /// microseconds.
     pub busy_micros: u64,
     /// The requests that the node has not responded to yet, each with its client, shard, operation and arrival time.
     pub serving: BTreeMap<RequestId, (usize, ShardId, Operation, u64)>,
@@ -433,7 +437,8 @@ impl Machine {
         self.paused_until.max(throttled)
     }
 
-    /// Returns the simulated time at which the node's own clock read `own_micros` less than at its last turn.
+    /// Returns the simulated time that lies `own_micros` microseconds before the node's last event loop turn, with that
+    /// interval measured on the node's own clock.
     #[must_use]
     pub fn micros_before_turn(&self, own_micros: u64) -> u64 {
         let (at, own) = self.last_turn;

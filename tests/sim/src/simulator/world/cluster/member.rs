@@ -25,9 +25,11 @@ pub struct Member {
     pub(crate) waits_for: Option<String>,
     /// The reason that the process gave when it exited on its own.
     pub(crate) exit_reason: Option<String>,
-    /// The start history from the node's data directory. Valid only while the process is running.
+    /// The startup history stored in the node's data directory, which is used to detect nodes that run on a stale copy
+    /// of their disk. Valid only while the process is running.
     pub(crate) starts: Starts,
-    /// Random number generator for choices related to the node's start history.
+    /// Random number generator for simulating how peers track this node's startups, such as how long an exited process
+    /// still appears alive.
     pub(crate) starts_rng: Rng,
     /// The node's previous process, for as long as its peers cannot detect that it exited.
     pub(crate) undetected_exit: Option<UndetectedExit>,
@@ -35,25 +37,26 @@ pub struct Member {
     pub(crate) copy: Option<SimDisk>,
     /// Whether the disk was replaced by an older copy, in which case the node must not take part in the cluster.
     pub(crate) is_rolled_back: bool,
-    /// The incarnation ids of this machine's wiped disks.
+    /// The incarnation ids (random data directory ids) that this machine had before each wipe of its disk.
     pub(crate) wiped: Vec<Incarnation>,
     pub(crate) rng: Rng,
     pub(crate) cut_percent: u32,
-    /// Number of disk operations left before the interruption in `interruption` occurs. It counts across all restarts until the
-    /// node is running.
+    /// Number of disk operations left before the fault in `interruption` is injected. The countdown continues across
+    /// restarts, until the node has finished bootstrap and is running.
     pub(crate) countdown: Option<u64>,
-    /// The kind of interruption that occurs when `countdown` reaches zero.
+    /// The fault to inject when `countdown`, the number of remaining disk operations, reaches zero.
     pub(crate) interruption: Interruption,
-    /// Number of disk operations counted so far, across all starts and all writes of the identity file.
+    /// Number of disk operations that the node has performed during bootstrap, across all process starts and all writes
+    /// of its identity file.
     pub(crate) steps: u64,
 }
 
 /// The fault that interrupts a process when its countdown of disk operations reaches zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
-    /// The machine loses power, and an arbitrary part of its unsynced data.
+    /// The machine loses power, and an arbitrary subset of its unsynced writes is lost.
     Power,
-    /// The machine loses power, and all its unsynced data.
+    /// The machine loses power, and all its unsynced writes are lost.
     PowerAndAll,
     /// The process is killed, but the disk loses no data.
     Kill,
@@ -108,7 +111,8 @@ impl Member {
         self.starts = Starts::default();
     }
 
-    /// Returns the incarnation id of the running process, or 0 if no process is running.
+    /// Returns the incarnation id (the random id of the data directory) that the running process uses, or 0 if no
+    /// process is running.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.bootstrapper.as_ref().map_or(Incarnation(0), |founder| founder.identity().incarnation)
     }

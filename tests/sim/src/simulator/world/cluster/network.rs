@@ -32,9 +32,10 @@ pub type Endpoint = usize;
 /// The simulated network's decision on whether and when an envelope of messages is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// The envelope arrives at the first time. If there is a second time, a duplicate arrives then.
+    /// The message batch is delivered. Holds its arrival time and, if it is duplicated, the duplicate's arrival time.
     Arrives(u64, Option<u64>),
-    /// The envelope is lost. Holds the time at which the sender is notified of the loss, if it is.
+    /// The message batch is lost. Holds the time at which the sender is notified of the loss, or `None` if the sender
+    /// is never notified.
     Lost(Option<u64>),
 }
 
@@ -44,7 +45,8 @@ pub struct Network {
     links: Links,
     rng: Rng,
     ends: usize,
-    /// Number of active cuts on each directed link. A link is open only if it has none.
+    /// For each directed link, the number of active faults that have cut it. A link delivers messages only if this
+    /// count is 0.
     cuts: Vec<u16>,
     /// For each link, the earliest time at which newly sent envelopes can arrive.
     held_until: Vec<u64>,
@@ -159,7 +161,7 @@ impl Network {
         self.cuts[from * self.ends + to] += 1;
     }
 
-    /// Adds one cut to each of the given directed links.
+    /// Cuts each of the given directed links. Cuts are counted, so a link stays down until each cut is undone.
     pub fn cut_all(&mut self, links: &[(Endpoint, Endpoint)]) {
         links.iter().for_each(|(from, to)| self.cut(*from, *to));
     }
@@ -201,18 +203,19 @@ impl Network {
         self.held_until[from * self.ends + to] = until;
     }
 
-    /// Removes one cut from a link. Does nothing if the network was healed in the meantime.
+    /// Undoes one cut of the link from `from` to `to`. The link stays down if other faults have also cut it. Does
+    /// nothing if the network was healed in the meantime.
     pub fn uncut(&mut self, from: Endpoint, to: Endpoint) {
         let cuts = &mut self.cuts[from * self.ends + to];
         *cuts = cuts.saturating_sub(1);
     }
 
-    /// Removes one cut from each of the given directed links.
+    /// Undoes one cut of each of the given directed links. A link stays down if other faults have also cut it.
     pub fn uncut_all(&mut self, links: &[(Endpoint, Endpoint)]) {
         links.iter().for_each(|(from, to)| self.uncut(*from, *to));
     }
 
-    /// Checks whether the link from `from` to `to` is open, meaning that it has no cuts.
+    /// Checks whether the link from `from` to `to` is open, meaning that no active fault has cut it.
     #[must_use]
     pub fn is_open(&self, from: Endpoint, to: Endpoint) -> bool {
         self.cuts[from * self.ends + to] == 0
@@ -242,13 +245,15 @@ impl Network {
     }
 }
 
-/// A peer connection as its receiver sees it: the start numbers of the processes at both ends, and the handshake.
+/// A peer connection as its receiver sees it. Holds the sender's handshake, and identifies the process at each end by
+/// its sequence number on its machine.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) to_start: u64,
     pub(crate) from_start: u64,
     pub(crate) hello: Hello,
-    /// The start history of the sender's data directory, as sent in the handshake.
+    /// The startup history that the sender included in its handshake, which lets the receiver detect a stale copy of
+    /// the sender's data directory.
     pub(crate) introduction: Rc<Introduction>,
 }
 

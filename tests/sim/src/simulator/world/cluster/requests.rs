@@ -14,9 +14,9 @@ const OWN_REQUESTS: u64 = 1 << 60;
 
 /// Bit that is set in the request ids of watches.
 pub(crate) const WATCHES: u64 = 1 << 57;
-/// Bit that is set in the request ids of direct callers, which bypass the simulated network.
+/// Bit that is set in the ids of requests that are sent directly to a node, bypassing the simulated network.
 pub(crate) const DIRECT_CALLERS: u64 = 1 << 58;
-/// Bit that is set in the id of a duplicated request, whose response is dropped.
+/// Bit that is set in the id of a request's duplicate, so that the response to the duplicate can be dropped.
 pub(crate) const DUPLICATE_BIT: u64 = 1 << 59;
 
 impl World {

@@ -18,14 +18,16 @@ use kv_core::{
 
 use crate::disk::{MemoryStore, SimDisk, expected_log, image::Image};
 
-/// An event in a disk recording that changes what a restart is expected to find.
+/// An event in the recording of a machine's disk. Each event changes the state that the machine must recover if it
+/// crashes afterwards.
 #[derive(Clone, Debug)]
 pub(crate) enum TapeEvent {
     /// The WAL starts to write this batch. From now on, a restart may find the complete batch.
     Begun(LogBatch),
     /// The in-flight WAL batch is reported as synced. From now on, a restart must find it.
     Synced,
-    /// A start recovered these WAL contents, which settle whether the in-flight batch survived.
+    /// The node started and recovered these WAL contents, which determine whether the batch that was being written at
+    /// the crash survived.
     Opened(Recovered),
     /// The shard's state can no longer be read from this disk and must be fetched from a peer.
     StateLost(ShardId),
@@ -35,7 +37,7 @@ pub(crate) enum TapeEvent {
     Durable(ReplicaId, LogIndex),
     /// The machine's files are about to be corrupted, so any replica's state may be lost.
     Corrupted,
-    /// A copy of the machine's current key index.
+    /// The machine's key index now has the given contents.
     Tree(MemoryStore),
 }
 
@@ -57,7 +59,8 @@ pub(crate) struct ExpectedState {
     pub(crate) in_flight: Option<Rc<Recovered>>,
     /// Shards whose replica state may have been lost.
     pub(crate) lost: Rc<BTreeSet<ShardId>>,
-    /// The log index of the checkpoint that each replica must have, unless its state may have been lost.
+    /// For each replica, the log index of the checkpoint that was reported as durable. That checkpoint must exist after
+    /// a restart, unless a fault may have destroyed the replica's state.
     pub(crate) durable: Rc<BTreeMap<ReplicaId, LogIndex>>,
     /// The machine's key index at the time of the disk image.
     pub(crate) tree: MemoryStore,
@@ -77,11 +80,11 @@ impl Tape {
         }
     }
 
-    /// Finishes the recording and returns each disk image with the state that a restart from it must find. `begin` is
-    /// the expected state at the start of the recording.
+    /// Finishes the recording, and returns each disk image together with the state that a restart from that image must
+    /// recover. `begin` is the expected state at the start of the recording.
     ///
     /// # Errors
-    /// Fails if a start recovered contents that contradict what was expected at that point.
+    /// Fails if a restart during the recording recovered WAL contents other than those expected at that point.
     pub(crate) fn end(self, begin: ExpectedState, shards: &[ShardId]) -> Result<Vec<(Image, ExpectedState)>, String> {
         let mut expected = begin;
         let mut events = self.events.into_iter().peekable();

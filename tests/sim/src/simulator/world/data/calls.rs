@@ -60,8 +60,9 @@ impl DataClients {
         transaction
     }
 
-    /// Randomly chooses the lifetime of a put in a transaction. One in `one_in` puts gets `ttl`. A third of the others
-    /// keep the key's existing deadline, if the run supports that.
+    /// Randomly chooses the lifetime of a put in a transaction. With probability `1 / one_in`, the put gets the TTL
+    /// `ttl`. A third of the other puts keep the key's existing deadline, if the run's builds support that, and the
+    /// rest never expire.
     pub(super) fn lifetime(&mut self, ttl: Ttl, one_in: u32) -> Lifetime {
         match self.rng.u32(..3 * one_in) {
             0..3 => Lifetime::For(ttl),
@@ -101,8 +102,8 @@ impl World {
         self.call(client, operation);
     }
 
-    /// Sends a transaction that increments one or two counters and may overflow. Also sends a TTL renewal of the first
-    /// counter, which may end up in the same Raft entry.
+    /// Sends a transaction that increments one or two counters, sometimes by enough to overflow. Also sends a write
+    /// that renews the first counter's TTL. Both may end up in the same Raft entry.
     fn begin_increments(&mut self, client: usize) {
         let last = self.data.last;
         let rng = &mut self.data.rng;

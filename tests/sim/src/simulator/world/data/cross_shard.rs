@@ -83,8 +83,8 @@ impl World {
         }
     }
 
-    /// Checks in the quiet phase that a transaction over all hash tags commits, and that no lock is held or listed
-    /// afterwards.
+    /// Checks, after fault injection has stopped, that a transaction with a key in every hash tag commits, and that no
+    /// transaction lock or commit record is left afterwards.
     pub(super) fn end_transactions(&mut self, limit: u64) {
         if self.plan.data.spread_percent == 0 {
             return;

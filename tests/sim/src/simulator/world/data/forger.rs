@@ -27,16 +27,17 @@ use crate::{
 };
 
 const TOPIC_ID: u64 = 7;
-/// Maximum number of keys that the forger deletes per call at the end of a run. It must delete its keys because timers
-/// without a partition head restart forever.
+/// Maximum number of keys per transaction when the forger, a simulated user who writes arbitrary topic records, deletes
+/// its keys at the end of a run. The cleanup is needed because a topic timer restarts forever if its partition has no
+/// head record.
 const DELETES_PER_CALL: usize = 16;
 
-/// Checks whether a key belongs to the topic whose records are forged.
+/// Checks whether a key belongs to the topic that a simulated user (the forger) fills with arbitrary records.
 pub(crate) fn is_forged(key: &Key) -> bool {
     key.as_bytes().starts_with(FORGED_PREFIX)
 }
 
-/// Checks whether a key is a timer in the topic whose records are forged.
+/// Checks whether a key is a timer in the topic that a simulated user (the forger) fills with arbitrary records.
 pub(super) fn is_forged_timer(key: &Key) -> bool {
     is_forged(key) && matches!(Partition::of_key(key.as_bytes()), Some((_, KeyKind::Slot(Slot::Timer { .. }))))
 }
@@ -54,7 +55,8 @@ fn group() -> Name {
     Name::new("g").expect("it is a name")
 }
 
-/// Returns a random number for a forged record. It is usually small, so that records refer to each other.
+/// Returns a random number for a field of an arbitrary topic record. The number is usually small, so that the ids and
+/// offsets in different records often match.
 fn number(rng: &mut Rng) -> u64 {
     if rng.u32(..8) == 0 { (1 << 62) - rng.u64(..3) } else { rng.u64(..4) }
 }
@@ -108,7 +110,8 @@ fn extra(rng: &mut Rng) -> Extra {
     }
 }
 
-/// Generates a forged record: a random key in the partition, and a value that usually decodes.
+/// Generates an arbitrary internal record of a topic partition: a random key in the partition, and a value that is
+/// usually well-formed.
 fn record(rng: &mut Rng, partition: &Partition) -> (Key, Value) {
     let id = &TOPIC_ID.to_le_bytes()[..];
     let numbers = [(); 3].map(|()| rng.u8(..4));
@@ -146,7 +149,8 @@ fn action(rng: &mut Rng, message: Value) -> TopicAction {
 }
 
 impl World {
-    /// Makes the forger's next call, such as a write of an arbitrary topic record, and schedules the following one.
+    /// Sends the next request of the forger, a simulated user who writes arbitrary topic records, and schedules the
+    /// following request.
     pub(super) fn forge(&mut self) {
         let after = self.data.rng.u64(1..=2_000 * self.plan.data.forge_millis);
         self.queue.push(self.now + after, Event::Data(DataEvent::Forge));
@@ -202,8 +206,8 @@ impl World {
         Transaction { reads: vec![Key::new(key).expect("the key is short")], ..Transaction::default() }
     }
 
-    /// Passes the TTLs that a step in the forged topic set to the expiry checker. That topic has no ledger (reference
-    /// model) that would report them.
+    /// Reports to the expiry checker the TTLs that a command or expiry set in the topic with arbitrary (forged)
+    /// records. The topic checker normally reports such TTLs, but it ignores this topic.
     pub(super) fn record_forged_step(&mut self, step: &TopicStep) {
         *self.counts.operations.entry(("topic", "forged")).or_default() += 1;
         for (key, ttl) in &step.ttls {
@@ -211,7 +215,7 @@ impl World {
         }
     }
 
-    /// Deletes all keys of the forged topic during the quiet phase.
+    /// Deletes all keys of the topic with arbitrary (forged) records, after fault injection has stopped.
     pub(super) fn end_forgery(&mut self) {
         // A cluster recovery rebuilds the model from the first entry, so the checkers would see every effect twice.
         if self.data.is_after_loss {

@@ -58,11 +58,11 @@ use crate::{
     },
 };
 
-/// Maximum number of scans and calls that the data clients have in flight. Pending calls by topic users raise the
-/// limit.
+/// Maximum number of scans, writes and transactions that the data workload has in flight. The limit rises by one for
+/// every two pending requests of the simulated topic users.
 const OPEN_MAX: usize = 4;
-/// The size of the data clients' key space: the number of hash tags, and the number of keys per tag. The first key of
-/// each tag is usually a counter.
+/// The size of the key space for transactions, counters and TTL writes: the number of hash tags, and the number of keys
+/// per tag. The first key of each tag is usually a counter.
 pub(crate) const KEYS: (usize, usize) = (6, 4);
 
 /// A scheduled event for the clients that exercise scans, watches, transactions and topics.
@@ -84,7 +84,7 @@ pub(crate) enum DataEvent {
 #[derive(Debug)]
 pub(crate) struct DataClients {
     rng: Rng,
-    /// Sequence number of the most recent scan or call.
+    /// Sequence number of the most recent scan, write, transaction or topic request.
     pub(crate) last: u64,
     pub(crate) calls_open: usize,
     pub(crate) scans: BTreeMap<u64, ActiveScan>,
@@ -106,8 +106,8 @@ pub(crate) struct DataClients {
     tables: Vec<Weak<Memtable>>,
     /// Whether the cluster lost committed entries. If so, only the comparison with the model still applies.
     is_after_loss: bool,
-    /// Whether calls may keep or remove a key's expiry deadline. A cluster with older builds would just reject such
-    /// calls.
+    /// Whether generated writes may use the options to keep or remove a key's expiry deadline. False if the run has
+    /// older builds, since the cluster would just reject such writes.
     keeps_deadlines: bool,
 }
 
@@ -183,7 +183,8 @@ pub(crate) fn key(tag: usize, number: usize) -> Key {
 }
 
 impl World {
-    /// Schedules the data clients' first operation, and starts their watches, topic users and forger.
+    /// Starts the data workload: schedules its first scan, write or transaction, and starts its watches and topic
+    /// users. If enabled, also starts the user who writes arbitrary topic records.
     pub(crate) fn schedule_data(&mut self) {
         if self.plan.data.operations_per_second > 0 {
             self.schedule_data_work();
@@ -242,7 +243,8 @@ impl World {
         }
     }
 
-    /// Passes everything that was committed since the last call to the data checkers.
+    /// Passes the effects of all commands committed since the last call to the checkers for scans, watches,
+    /// transactions, topics, backups and expiry.
     pub(crate) fn take_effects(&mut self) {
         let rate_ppm =
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
@@ -320,7 +322,8 @@ impl World {
     }
 
     /// Fails the run if a key selected by `is_selected` still exists `late_micros_max` microseconds after its deadline.
-    /// An earlier call is needed to establish when a key came due.
+    /// A deadline is only tracked from the first call that observes it, so call this at least once before the key is
+    /// due.
     pub(crate) fn check_expiry_lateness(&mut self, late_micros_max: u64, is_selected: impl Fn(&Key) -> bool) {
         let mut deadlines = self.observer.deadlines();
         deadlines.retain(|deadline| is_selected(deadline.key));
@@ -329,8 +332,8 @@ impl World {
         }
     }
 
-    /// Runs the data clients' final checks in the quiet phase: every key with a deadline expires, every watch receives
-    /// every change, and no scan keeps a frozen memtable alive.
+    /// Runs the final checks of the data workload, after fault injection has stopped: every key with a deadline
+    /// expires, every watch receives every change, and no scan keeps a frozen memtable alive.
     pub(crate) fn end_data(&mut self) {
         if self.plan.data.operations_per_second == 0 {
             return;

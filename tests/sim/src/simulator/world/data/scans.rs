@@ -71,7 +71,7 @@ impl World {
         self.continue_scan(self.data.last);
     }
 
-    /// Starts a linearizable read of one key, which is checked as a scan.
+    /// Starts a linearizable read of one key. The result is checked as if it were a scan of that key.
     pub(super) fn read_key(&mut self, client: usize, key: Key) {
         let scan = Scan { range: KeyRange::key(&key), ..Scan::default() };
         let consistency = Consistency::Linearizable;

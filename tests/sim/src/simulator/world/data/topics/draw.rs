@@ -22,11 +22,11 @@ use crate::{
 };
 
 const TOPIC_ID: u64 = 7;
-/// Maximum visibility timeout, message delay or retry delay, in milliseconds. Only the long retry delays of
-/// [`UsagePattern::LongDelays`] exceed it.
+/// Maximum visibility timeout, message delay or retry delay that simulated topic users request, in milliseconds. Only
+/// the long retry delays of [`UsagePattern::LongDelays`] exceed this limit.
 pub(super) const TIME_MILLIS_MAX: u64 = 4_000;
-/// A long retry delay, in milliseconds. It exceeds the minimum TTL of the partition's `clock` key, so that the shard
-/// must renew that key.
+/// A long retry delay, in milliseconds. It is longer than the minimum TTL of the topic partition's `clock` key, which
+/// keeps the shard's clock running, so the shard must renew that key during the delay.
 const LONG_PAUSE_MILLIS: u64 = 62_000;
 
 /// The workload pattern that simulated users apply to a topic partition.
@@ -37,10 +37,11 @@ pub(super) enum UsagePattern {
     Ordered,
     /// A few messages are retried after a long delay.
     LongDelays,
-    /// The partition receives large batches, and most deliveries fail or are abandoned, so retries wait in timers.
+    /// The topic partition receives large batches of messages, and most deliveries fail or are abandoned, so many
+    /// retries are waiting in timers.
     RetryStorm,
-    /// A queue with a retry storm in which every second message fails repeatedly, so the partition's head record
-    /// overflows into pages.
+    /// A queue in which every second message fails repeatedly. The remaining offsets are so fragmented that their list
+    /// overflows from the partition's head record into separate pages.
     Scattered,
 }
 
@@ -56,8 +57,8 @@ impl UsagePattern {
         }
     }
 
-    /// Returns the offset at which publishers pause. It is low for an ordered partition, which drains one message at a
-    /// time.
+    /// Returns the number of messages after which publishers stop publishing to the partition. The limit is low for an
+    /// ordered partition, which is consumed one message at a time.
     pub(super) fn published_max(self) -> u64 {
         match self {
             Self::Ordered => 60,
@@ -82,7 +83,8 @@ pub(super) struct CallGenerator<'a> {
     /// The call's sequence number. The checkers need calls to be unique, so most calls embed this number.
     pub(super) number: u64,
     pub(super) plan: Data,
-    /// Whether this run's checkpoints are fast enough for the partition to hold hundreds of messages.
+    /// Whether the topic partition may grow to hundreds of messages, which requires this run's checkpoints to be fast
+    /// enough.
     pub(super) may_grow: bool,
     pub(super) is_draining: bool,
 }
@@ -98,8 +100,9 @@ impl CallGenerator<'_> {
         Transaction { topic: Some(Box::new(command)), ..Transaction::default() }
     }
 
-    /// Randomly decides whether this call is part of a retry storm, which makes it large or makes it fail. Most calls
-    /// are, if the partition's usage pattern has storms.
+    /// Randomly decides whether the next topic request contributes to a retry storm, by using a large batch or by
+    /// failing its deliveries. This is usually true if the partition's usage pattern has retry storms, and never
+    /// otherwise.
     fn is_storming(&mut self) -> bool {
         matches!(self.pattern, UsagePattern::RetryStorm | UsagePattern::Scattered)
             && !self.is_draining
@@ -110,7 +113,7 @@ impl CallGenerator<'_> {
         !self.is_draining && self.rng.u32(..100) < self.plan.spread_percent
     }
 
-    /// Generates a put to one of the keys that the other data clients use.
+    /// Generates a put to one of the ordinary keys that the scan and transaction workload also uses.
     fn put(&mut self) -> Mutation {
         let value = Value::new(format!("o{}.", self.number)).expect("it is short");
         Mutation {
@@ -119,8 +122,8 @@ impl CallGenerator<'_> {
         }
     }
 
-    /// Wraps a topic action in a transaction. Half of the transactions also increment a counter in the same shard, and
-    /// some of those write to other shards too.
+    /// Wraps a topic action in a transaction. Half of the transactions also increment a counter in the topic
+    /// partition's shard, and some of those write to other shards too.
     fn with_writes(&mut self, action: TopicAction) -> Transaction {
         let mut transaction = self.command(action);
         let by = self.number as i64;
@@ -136,7 +139,8 @@ impl CallGenerator<'_> {
         transaction
     }
 
-    /// Returns an offset that no message has and no other call uses.
+    /// Returns an offset far beyond any real message. The offset differs for each request, which makes the request
+    /// unique.
     fn unused_offset(&self) -> u64 {
         (1 << 40) + self.number
     }
@@ -219,8 +223,8 @@ impl CallGenerator<'_> {
         transaction
     }
 
-    /// Builds a transaction that reads a key of the partition. If the transaction's primary shard is a different shard,
-    /// it also locks that key.
+    /// Builds a transaction that reads a key of the topic partition. Some of these transactions also write a key that
+    /// may be in another shard, in which case the read has to lock the partition's key.
     fn inspect(&mut self, key: Key) -> Transaction {
         let reads = vec![key, self.partition.message(self.unused_offset())];
         Transaction {
@@ -230,8 +234,8 @@ impl CallGenerator<'_> {
         }
     }
 
-    /// Generates a transaction that publishes messages. Occasionally the batch is large, which leaves more messages
-    /// than a single command may delete.
+    /// Generates a transaction that publishes messages. Occasionally the batch is large, so that the partition ends up
+    /// with more messages than a single command may delete.
     pub(super) fn publish(&mut self) -> Transaction {
         let is_rare = self.rng.u32(..60) == 0 && self.ledger.is_some_and(|ledger| ledger.next() < 150);
         let is_large = (is_rare && self.pattern != UsagePattern::Ordered) || self.is_storming();
@@ -258,8 +262,9 @@ impl CallGenerator<'_> {
         }
     }
 
-    /// Generates a transaction that settles some of the deliveries in `held`. Extended deliveries stay in `held`, as
-    /// does an occasional settled one, and unsettled deliveries may be abandoned.
+    /// Generates a transaction that acknowledges, releases, postpones or extends some of the deliveries in `held`, and
+    /// removes them from `held`. A delivery stays in `held` if it was extended, and occasionally even if it was
+    /// settled. Sometimes the remaining deliveries are abandoned.
     pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
         if self.pattern == UsagePattern::Scattered && !self.is_draining {
             let verdicts = [Verdict::RetryAfter(Ttl::clamped(TIME_MILLIS_MAX)), Verdict::Done];
@@ -307,7 +312,8 @@ impl CallGenerator<'_> {
         self.command(TopicAction::Fail(group.clone(), deliveries, failure.because(&format!("r{}", self.number))))
     }
 
-    /// Generates a random operator command that needs feature level 4 or 5.
+    /// Generates a random topic maintenance command, such as a rewind or a purge. These commands need cluster feature
+    /// level 4 or 5.
     fn maintenance_action(&mut self, group: Name) -> TopicAction {
         let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
         match self.rng.u32(..6) {
