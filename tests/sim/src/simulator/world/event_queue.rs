@@ -58,7 +58,7 @@ impl<E> Queue<E> {
 }
 
 impl<E> Ord for Scheduled<E> {
-    /// Reverses the order, since `BinaryHeap` returns the greatest element first.
+    /// Orders earlier events as greater, because `BinaryHeap` pops the greatest element first.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }

@@ -83,8 +83,8 @@ impl World {
         self.with_bootstrapper(to, |founder| founder.message(NodeId(from as u64 + 1), message));
     }
 
-    /// Returns a new connection from one node to another. Returns `None` in runs without a bootstrap and for nodes that
-    /// joined later, since their handshakes are not simulated.
+    /// Returns a new connection from one node to another, with its handshake. Returns `None` if the handshake is not
+    /// simulated, which is the case in runs that start with a bootstrapped cluster and for nodes that joined later.
     pub(crate) fn connection(&self, from: usize, to: usize) -> Option<Connection> {
         self.machines[to].member.as_ref()?;
         let hello = self.machines[from].hello()?;
@@ -93,8 +93,8 @@ impl World {
         Some(Connection { to_start, from_start, hello, introduction })
     }
 
-    /// Validates a connection's handshake and returns the level of access that the receiver grants. Returns `None` if
-    /// the receiving process is gone or rejects the connection.
+    /// Validates a connection's handshake, and returns whether the receiver admits the sender as a member or only for
+    /// bootstrap. Returns `None` if the receiving process has exited or rejects the connection.
     pub(crate) fn admit(&mut self, from: usize, to: usize, connection: &Connection) -> Option<Admission> {
         let receiver = &self.machines[to];
         if receiver.start != connection.to_start {

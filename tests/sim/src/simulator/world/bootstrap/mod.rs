@@ -64,7 +64,7 @@ pub(crate) enum BootstrapEvent {
     Fault,
     /// A misconfigured node is restarted with the correct settings.
     CorrectSettings { node: usize },
-    /// An event that concerns the start counters with which nodes detect a rolled-back data directory.
+    /// An event related to the counts of their own startups that nodes exchange to detect a rolled-back data directory.
     Starts(StartsEvent),
 }
 
@@ -84,7 +84,8 @@ impl Machine {
         IdentityFile::load(&mut copy.files(), self.id()).ok().flatten()
     }
 
-    /// Starts counting disk operations, and returns how many remain before the scheduled interruption.
+    /// Starts counting the disk operations of a bootstrapping node, and returns how many remain before the scheduled
+    /// crash or other fault interrupts the node.
     pub(crate) fn begin_counting(&self) -> u64 {
         let countdown = self.member.as_ref().map(|member| member.countdown.unwrap_or(u64::MAX));
         if let (Some(countdown), None) = (countdown, self.disk.steps_left()) {
@@ -93,8 +94,8 @@ impl Machine {
         self.disk.steps_left().unwrap_or(u64::MAX)
     }
 
-    /// Stops counting disk operations, and subtracts those performed from the countdown to the interruption.
-    /// `began_with` is the value that `begin_counting` returned.
+    /// Stops counting a bootstrapping node's disk operations, and subtracts the number performed from the countdown to
+    /// the scheduled fault. `began_with` is the value that `begin_counting` returned.
     pub(crate) fn end_counting(&mut self, began_with: u64) {
         if let (Some(member), Some(left)) = (&mut self.member, self.disk.steps_left()) {
             member.steps += began_with - left;
@@ -104,8 +105,8 @@ impl Machine {
         }
     }
 
-    /// Handles a power loss in the middle of a disk call. If a countdown triggered it, the countdown's kind of
-    /// interruption determines what data is lost.
+    /// Handles a power loss in the middle of a disk call. If the power loss was scheduled for this disk operation, the
+    /// scheduled kind of `Interruption` determines which data is lost.
     pub(crate) fn lose_power(&mut self) {
         let member = self.member.as_mut();
         match member.and_then(|member| member.countdown.take().map(|_| member.interruption)) {
@@ -293,8 +294,8 @@ impl World {
         }
     }
 
-    /// Stops a process that exits on its own, and checks the reason that it gives. A node whose disk was wiped or is an
-    /// older copy stays down. Any other node is restarted.
+    /// Stops a process that decided to exit, and checks the reason that it gives. The node stays down if its disk was
+    /// wiped or replaced by an older copy, and is restarted otherwise.
     pub(crate) fn exit_with_reason(&mut self, node: usize, exit_reason: String) {
         self.check_exit_reason(node, &exit_reason);
         self.counts.self_terminations += 1;

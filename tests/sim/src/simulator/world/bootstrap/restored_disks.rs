@@ -28,8 +28,8 @@ use crate::simulator::world::{
     faults::injector::Fix,
 };
 
-/// Interval at which a running node increments its start count, in microseconds. The production interval is longer than
-/// a simulated run.
+/// Interval at which a running node increments its start count, in microseconds. Peers use that count to detect a
+/// rolled-back data directory. The production interval is longer than a whole simulated run.
 const COUNT_MICROS: u64 = 7_000_000;
 
 /// Maximum time for which a rolled-back disk stays full, in microseconds.
@@ -38,10 +38,12 @@ const FULL_MICROS_MAX: u64 = 20_000_000;
 /// Maximum time for which an exited process may still appear alive to its peers, in microseconds.
 const SEEMS_UP_MICROS: u64 = 3_000_000;
 
-/// A scheduled event for testing the start counters with which nodes detect a rolled-back data directory.
+/// A scheduled event for testing how nodes detect a rolled-back data directory, which they do by counting their
+/// startups and exchanging the counts.
 #[derive(Debug)]
 pub(crate) enum StartsEvent {
-    /// A running node increments its start count.
+    /// A running node increments its start count, so that peers can recognize earlier copies of its data directory as
+    /// stale.
     Count { node: usize, start: u64 },
     /// A random node's disk is copied, or is replaced by an earlier copy.
     Copy,
@@ -103,14 +105,14 @@ impl World {
         }
     }
 
-    /// Checks whether `node` has already seen the same process of node `other` with a higher start count than the one
-    /// in `introduction`.
+    /// Checks whether the handshake data in `introduction` is outdated, because `node` has already seen a higher start
+    /// count from the same process of node `other`.
     pub(crate) fn has_counted_since(&mut self, node: usize, other: usize, introduction: &Introduction) -> bool {
         let known = self.member(node).starts.known(NodeId(other as u64 + 1));
         known.is_some_and(|known| known.run == introduction.start.run && known.number > introduction.start.number)
     }
 
-    /// Has `node` validate and record the start history that node `other` sent in its handshake. Fails the run if
+    /// Makes `node` validate and record the startup history that node `other` sent in its handshake. Fails the run if
     /// `node` accepts a peer whose disk was rolled back.
     pub(crate) fn receive_introduction(
         &mut self,
@@ -143,8 +145,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks whether a message's sender accepts the start history of the receiving process. The simulator evaluates
-    /// this when the message arrives.
+    /// Checks whether the sender of a message accepts the receiver's startup history, which would reveal a rolled-back
+    /// disk. The simulator runs this check when the message arrives.
     pub(crate) fn is_introduction_accepted(&mut self, from: usize, to: usize) -> bool {
         if self.machines[from].process.is_none() || self.machines[to].process.is_none() {
             return true;
@@ -153,7 +155,8 @@ impl World {
         self.receive_introduction(from, to, &introduction).is_ok()
     }
 
-    /// Persists a node's start history. Returns false if the disk is full, or if another disk error stopped the node.
+    /// Writes a node's startup history to its data directory. Returns false if the disk is full, or if another disk
+    /// error stopped the node.
     fn store_starts(&mut self, node: usize, starts: &Starts) -> bool {
         match starts.store(&mut self.machines[node].disk.files()) {
             Ok(()) => true,
@@ -165,8 +168,8 @@ impl World {
         }
     }
 
-    /// Replaces a node's disk with its older copy if all other nodes would detect that. Otherwise takes a copy of the
-    /// disk for later.
+    /// Replaces a node's disk with an older copy, if there is one and all other nodes would detect the rollback.
+    /// Otherwise may save a copy of the current disk for a later rollback.
     fn copy_or_roll_back_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let is_bootstrapped = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());

@@ -16,9 +16,10 @@ pub struct FaultPlacement {
 /// A point during cluster bootstrap at which a fault can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Just before the bootstrap message with this sequence number is handled, counting messages on all nodes.
+    /// The fault is injected just before the bootstrap message with this sequence number is handled. Messages are
+    /// numbered across all nodes.
     Message(u64),
-    /// Just after this many operations that modify the target node's disk.
+    /// The fault is injected just after this many operations have modified the target node's disk.
     Disk(u64),
 }
 

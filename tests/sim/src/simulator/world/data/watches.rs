@@ -25,10 +25,10 @@ use crate::{
 };
 
 /// Staleness threshold for watch responses, in microseconds. A response is stale if it reports no changes although the
-/// replica is missing a change older than this.
+/// replica has been missing a committed change for longer than this.
 const BEHIND_MICROS: u64 = 10_000_000;
-/// Maximum number of consecutive stale responses that a watch may receive. A leader that was paused needs a moment to
-/// detect that it is no longer the leader.
+/// Maximum number of consecutive stale responses that a watch may receive. A few are allowed because a deposed leader
+/// that resumes after a pause needs a moment to detect that it was deposed.
 const BEHIND_ANSWERS_MAX: u32 = 3;
 
 /// The state of a simulated watch, which persists across its restarts.
@@ -42,7 +42,8 @@ pub(crate) struct ActiveWatch {
     watcher: Option<Watcher>,
     /// Simulated time until which the watch's reader is paused and consumes nothing.
     paused_until: u64,
-    /// Number of consecutive stale responses for each hash range, keyed by the range's first position.
+    /// For each hash range that the watch covers, the number of consecutive stale responses. Keyed by the start of the
+    /// range.
     behind: BTreeMap<u64, u32>,
     /// Number of `HistoryLost` notifications that the watch received.
     pub(crate) losses: u32,
@@ -50,8 +51,8 @@ pub(crate) struct ActiveWatch {
 }
 
 impl ActiveWatch {
-    /// Returns the revision of the first hash range in the watch's latest token, if there is one. This is meaningful
-    /// only if the watch follows a single shard.
+    /// Returns the revision in the watch's latest resume token, if there is one. A token has one revision per hash
+    /// range and this returns the first, so the result is only meaningful if the watch follows a single shard.
     pub(crate) fn token_revision(&self) -> Option<Revision> {
         if let Start::After(token) = &self.start { token.first_place().0 } else { None }
     }
@@ -212,8 +213,8 @@ impl World {
         }
     }
 
-    /// Checks one watch notification and advances the watch's token. Returns false if the reader aborted partway
-    /// through the events.
+    /// Checks one watch notification and advances the watch's resume token. Returns false if the simulated reader
+    /// aborted partway through the notification's events, which it may do if `may_break_off` is set.
     fn read_news(
         &mut self,
         number: usize,

@@ -9,7 +9,7 @@
 use crate::simulator::world::World;
 
 impl World {
-    /// Chooses the nodes that stay absent at the start of the quiet phase, and powers them off or partitions them.
+    /// Chooses the nodes that stay unavailable after fault injection stops, and powers them off or partitions them.
     pub(crate) fn choose_absent_nodes(&mut self) {
         if self.plan.operated.away == 0 || !self.all_are_bootstrapped() {
             return;
@@ -40,12 +40,12 @@ impl World {
         }
     }
 
-    /// Checks whether a node is being kept absent (powered off or partitioned) during the quiet phase.
+    /// Checks whether a node is being kept powered off or partitioned although fault injection has stopped.
     pub(crate) fn is_away(&self, node: usize) -> bool {
         self.away.contains(&node)
     }
 
-    /// Reconnects or restarts all nodes that were kept absent during the quiet phase.
+    /// Reconnects or restarts all nodes that were kept unavailable after fault injection stopped.
     pub(crate) fn restore_absent_nodes(&mut self) {
         for node in std::mem::take(&mut self.away) {
             self.trace.mark(self.now, Some(node), || "comes back".to_owned());

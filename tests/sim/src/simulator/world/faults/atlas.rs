@@ -24,13 +24,13 @@ pub struct Atlas {
     shards: BTreeMap<ShardId, Group>,
     /// The nodes whose WALs were corrupted.
     logs: BTreeSet<usize>,
-    /// The replicas whose files were corrupted, each with the start number of the node's process that was running or
-    /// scheduled at the time.
+    /// The replicas whose files were corrupted, keyed by node and shard. Each value is the sequence number of the
+    /// process that was running or scheduled on that node at the time.
     files: BTreeMap<(usize, ShardId), u64>,
     /// The replicas that had corrupt files when they were removed. A crash before the tombstone is synced brings such a
     /// replica back.
     removed: BTreeSet<ReplicaId>,
-    /// Whether all further corruption is temporarily disallowed.
+    /// Whether injecting any further corruption is temporarily disallowed, as it is during a shard split.
     is_closed: bool,
 }
 
@@ -44,7 +44,7 @@ pub struct Group {
 }
 
 impl Atlas {
-    /// Creates the fault atlas for the cluster in `plan`, with no corruption recorded.
+    /// Creates a corruption tracker for the cluster in `plan`, with all replicas intact.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let layout = bootstrap_record(plan).layout();
@@ -57,21 +57,22 @@ impl Atlas {
         Self { shards, logs: BTreeSet::new(), files: BTreeMap::new(), removed: BTreeSet::new(), is_closed: false }
     }
 
-    /// Replaces the Raft group memberships with the current ones. While `is_closed` is true, new corruption is
-    /// disallowed.
+    /// Replaces the tracked Raft group memberships with `groups`. If `is_closed` is true, no new corruption may be
+    /// injected until the next update.
     pub fn update_groups(&mut self, groups: BTreeMap<ShardId, Group>, is_closed: bool) {
         self.shards = groups;
         self.is_closed = is_closed;
     }
 
-    /// Checks whether `nodes` may become the voters of `shard`, which requires a quorum of them to be intact.
+    /// Checks whether `nodes` may become the voters of `shard`. This requires that a quorum of those nodes has no
+    /// injected corruption in its WAL or in the shard's files.
     #[must_use]
     pub fn admits_voters(&self, shard: ShardId, nodes: &BTreeSet<usize>) -> bool {
         self.keeps_quorum(shard, nodes)
     }
 
-    /// Clears the file corruption recorded for a deleted replica, noting only that the replica was corrupt when it was
-    /// removed.
+    /// Stops counting a deleted replica's files as corrupt. If they were corrupt, records that fact under the replica's
+    /// id.
     pub fn forget_files(&mut self, node: usize, shard: ShardId, replica: ReplicaId) {
         self.removed.extend(self.files.remove(&(node, shard)).map(|_| replica));
     }
@@ -82,8 +83,8 @@ impl Atlas {
         self.removed.contains(&replica)
     }
 
-    /// Checks whether the node's WAL may be corrupted without costing any shard its quorum. If so, records the WAL as
-    /// permanently corrupt.
+    /// Checks whether the simulator can corrupt the node's WAL and still leave every shard a quorum of intact replicas.
+    /// If so, records the WAL as permanently corrupt.
     pub fn admits_log(&mut self, node: usize) -> bool {
         let added = self.logs.insert(node);
         let admitted = self.shards.keys().all(|shard| self.admits_corruption(node, *shard));
@@ -93,8 +94,9 @@ impl Atlas {
         admitted
     }
 
-    /// Checks whether a replica's files may be corrupted without costing the shard its quorum. If so, records them as
-    /// corrupt until a process started after `start` verifies the replica's state.
+    /// Checks whether the simulator can corrupt a replica's files and still leave the shard a quorum of intact
+    /// replicas. If so, records the files as corrupt until a later process on that node verifies the replica's state.
+    /// `start` is the sequence number of the node's current process.
     pub fn admits_files(&mut self, node: usize, shard: ShardId, start: u64) -> bool {
         let before = self.files.get(&(node, shard)).copied();
         self.files.insert((node, shard), before.map_or(start, |before| before.max(start)));
@@ -105,26 +107,28 @@ impl Atlas {
         admitted
     }
 
-    /// Checks whether a replica's state may be altered in a way that a restart alone cannot detect. If so, records the
-    /// replica as corrupt until its state is known to be correct again and a later start verifies it.
+    /// Checks whether the simulator can corrupt a replica's state, in a way that a restart alone won't detect, and
+    /// still leave the shard a quorum of intact replicas. If so, records the replica as corrupt until its state is
+    /// known to be correct again and has been verified after a restart.
     pub fn admits_wrong_state(&mut self, node: usize, shard: ShardId) -> bool {
         self.admits_files(node, shard, u64::MAX)
     }
 
-    /// Records that a replica's altered state became correct again during the node's process number `start`.
+    /// Records that a replica's deliberately corrupted state is correct again. `start` is the sequence number of the
+    /// node's current process.
     pub fn record_repaired(&mut self, node: usize, shard: ShardId, start: u64) {
         if let Some(damaged) = self.files.get_mut(&(node, shard)) {
             *damaged = start;
         }
     }
 
-    /// Records that a restarted replica loaded a previously altered state, so that it counts as corrupt again.
+    /// Marks a replica as corrupt again, because it restarted and loaded a checkpoint of its earlier, corrupted state.
     pub fn record_diverged_again(&mut self, node: usize, shard: ShardId) {
         self.files.insert((node, shard), u64::MAX);
     }
 
-    /// Checks whether the files of all replicas on a node may be corrupted without costing any shard its quorum. If so,
-    /// records all of them as corrupt.
+    /// Checks whether the simulator can corrupt the files of all replicas on a node and still leave every shard a
+    /// quorum of intact replicas. If so, records all those files as corrupt.
     pub fn admits_all_files(&mut self, node: usize, start: u64) -> bool {
         let here = |group: &Group| group.replicas.values().any(|other| *other == node);
         let shards: Vec<ShardId> =
@@ -137,8 +141,8 @@ impl Atlas {
         admitted
     }
 
-    /// Records that the node's process number `start` verified the replica's state. This clears corruption that was
-    /// injected before that process.
+    /// Records that the node verified its replica of `shard`, in the process with sequence number `start`. This clears
+    /// any corruption that was injected before that process started.
     pub fn record_verified(&mut self, node: usize, shard: ShardId, start: u64) {
         if self.files.get(&(node, shard)).is_some_and(|damaged| *damaged < start) {
             self.files.remove(&(node, shard));
@@ -163,8 +167,8 @@ impl Atlas {
         self.shards.iter().find(|(_, group)| group.replicas.contains_key(&replica)).map(|(shard, _)| *shard)
     }
 
-    /// Checks whether corruption is currently allowed, and every voter set of `shard` that contains `node` still has a
-    /// quorum of intact replicas.
+    /// Checks whether injecting corruption is currently allowed, and whether every voter set of `shard` that contains
+    /// `node` still has a quorum of intact replicas.
     fn admits_corruption(&self, node: usize, shard: ShardId) -> bool {
         let sets = self.shards.get(&shard).map_or(&[][..], |group| &group.voters);
         !self.is_closed

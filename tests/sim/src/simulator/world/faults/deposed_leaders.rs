@@ -47,12 +47,13 @@ const TRANSFER_DELAY_MICROS_MAX: u64 = 100_000;
 pub(crate) enum StaleLeaderEvent {
     /// A stale-leader episode starts for the leader of a random shard.
     Begin,
-    /// The episode's leader receives a leadership transfer request. Reads may already be in flight.
+    /// The leader that will be kept from learning of its successor receives a leadership transfer request. Reads may
+    /// already be in flight at that leader.
     TransferLeadership {
         /// Sequence number of the stale-leader episode.
         number: u64,
     },
-    /// The nodes that host the shard's other replicas are killed and immediately restarted.
+    /// The nodes that host the stale leader's followers are killed and immediately restarted.
     RestartVoters {
         /// Sequence number of the stale-leader episode.
         number: u64,
@@ -62,7 +63,8 @@ pub(crate) enum StaleLeaderEvent {
         /// Index of the node that hosts the stale leader.
         node: usize,
     },
-    /// The direct callers send their next read to the stale leader and their next write to the newest leader.
+    /// The next read is sent to the stale leader, and the next write to the leader of the newest term. Both bypass the
+    /// simulated network.
     SendRequests {
         /// Sequence number of the stale-leader episode.
         number: u64,
@@ -76,15 +78,16 @@ enum DeposeMethod {
     HandsOver,
     /// The leader's Raft messages to its followers are dropped.
     FallsSilent,
-    /// The leader is not deposed, but most responses to its leadership confirmation requests are dropped.
+    /// The leader is not deposed, but most responses to its leadership confirmation (ReadIndex) requests are dropped.
     Unanswered,
-    /// Like [`DeposeMethod::FallsSilent`], but later the leader's leadership confirmation requests are dropped too.
+    /// The leader's Raft messages to its followers are dropped, as in [`DeposeMethod::FallsSilent`]. Later, its
+    /// leadership confirmation (ReadIndex) requests are dropped too.
     IsCutOff,
-    /// The other replicas restart, which loses their in-memory lease promises, and receive nothing from the leader
-    /// afterwards.
+    /// The followers restart, and so lose their in-memory promise not to vote during the leader's read lease.
+    /// Afterwards they receive nothing from the leader.
     VotersRestart,
-    /// Like [`DeposeMethod::HandsOver`], but the leader's `TimeoutNow` message arrives after the leader aborted the
-    /// transfer.
+    /// The leader receives a leadership transfer request, as in [`DeposeMethod::HandsOver`], but its `TimeoutNow`
+    /// message only arrives after it has aborted the transfer.
     HandsOverLate,
 }
 
@@ -125,20 +128,21 @@ struct Episode {
     cut_off_at: u64,
     /// Extra delay of the leader's `TimeoutNow` message, in microseconds.
     timeout_now_late_micros: u64,
-    /// Whether messages that would reveal a newer term to the leader are held until the episode ends, instead of being
-    /// dropped.
+    /// Whether messages that would reveal a newer term to the stale leader are delayed until the fault ends, instead of
+    /// being dropped.
     is_held: bool,
     /// Maximum delay of the leader's leadership confirmation requests, in microseconds.
     confirmation_request_delay_micros: u64,
     /// Maximum delay of the responses to leadership confirmation requests, in microseconds.
     confirmation_response_delay_micros: u64,
-    /// Percentage of the responses to leadership confirmation requests that are dropped.
+    /// Percentage of the responses to the leader's leadership confirmation (ReadIndex) requests that are dropped.
     answers_lost_percent: u32,
-    /// Interval between the direct callers' requests, in microseconds.
+    /// Interval between the requests that are sent directly to the stale leader and the newest leader, in microseconds.
     period: u64,
     /// Number of reads in flight at the stale leader.
     reads: usize,
-    /// Whether a direct write is in flight. Only one is sent at a time, so that few writes have an unknown outcome.
+    /// Whether a write sent directly to the newest leader is in flight. Only one is sent at a time, so that few writes
+    /// have an unknown outcome.
     writes: bool,
     /// Whether another leader was observed while the episode's node still considered itself the leader.
     is_deposed: bool,
@@ -349,8 +353,8 @@ impl World {
         leaders.max_by_key(|(_, term)| *term)
     }
 
-    /// Sends the direct callers' next requests in a stale-leader episode. Ends the episode instead if its time is up or
-    /// its node is no longer the leader.
+    /// Continues the stale leader fault `number` by sending a read to the stale leader and a write to the newest
+    /// leader. Ends the fault instead if its time is up or the stale leader has stepped down.
     fn continue_episode(&mut self, number: u64) {
         let Some(episode) = self.stale_leaders.episode(number) else { return };
         let shard = episode.shard;
@@ -400,7 +404,8 @@ impl World {
         }
     }
 
-    /// Records that a direct caller's read or write in stale-leader episode `number` completed.
+    /// Records the completion of a read or write that was sent directly to a leader during the stale leader fault
+    /// `number`.
     pub(crate) fn record_episode_answer(&mut self, number: u64, operation: &Operation, answer: &history::Answer) {
         let Some(episode) = self.stale_leaders.episode(number) else { return };
         match operation {

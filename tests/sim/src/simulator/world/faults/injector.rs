@@ -67,7 +67,7 @@ pub enum FaultKind {
     RotFile,
     /// The key index of a stopped node is lost.
     StoreLost,
-    /// One of the persisted key indexes of a stopped node has a bit flipped or is deleted.
+    /// While a node is stopped, the on-disk index of one of its checkpoint files has a bit flipped or is deleted.
     StoreAltered,
     /// A node receives a request to transfer the leadership of a random shard.
     Transfer,
@@ -76,7 +76,8 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// Returns the randomly chosen node `drawn` if this kind of fault targets exactly that node, or `None` otherwise.
+    /// Returns the randomly chosen node `drawn` if this kind of fault applies to that node. Returns `None` for faults
+    /// that affect several nodes or pick their own target, such as partitions.
     fn node(self, drawn: usize) -> Option<usize> {
         let others = [Self::CrashAll, Self::Partition, Self::PartitionOneWay, Self::Transfer, Self::Zombie];
         (!others.contains(&self)).then_some(drawn)
@@ -112,8 +113,8 @@ pub enum Fix {
     SlowDisk(usize),
     /// The given node's disk has free space again.
     DiskFull(usize),
-    /// Starts the second stage of a zombie leader fault, instead of ending a fault. The node is paused for `pause`
-    /// microseconds, and partitioned from its peers for longer.
+    /// Starts the second stage of a zombie leader fault, in which a deposed leader still considers itself the leader.
+    /// The node is paused for `pause` microseconds, and partitioned from its peers for longer than that.
     BecomeZombie {
         /// Index of the node to pause and partition.
         node: usize,
@@ -283,9 +284,9 @@ impl World {
         self.schedule_fix(after, fix);
     }
 
-    /// Turns a random shard's leader into a zombie: pauses it, and partitions it from its peers (but not from clients)
-    /// for longer than the pause. Its state is then stale, so its responses cannot be trusted. The replies to its last
-    /// messages before the pause are held back, so that they arrive when it resumes.
+    /// Turns a random shard's leader into a zombie: pauses the leader, and partitions it from its peers (but not from
+    /// clients) for longer than the pause. When the leader resumes, its state is stale, so its responses cannot be
+    /// trusted. The replies to its last messages before the pause are held back, so that they arrive when it resumes.
     fn make_zombie(&mut self, fallback_node: usize) {
         let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
         let node = self.leader_of(shard).unwrap_or(fallback_node);

@@ -28,7 +28,7 @@ pub(crate) enum PlannedStopEvent {
     Poll {
         /// Index of the node that is shutting down.
         node: usize,
-        /// Start number of the process that is shutting down.
+        /// Sequence number of the process that is shutting down, among all processes started on its node.
         start: u64,
         /// Simulated time at which the node is stopped even if it is not ready.
         until: u64,
@@ -78,8 +78,9 @@ impl World {
         }
     }
 
-    /// Stops a node that is shutting down once it is ready or `until` has passed, and otherwise polls again later. In
-    /// the quiet phase it stops the node immediately, because a node that is shutting down never leads a shard again.
+    /// Checks on a node that is shutting down gracefully. Stops the node if it is ready to exit or `until` has passed,
+    /// and otherwise schedules another check. Once fault injection has ended, stops the node immediately, because a
+    /// node that is shutting down never leads a shard again.
     fn poll_stopping_node(&mut self, node: usize, start: u64, until: u64) {
         if !self.is_current(node, start) {
             return;

@@ -63,7 +63,8 @@ impl World {
         }
     }
 
-    /// Checks that a node has no checkpoint file in a format that an older build might have to read but could not.
+    /// Checks that a node's checkpoint files only use formats that the feature levels of the cluster and of the node's
+    /// build allow, so that an older build can still read them.
     pub(crate) fn check_file_formats(&mut self, node: usize) {
         let machine = &self.machines[node];
         let known_level = self.membership.map.members.level;

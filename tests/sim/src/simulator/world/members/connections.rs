@@ -30,13 +30,13 @@ use crate::disk::{COMPRESSED_FORMAT, checkpoint_format};
 
 /// Interval at which a node checks its peer connections, in microseconds.
 const POLL_MICROS: u64 = 250_000;
-/// Number of consecutive polls without a response that a peer connection survives. This matches the server's timeout of
-/// three seconds.
+/// Number of consecutive unanswered polls that a node tolerates before it closes a peer connection. This matches the
+/// real server's timeout of three seconds.
 const MISSED_POLLS_MAX: u32 = 12;
 /// Maximum time until a peer is notified that a process exited, in microseconds.
 const CLOSE_MICROS_MAX: u64 = 5_000;
 
-/// The state of the main connection between each pair of nodes, indexed by the node that opened it.
+/// The state of the main connection that each node opens to each of its peers.
 #[derive(Debug)]
 pub(super) struct Contacts {
     machines: usize,
@@ -48,7 +48,7 @@ pub(super) struct Contacts {
 
 #[derive(Clone, Copy, Debug)]
 struct Contact {
-    /// Start numbers of the connecting process and of the peer's process.
+    /// Identifies the connecting process and the peer's process, each by its sequence number on its machine.
     starts: (u64, u64),
     missed_polls: u32,
 }
@@ -89,7 +89,8 @@ impl World {
         }
     }
 
-    /// Notifies `node` that the peer's process with start number `start` closed their connection.
+    /// Notifies `node` that `peer` closed the connection between them. `start` is the sequence number of the peer's
+    /// process that closed it.
     pub(super) fn connection_closed(&mut self, node: usize, peer: usize, start: u64) {
         if self.membership.contacts.of(node, peer).is_some_and(|contact| contact.starts.1 <= start) {
             self.reset_connection(node, peer);
@@ -104,8 +105,8 @@ impl World {
         }
     }
 
-    /// Resets a connection and immediately re-establishes it. As in the server, the peer is not reported as lost in
-    /// this case.
+    /// Resets a node's connection to a peer and immediately re-establishes it. As in the real server, the node is not
+    /// told that the peer became unreachable.
     pub(crate) fn renew_connection(&mut self, node: usize, other: usize) {
         let starts = (self.machines[node].start, self.machines[other].start);
         let is_connected = self.membership.contacts.of(node, other).is_some_and(|contact| contact.starts == starts);
@@ -170,8 +171,8 @@ impl World {
         }
     }
 
-    /// Applies the minimum feature level that a node's core requires of its peers, and immediately closes its
-    /// connections to incompatible builds.
+    /// Sets the minimum feature level that a node requires of its peers, and immediately closes the node's connections
+    /// to peers with incompatible builds.
     pub(crate) fn require_level(&mut self, node: usize, level: Level) {
         self.trace.log(self.now, || format!("n{} requires level {level} of its peers", node + 1));
         self.machines[node].required = level;

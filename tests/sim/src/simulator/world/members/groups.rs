@@ -15,7 +15,8 @@ use super::World;
 use crate::simulator::world::faults::atlas::{Atlas, Group};
 
 impl World {
-    /// Returns the fault atlas, after updating it with the current Raft group memberships.
+    /// Returns the tracker that decides which replicas may be corrupted, after updating it with the current Raft group
+    /// memberships.
     pub(crate) fn atlas(&mut self) -> &mut Atlas {
         // A cluster also plans moves automatically when a node has been unresponsive for a long time.
         if self.plan.members.has_changes() || !self.membership.plans.is_empty() {

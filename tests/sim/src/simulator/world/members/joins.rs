@@ -37,13 +37,14 @@ pub(super) struct Joiner {
     incarnation: Incarnation,
     /// The peer address of the member that the joining machine is to replace, if any.
     pub(super) claims: Option<String>,
-    /// The initial member whose host the joining node shares, if any.
+    /// The initial member whose host (server process) the joining node also runs in, if any.
     host: Option<NodeId>,
     /// Number of join requests sent so far.
     attempts: usize,
-    /// Index of the simulated machine that the joiner became, once it received its node id.
+    /// Index of the simulated machine assigned to the joining node, or `None` until the node has received its id.
     node: Option<usize>,
-    /// Whether the joiner gave up, for example because an operator removed its node before it learned its id.
+    /// Whether the joining node gave up, for example because an operator removed it from the cluster before it learned
+    /// its id.
     pub(super) was_removed: bool,
 }
 
@@ -73,7 +74,8 @@ impl Machine {
 }
 
 impl World {
-    /// Returns the host on which a node actually runs, identified by the id of the host's first node.
+    /// Returns the host (server process) in which a node actually runs. A host is identified by the id of its first
+    /// node.
     pub(crate) fn host_of(&self, node: NodeId) -> NodeId {
         let newcomer = self.machines.get(node.0 as usize - 1).and_then(|machine| machine.join_response.as_ref());
         let is_this_joiner =
@@ -133,8 +135,8 @@ impl World {
         self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
     }
 
-    /// Handles a rejected join request. The machine gives up permanently if its node or its host was removed in the
-    /// meantime.
+    /// Handles a rejected join request. The joining machine gives up permanently if its node, or the host that it was
+    /// to share, was removed from the cluster in the meantime.
     pub(super) fn join_refused(&mut self, joiner: usize, error: &Error) {
         let here = &mut self.membership.joiners[joiner];
         let is_final =
@@ -186,7 +188,8 @@ impl World {
         }
     }
 
-    /// Makes a machine that lost its join response request to join again, unless it is already doing so.
+    /// Makes a machine send its join request again because it lost the response. Does nothing if the machine is already
+    /// retrying.
     pub(crate) fn retry_join(&mut self, node: usize) {
         if let Some(joiner) = self.membership.joiners.iter().position(|joiner| joiner.node == Some(node)) {
             self.membership.joiners[joiner].node = None;
@@ -194,16 +197,16 @@ impl World {
         }
     }
 
-    /// Cancels the joins of the machines that have not joined yet, and of the joined machines for which `is_lost`
-    /// returns true.
+    /// Makes joining machines give up permanently. Applies to those that have not joined yet, and to those that have
+    /// joined but for which `is_lost` returns true.
     pub(crate) fn give_up_joining(&mut self, is_lost: impl Fn(usize) -> bool) {
         for joiner in self.membership.joiners.iter_mut().filter(|joiner| joiner.node.is_none_or(&is_lost)) {
             joiner.was_removed = true;
         }
     }
 
-    /// Moves each node whose host's first member is lost onto a host of its own, as the report of a cluster recovery
-    /// requires.
+    /// Gives a node its own host if it shared one with an initial member for which `is_lost` returns true. The report
+    /// of a cluster recovery instructs the operator to do this.
     pub(crate) fn leave_lost_hosts(&mut self, is_lost: impl Fn(usize) -> bool) {
         for joiner in &mut self.membership.joiners {
             joiner.host.take_if(|host| is_lost(host.0 as usize - 1));

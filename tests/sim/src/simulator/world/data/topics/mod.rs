@@ -43,8 +43,9 @@ use crate::{
     },
 };
 
-/// Time after a partition's last command by which every delivery is due and the shard's leader must have noticed, in
-/// microseconds. After that, a wait that times out although a message is available counts as a missed wakeup.
+/// Time after a topic partition's last command, in microseconds, by which every delivery must be due and the shard's
+/// leader must have noticed that. From then on, it counts as a missed wakeup if a consumer's wait times out although a
+/// message is available.
 const MISSED_WAKEUP_MICROS: u64 = 15_000_000;
 
 /// The state of all the simulated publishers, consumers, subscribers and operators of the topic.
@@ -60,11 +61,11 @@ pub(crate) struct TopicUsers {
 #[derive(Debug)]
 struct User {
     partition: Partition,
-    /// Number of consumer groups on the user's partition.
+    /// Number of consumer groups on the topic partition that this simulated user works with.
     groups: usize,
     pattern: UsagePattern,
     role: Role,
-    /// Whether the user has no call in flight or scheduled.
+    /// Whether the simulated topic user has no request in flight or scheduled.
     is_idle: bool,
 }
 
@@ -226,8 +227,8 @@ impl World {
         self.fail_on_violation(checked);
     }
 
-    /// Updates the report's counts of topic steps that wrote the rarer kinds of key. A step that wrote a message is
-    /// counted under the label `appended`, if one is given.
+    /// Counts a topic command or expiry in the run's report if it wrote one of the rarer kinds of key, such as an
+    /// overflow page. If it wrote a message and `appended` is given, it is also counted under that label.
     fn count_topic_writes(&mut self, step: &TopicStep, appended: Option<&'static str>) {
         let words = step.writes.iter().filter_map(|(key, _)| match Partition::of_key(key.as_bytes())?.1 {
             KeyKind::Message(_) => appended,
@@ -247,8 +248,8 @@ impl World {
         }
     }
 
-    /// Drains the topic in the quiet phase: waits until the publishers finish and all consumers and subscribers have
-    /// processed every message.
+    /// Drains the topic after fault injection has stopped: waits until the publishers finish and all consumers and
+    /// subscribers have processed every message.
     pub(super) fn end_topics(&mut self) {
         if self.data.topics.users.is_empty() || self.data.is_after_loss || !self.has_topics() {
             return;
@@ -267,11 +268,11 @@ impl World {
         self.data.topics.is_draining = false;
     }
 
-    /// Returns the extra time, in microseconds, that draining the topic may take if a shard has too little capacity to
-    /// let all consumers and subscribers wait.
+    /// Returns the extra time, in microseconds, that draining the topic may take if a shard's limit on waiting requests
+    /// is too low for all consumers and subscribers to long-poll.
     ///
-    /// A consumer whose wait is rejected claims only after that wait's deadline. In an ordered group it then gets a
-    /// single message.
+    /// A consumer whose long poll is rejected only claims messages after that poll's deadline. In an ordered topic, it
+    /// then gets just one message.
     fn refused_wait_micros(&self) -> u64 {
         let users = &self.data.topics.users;
         let readers = users.iter().filter(|user| matches!(user.role, Role::Consumer { .. } | Role::Subscriber { .. }));

@@ -23,8 +23,8 @@ pub(super) enum Role {
         may_have_more: bool,
         held: Vec<(u64, u64)>,
     },
-    /// A subscriber that reads messages in offset order. `head` caches the partition head that it last read, until it
-    /// has read all the messages listed there.
+    /// A subscriber that reads messages in offset order. `head` caches the partition's metadata record, which lists the
+    /// stored offsets, until the subscriber has read all those messages.
     Subscriber {
         next: u64,
         last_hash: u64,
@@ -45,7 +45,7 @@ impl Role {
         Self::Subscriber { next: 0, last_hash: 0, may_have_more: false, head: None }
     }
 
-    /// Generates the user's next call, or returns `None` if the user has nothing to do.
+    /// Generates the simulated topic user's next request, or returns `None` if the user has nothing to do.
     pub(super) fn next(&mut self, draw: &mut CallGenerator<'_>) -> Option<Operation> {
         let transaction = match self {
             Self::Publisher if draw.ledger.is_none() => draw.create(),
@@ -135,8 +135,8 @@ impl Role {
         Ok(())
     }
 
-    /// Returns a random delay before the user's next call, in microseconds. A slow consumer often exceeds its
-    /// visibility timeout.
+    /// Returns a random delay before the simulated topic user's next request, in microseconds. Consumers sometimes get
+    /// a long delay, which often exceeds their visibility timeout.
     pub(super) fn pause_micros(&self, draw: &mut CallGenerator<'_>) -> u64 {
         let pauses = match self {
             _ if draw.ledger.is_none() => 1,

@@ -34,7 +34,8 @@ use crate::simulator::{
 pub type CutLink = (Endpoint, Endpoint);
 
 impl World {
-    /// Partitions the network for a random duration, in the shape that `burst` specifies.
+    /// Partitions the network for a random duration. `burst` selects the topology, such as an isolated node, a bridge
+    /// or a ring.
     pub(crate) fn cut_shape(&mut self, burst: Burst, node: usize) {
         let nodes = self.machines.len();
         let clients = self.clients.len();

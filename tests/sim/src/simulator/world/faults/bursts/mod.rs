@@ -43,9 +43,10 @@ pub enum BurstEvent {
         /// Simulated time at which the links stop flapping.
         until: u64,
     },
-    /// The message disturbance caused by the given kind of burst ends.
+    /// The given kind of fault burst stops losing, duplicating, corrupting or delaying messages.
     Clear(Burst),
-    /// A random shard's leader receives a leadership transfer request, as part of a series.
+    /// A random shard's leader receives a leadership transfer request. The event repeats every `period` microseconds
+    /// until the time `until`.
     Transfer {
         /// Interval between leadership transfer requests, in microseconds.
         period: u64,
@@ -109,7 +110,7 @@ impl World {
         }
     }
 
-    /// Handles a fault burst event. Does nothing in the quiet phase, which ends all bursts.
+    /// Handles a fault burst event. Does nothing once fault injection has stopped, since that ends all bursts.
     pub(crate) fn burst_event(&mut self, next: BurstEvent) {
         if self.quiet {
             return;

@@ -35,8 +35,8 @@ impl World {
         }
     }
 
-    /// Starts a pending pause between the node's current turn and its outputs, and schedules the release of those
-    /// outputs. Returns false if no such pause is pending.
+    /// If a pause was requested for the node's current event loop turn, pauses the node before it performs the turn's
+    /// outputs, and schedules those outputs for the end of the pause. Returns whether the node was paused.
     pub(crate) fn pauses_in_turn(&mut self, node: usize, start: u64) -> bool {
         let Some(pause) = self.machines[node].pause_in_turn.take() else { return false };
         let until = self.now + pause;
@@ -61,8 +61,8 @@ impl World {
         self.queue.push(self.now, Event::Turn { node, start });
     }
 
-    /// Starts a pending pause after a WAL sync, before the node is notified of the sync. Does nothing if no such pause
-    /// is pending.
+    /// If a pause was requested for the node's next WAL sync, pauses the node now, before it is notified that the sync
+    /// completed.
     pub(crate) fn pause_after_sync(&mut self, node: usize) {
         if let Some(pause) = self.machines[node].pause_after_sync.take() {
             let machine = &mut self.machines[node];

@@ -34,8 +34,8 @@ impl World {
         }
     }
 
-    /// Assigns the nodes to two or three random sites with latency between them. The assignment lasts until the next
-    /// such burst or the quiet phase.
+    /// Assigns the nodes at random to two or three sites with network latency between them. The assignment lasts until
+    /// the next call, or until fault injection stops.
     pub(crate) fn draw_sites(&mut self) {
         let rng = &mut self.bursts.rng;
         let sites: Vec<u64> = (0..rng.usize(2..=3)).map(|_| rng.u64(..50_000)).collect();

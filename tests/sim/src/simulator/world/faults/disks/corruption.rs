@@ -36,12 +36,14 @@ use crate::{
     simulator::world::{World, faults::injector::FaultKind},
 };
 
-/// Size of the stamp at the start of each WAL sector in bytes, including its checksum.
+/// Size of the stamp at the start of each WAL sector, in bytes. The stamp holds the segment number, the block number
+/// and a checksum.
 const STAMP_BYTES: usize = 16;
-/// Approximate size of the stamp and the block header in the first sector of a WAL block, in bytes.
+/// Approximate size of the headers at the start of a WAL block, in bytes: the first sector's own header (its stamp),
+/// plus the block header.
 const BLOCK_HEADER_BYTES: usize = 48;
 
-/// The segment epoch and block number with which every WAL sector starts.
+/// The header at the start of every WAL sector: the segment's number (its epoch) and the block number.
 type Stamp = (u64, u32);
 
 fn stamp(sector: &[u8]) -> Stamp {
@@ -50,7 +52,8 @@ fn stamp(sector: &[u8]) -> Stamp {
     (epoch.map_or(0, u64::from_le_bytes), number.map_or(0, u32::from_le_bytes))
 }
 
-/// A WAL sector that holds data, as its file path, sector number and stamp.
+/// A WAL sector that holds data, as its file path, its sector number, and the segment and block numbers from its
+/// header.
 type WrittenSector = (String, usize, Stamp);
 
 fn written_sectors(disk: &SimDisk) -> Vec<WrittenSector> {
@@ -120,8 +123,9 @@ impl World {
         }
     }
 
-    /// Corrupts or, if `may_lose` is set, possibly deletes a random checkpoint file whose path starts with `prefix`,
-    /// provided that the fault atlas allows it for the file's replica. Returns a description of the fault.
+    /// Corrupts a random checkpoint file whose path starts with `prefix`. If `may_lose` is set, sometimes deletes the
+    /// file instead. Does nothing if the file's shard would be left without a quorum of intact replicas. Returns a
+    /// description of the injected fault.
     pub(crate) fn corrupt_file(&mut self, node: usize, prefix: &str, may_lose: bool) -> Option<String> {
         self.atlas();
         let machine = &self.machines[node];
@@ -143,8 +147,8 @@ impl World {
         disk.corrupt_any(&path, rng)
     }
 
-    /// Reports to the fault atlas the loaded replicas whose files the checkpoint thread has now verified. Until then,
-    /// those files may be corrupt.
+    /// Marks the node's loaded replicas as intact once the checkpoint thread has verified their files. Until then, the
+    /// fault injector assumes that earlier corruption of those files may remain.
     pub(crate) fn record_verifications(&mut self, node: usize) {
         let Some(process) = &mut self.machines[node].process else { return };
         let is_verified = |shard: &mut ShardId| {
@@ -160,9 +164,9 @@ impl World {
         }
     }
 
-    /// Checks whether a replica has no confirmed checkpoint because a fault destroyed a confirmation file. A restart
-    /// doesn't fix that: the replica has no snapshot to send to a lagging peer until a quorum confirms another
-    /// checkpoint.
+    /// Checks whether a replica has no quorum-confirmed checkpoint because a fault destroyed the file that recorded the
+    /// confirmation. A restart doesn't fix this: the replica has no Raft snapshot to send to a lagging peer until a
+    /// quorum confirms another checkpoint.
     pub(crate) fn is_missing_confirmation(&self, node: usize, shard: ShardId) -> bool {
         self.machines[node].shard_status(shard).filter(|status| status.confirmed.is_none()).is_some_and(|status| {
             let directory = format!("r{}/", status.replica.0);
@@ -183,8 +187,9 @@ impl World {
     }
 }
 
-/// Corrupts a written part of the WAL and returns a description of the fault. Either flips a bit, often in a sector's
-/// stamp or header and often in the last sector, or zeroes a whole sector of the newest segment.
+/// Corrupts a written part of the WAL and returns a description of the fault. Either flips a bit or zeroes a whole
+/// sector of the newest segment. Bit flips are biased towards sector and block headers, and towards the last written
+/// sector.
 pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
     let mut written = written_sectors(disk);
     if rng.u32(..3) == 0 {
@@ -256,7 +261,8 @@ pub enum CorruptionEffect {
     Harmless,
     /// Opening the WAL detects the corruption and fails.
     Refused,
-    /// The WAL is truncated as if by a torn write, at a point after which all sectors lost their stamps.
+    /// The corruption is indistinguishable from a torn write, because the headers of all later sectors were destroyed
+    /// too. Opening the WAL truncates it at that point.
     LooksTorn,
     /// The corruption had an effect that is not allowed. Holds a description of the effect.
     Wrong(String),
@@ -285,8 +291,9 @@ pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSett
     ))
 }
 
-/// Returns copies of the uncorrupted disk, with the WAL truncated at each point where corruption is indistinguishable
-/// from a torn write: at a block in which a sector lost its stamp, provided that all later sectors lost theirs too.
+/// Returns copies of the uncorrupted disk `before`, one for each WAL block at which the corruption in `after` is
+/// indistinguishable from a torn write. Each copy's WAL is truncated at that block. A block qualifies if the header of
+/// one of its sectors was destroyed, along with the headers of all sectors after the block.
 pub(crate) fn allowed_truncations(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk> {
     let mut sectors = written_sectors(before);
     // A recycled segment has older blocks after its own. They are not part of the WAL.

@@ -24,7 +24,8 @@ const OPERATIONS_BEFORE_FAILURE_MAX: u64 = 12;
 /// Maximum number of recent writes that a key index loses when its process exits.
 const LOST_WRITES_MAX: usize = 40;
 
-/// Randomly generates failed directory operations, half-created WAL segments and lost key index writes.
+/// Randomly injects three kinds of fault: directory operations that fail, WAL segments that are only half created, and
+/// recent writes to a key index that are lost.
 #[derive(Debug)]
 pub(crate) struct DirectoryFaultInjector {
     rng: Rng,
@@ -74,8 +75,8 @@ impl World {
         self.schedule_directory_fault();
     }
 
-    /// Randomly discards the latest writes to a node's key index when its process exits. If the machine also lost
-    /// power, about half of the stored indexes may be truncated.
+    /// Randomly discards the latest writes to a node's key index when the node's process exits. If the machine also
+    /// lost power, sometimes truncates the on-disk indexes of about half of its checkpoint files as well.
     pub(crate) fn roll_back_tree(&mut self, node: usize, power: bool) {
         let Some(rng) = &mut self.directory_faults.trees else { return };
         if power && rng.u8(..4) == 0 {

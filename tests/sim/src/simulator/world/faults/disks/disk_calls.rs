@@ -32,8 +32,8 @@ pub struct DiskInjector {
 }
 
 impl DiskInjector {
-    /// Creates an injector with a random subset of the disk fault kinds. No kind is enabled if the plan has no other
-    /// faults.
+    /// Creates an injector with a random subset of the disk fault kinds enabled. None are enabled if the plan has no
+    /// basic faults, such as crashes or partitions.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         let mut rng = plan.stream("disk faults");

@@ -16,8 +16,8 @@ use crate::simulator::{
     world::{World, faults::injector::Fix},
 };
 
-/// Percentage chance that a compaction step is followed by a full disk, until the plan's number of such faults is used
-/// up.
+/// Percentage chance that the disk fills up after each step of a compaction. Applies until the run has injected its
+/// planned number of these faults.
 const SHARE_PERCENT: u32 = 20;
 
 /// Maximum time for which a disk stays full, in microseconds.

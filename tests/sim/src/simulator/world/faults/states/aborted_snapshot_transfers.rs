@@ -10,8 +10,8 @@ use crate::simulator::world::{Event, World, faults::injector::Fix};
 
 /// Interval between checks for a snapshot transfer to interrupt, in microseconds.
 const POLL_MICROS: u64 = 100_000;
-/// Length of the receiver's partition in ticks: the timeout after which it abandons a snapshot transfer, plus a margin
-/// for slow clocks.
+/// Number of ticks for which the receiver of a Raft snapshot is partitioned. This is the timeout after which the
+/// receiver abandons the transfer, plus a margin for slow clocks.
 const SILENCE_TICKS: u64 = 480;
 
 impl World {

@@ -34,8 +34,9 @@ use crate::{
     },
 };
 
-/// Sentinel log index for a divergence in the key index, which counts as repaired only once the state is reloaded.
-/// Digests are updated incrementally, so only a scan of all records detects such a divergence.
+/// Sentinel log index for corruption injected into a replica's key index, which counts as repaired only once the
+/// replica reloads its state. A matching state digest proves nothing in this case: digests are updated incrementally,
+/// so only a scan of all records would detect the corruption.
 const UNTIL_LOADED: LogIndex = LogIndex(u64::MAX);
 
 /// Injects divergence into replica states, and tracks the replicas that were altered.
@@ -51,13 +52,14 @@ pub(crate) struct Divergence {
     /// The replicas whose state may have diverged, keyed by node and shard, each with its applied index at the time it
     /// was altered.
     altered: BTreeMap<(usize, ShardId), LogIndex>,
-    /// The replicas whose current state is correct again, but whose checkpoint may be wrong. A checkpoint that is still
-    /// being written may hold a wrong record, or a digest that was updated incrementally from a wrong record when that
-    /// record was overwritten.
+    /// The replicas whose corrupted state is correct again, but whose checkpoint may still be wrong. A checkpoint that
+    /// is still being written may contain the corrupted record. Its digest may also be wrong, because overwriting the
+    /// corrupted record updated the digest incrementally from the wrong value.
     suspect: BTreeSet<(usize, ShardId)>,
     /// All replicas whose state was ever altered, by node and shard.
     ever_altered: BTreeSet<(usize, ShardId)>,
-    /// The unreported entries and bad checkpoints that diverged replicas leave behind after they are repaired.
+    /// What deliberately corrupted replicas leave behind after they are repaired: the applied entries that were
+    /// withheld from the checkers, and the checkpoints that hold a wrong state.
     pub(crate) repaired: RepairedStates,
 }
 
@@ -81,8 +83,8 @@ impl Divergence {
         self.altered.contains_key(&(node, shard))
     }
 
-    /// Checks whether a replica's state was ever altered. If so, its pinned snapshots may be wrong, since they keep a
-    /// wrong record even after it is overwritten.
+    /// Checks whether the simulator ever corrupted a replica's state. If so, the snapshots that clients have open on
+    /// that replica may be wrong, because a snapshot retains a corrupted record even after it is overwritten.
     pub(crate) fn was_altered(&self, node: usize, shard: ShardId) -> bool {
         self.ever_altered.contains(&(node, shard))
     }
@@ -94,8 +96,8 @@ impl Divergence {
         self.repaired.forget(node, shard);
     }
 
-    /// Records that a replica's state is wrong from `index` on. A divergence already recorded for its key index stays
-    /// in effect.
+    /// Records that a replica's state is wrong from log index `index` on. If the replica's key index is already
+    /// recorded as corrupted, that record takes precedence.
     pub(crate) fn record_diverged(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         self.ever_altered.insert((node, shard));
         let since = self.altered.entry((node, shard)).or_insert(index);
@@ -104,7 +106,7 @@ impl Divergence {
         }
     }
 
-    /// Checks whether a repaired replica may still have a wrong checkpoint.
+    /// Checks whether a replica whose corrupted state is correct again may still have a checkpoint of the wrong state.
     pub(crate) fn is_suspect(&self, node: usize, shard: ShardId) -> bool {
         self.suspect.contains(&(node, shard))
     }
@@ -117,7 +119,8 @@ impl World {
         self.queue.push_at_random_time(self.now, &mut divergence.rng, divergence.per_minute, Event::Diverge);
     }
 
-    /// Alters the state of a random replica if the fault atlas allows it, and schedules the next divergence.
+    /// Corrupts the state of a random replica, unless its shard would be left without a quorum of intact replicas. Then
+    /// schedules the next such fault.
     pub(crate) fn diverge(&mut self) {
         if self.quiet {
             return;
@@ -172,8 +175,9 @@ impl World {
         true
     }
 
-    /// Compares a replica's state digest at `index` with the model, and marks the replica as repaired if they match.
-    /// `loaded` is true if the entire state was reloaded, so that nothing of the earlier state remains.
+    /// Compares a corrupted replica's state digest at `index` with the reference model's, and marks the replica as
+    /// repaired if they match. `loaded` is true if the replica reloaded its entire state, so that nothing of the
+    /// corrupted state remains.
     pub(crate) fn check_repaired(
         &mut self,
         node: usize,
@@ -201,13 +205,15 @@ impl World {
         }
     }
 
-    /// Notifies the checkers that a replica's state was reset to `index` and continues from there.
+    /// Notifies the checkers that a replica's state was reset to log index `index`, and that the replica continues
+    /// applying entries from there.
     pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         let place = self.observer.state_begins(node, shard, index);
         self.report_fact(&Fact::StateReset { place, index });
     }
 
-    /// Requests a write (opening a session) in each shard that has a possibly diverged replica.
+    /// Sends a write to each shard that has a replica whose state may be corrupted. The write is a request to open a
+    /// session.
     pub(crate) fn write_to_diverged_shards(&mut self) {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
@@ -217,8 +223,8 @@ impl World {
         }
     }
 
-    /// Describes an altered replica whose state is not yet known to be correct, or returns `None` if there is none.
-    /// Replicas found to be correct along the way are marked as repaired.
+    /// Describes a deliberately corrupted replica whose state is not yet known to be correct again, or returns `None`
+    /// if there is none. Replicas that this check finds to be correct are marked as repaired.
     pub(crate) fn still_diverged(&mut self) -> Option<String> {
         let altered: Vec<_> = self.divergence.altered.keys().copied().collect();
         for (node, shard) in altered {

@@ -19,7 +19,7 @@ const KILL_PERCENT: u32 = 15;
 /// Maximum number of times that the node is killed before its checkpoint files are allowed to arrive.
 const KILLS_MAX: u32 = 4;
 /// Percentage chance that the node loses power after each step of its checkpoint thread, once it has loaded the
-/// refetched state.
+/// checkpoint that it had to fetch a second time.
 const POWER_PERCENT: u32 = 25;
 /// Maximum delay before a killed node restarts, in microseconds.
 const RESTART_MICROS_MAX: u64 = 50_000;
@@ -27,16 +27,17 @@ const RESTART_MICROS_MAX: u64 = 50_000;
 /// The current phase of the fault sequence that makes a replica fetch a checkpoint twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RefetchPhase {
-    /// The fault sequence is waiting for a replica to receive a checkpoint from a peer.
+    /// No fault is injected yet. The injector is waiting for a replica to receive a checkpoint from a peer.
     Waiting,
     /// The replica received the checkpoint files and verified them.
     Received,
     /// The replica switched to the received checkpoint files, so one of them can now be corrupted.
     Switched,
-    /// A checkpoint file was corrupted, so the replica must fetch all the files again. `kills` counts the times that
-    /// the node was killed since.
+    /// A checkpoint file was corrupted, so the replica must fetch all the files again. `kills` is the number of times
+    /// that the node was killed since the corruption.
     Corrupt { kills: u32 },
-    /// The replica loaded a state again after the corruption, and the node is about to lose power.
+    /// The replica has loaded a checkpoint again since one of its files was corrupted, and the node is about to lose
+    /// power.
     Loaded,
 }
 
@@ -59,7 +60,8 @@ impl Refetches {
         }
     }
 
-    /// Advances the refetch fault sequence in response to an event from a node's checkpoint thread.
+    /// Advances the fault sequence that makes a replica fetch a checkpoint twice, in response to an event from a node's
+    /// checkpoint thread.
     pub(crate) fn observe(&mut self, node: usize, event: &CheckpointEvent) {
         if self.left == 0 {
             return;
@@ -91,8 +93,8 @@ impl Plan {
 }
 
 impl World {
-    /// Injects the next fault of the refetch sequence, if one is due. Called after each step of a node's checkpoint
-    /// thread.
+    /// Injects the next fault, if one is due, in the sequence that makes a replica fetch a checkpoint twice. Called
+    /// after each step of a node's checkpoint thread.
     pub(crate) fn refetch(&mut self, node: usize) {
         let Refetches { rng, left, stage, at } = &mut self.refetches;
         if *left == 0 || self.quiet || node != at.0 {

@@ -26,7 +26,8 @@ pub(crate) struct UnreportedEntry {
     pub(crate) commands: Vec<AppliedCommand>,
 }
 
-/// The withheld entries and bad checkpoints left behind by diverged replicas, keyed by node and shard.
+/// What deliberately corrupted replicas leave behind, keyed by node and shard: the applied entries that were withheld
+/// from the checkers, and the checkpoints that hold a wrong state.
 #[derive(Debug, Default)]
 pub(crate) struct RepairedStates {
     /// For each replica, the applied entries that were withheld from the checkers, in ascending index order.
@@ -36,8 +37,9 @@ pub(crate) struct RepairedStates {
 }
 
 impl RepairedStates {
-    /// Stores an entry that a diverged replica applied, to be reported later. After loading a checkpoint the replica
-    /// may apply the same entry again, and only the last application counts.
+    /// Stores a log entry that a corrupted replica applied, so that it can be reported to the checkers later. The
+    /// replica may apply the same entry again after loading a checkpoint, in which case only the last application is
+    /// kept.
     pub(crate) fn keep(&mut self, node: usize, applied: UnreportedEntry) {
         let unreported = self.unreported.entry((node, applied.place.shard)).or_default();
         unreported.retain(|earlier| earlier.entry.index < applied.entry.index);
@@ -78,8 +80,8 @@ impl RepairedStates {
 }
 
 impl World {
-    /// Handles a newly durable checkpoint. If the replica may have diverged and the digest differs from the model's,
-    /// records the checkpoint as bad, because a later start may load it.
+    /// Handles a newly durable checkpoint. If the replica's state may be corrupted and the digest differs from the
+    /// reference model's, records the checkpoint as bad, because the replica may load it after a restart.
     pub(crate) fn wrote_checkpoint(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
         let may_be_wrong = self.divergence.is_altered(node, shard) || self.divergence.is_suspect(node, shard);
         if may_be_wrong && self.observer.digest_at(shard, index) != Some(digest) {
@@ -87,8 +89,8 @@ impl World {
         }
     }
 
-    /// Handles a checkpoint that was loaded at startup. If it holds a diverged state, marks the replica as diverged
-    /// again.
+    /// Handles a checkpoint that a replica loaded at startup. If the checkpoint was taken while the replica's state was
+    /// corrupted, marks the replica as corrupted again.
     pub(crate) fn loaded_checkpoint(
         &mut self,
         node: usize,
@@ -103,9 +105,9 @@ impl World {
         }
     }
 
-    /// Reports to the checkers the entries that a replica applied since its state was altered, now that the state is
-    /// known to be correct at `correct_at`. If the entire state was reloaded (`loaded`), entries after `correct_at` are
-    /// omitted, because the replica will apply them again.
+    /// Reports to the checkers the log entries that a replica applied while its state was corrupted. The state is now
+    /// known to be correct at index `correct_at`. If the entire state was reloaded (`loaded`), entries after
+    /// `correct_at` are omitted, because the replica will apply them again.
     pub(crate) fn report_withheld_entries(&mut self, node: usize, shard: ShardId, correct_at: LogIndex, loaded: bool) {
         let mut last = None;
         for UnreportedEntry { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
