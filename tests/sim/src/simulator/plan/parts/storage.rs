@@ -18,8 +18,7 @@ const SMALL_BLOCK_BYTES: [usize; 3] = [128, 512, 2_048];
 pub struct Storage {
     /// Percentage of node starts that enable compression for new files.
     pub compression_percent: u32,
-    /// Of the node starts that enable compression, the percentage that use smaller compression blocks than production
-    /// does.
+    /// Percentage of compression-enabled node starts that use smaller compression blocks than production does.
     pub small_blocks_percent: u32,
     /// Percentage of node starts after which the node only accepts puts while it has enough free disk space for a
     /// compaction.
