@@ -37,8 +37,8 @@ pub(super) enum UsagePattern {
     Ordered,
     /// A few messages are retried after a long delay.
     LongDelays,
-    /// The topic partition receives large batches of messages, and most deliveries fail or are abandoned, so many
-    /// retries are waiting in timers.
+    /// The topic partition receives large batches of messages, and most deliveries fail or are abandoned, which leaves
+    /// many retries waiting in timers.
     RetryStorm,
     /// A queue in which every second message fails repeatedly. The remaining offsets are so fragmented that their list
     /// overflows from the partition's head record into separate pages.
