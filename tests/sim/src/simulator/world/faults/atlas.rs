@@ -30,7 +30,7 @@ pub struct Atlas {
     /// The replicas that had corrupt files when they were removed. A crash before the tombstone is synced brings such a
     /// replica back.
     removed: BTreeSet<ReplicaId>,
-    /// Whether injecting any further corruption is temporarily disallowed, as it is during a shard split.
+    /// Whether injecting new corruption is temporarily disallowed, as it is during a shard split.
     is_closed: bool,
 }
 
