@@ -21,9 +21,9 @@ tests:
       - { series: 'kv_files_lost_total{job="kv",instance="a:7301"}', values: '0x10 2x10' }
       - { series: 'kv_audit_lines_lost_total{job="kv",instance="a:7301"}', values: '0+1x20' }
     alert_rule_test:
-      - { eval_time: 5m, alertname: KvNodeDown, exp_alerts: [ { exp_labels: { severity: critical, job: kv, instance: 'a:7301' }, exp_annotations: { summary: "a:7301 does not answer", action: "Start the node again. While one of three is away the cluster goes on; with a second one it stops." } } ] }
+      - { eval_time: 5m, alertname: KvNodeDown, exp_alerts: [ { exp_labels: { severity: critical, job: kv, instance: 'a:7301' }, exp_annotations: { summary: "a:7301 is not responding", action: "Restart the node. A cluster of three keeps serving with one node down, but not with two." } } ] }
       - { eval_time: 2m, alertname: KvShardWithoutLeader, exp_alerts: [] }
-      - { eval_time: 6m, alertname: KvShardWithoutLeader, exp_alerts: [ { exp_labels: { severity: critical, job: kv, shard: "3" }, exp_annotations: { summary: "Nobody leads shard 3", action: "Bring back the nodes that are down, and check the network between the others: a majority of the shard's replicas must reach each other." } } ] }
+      - { eval_time: 6m, alertname: KvShardWithoutLeader, exp_alerts: [ { exp_labels: { severity: critical, job: kv, shard: "3" }, exp_annotations: { summary: "Shard 3 has no leader", action: "Bring back the nodes that are down, and check the network between the others: a majority of the shard's replicas must reach each other." } } ] }
       - { eval_time: 8m, alertname: KvStateReplaced, exp_alerts: [] }
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"}) by (alertname)
