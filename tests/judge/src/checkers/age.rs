@@ -77,7 +77,7 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
     }
 
     match checked {
-        0 => Status::NotApplicable("no read allowed an old state"),
-        _ => Status::Held(format!("{}, the oldest of {:.1} ms", counted(checked, "read"), oldest_micros as f64 / 1e3)),
+        0 => Status::NotApplicable("no read allowed stale data"),
+        _ => Status::Held(format!("{}, at most {:.1} ms stale", counted(checked, "read"), oldest_micros as f64 / 1e3)),
     }
 }

@@ -218,7 +218,7 @@ fn check_lost_suffix(
     match accepted {
         0 => Status::NotApplicable("no write was acknowledged before it was committed"),
         _ => Status::Held(format!(
-            "{} acknowledged early, {lost_most} lost at most with one leader",
+            "{} acknowledged early, {lost_most} lost at most per leader",
             counted(accepted, "write")
         )),
     }

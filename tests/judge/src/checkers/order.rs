@@ -35,7 +35,7 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
 #[must_use]
 pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings, steps_max: u64) -> Status {
     if !operations.iter().any(|operation| operation.call.key().is_some() && is_informative(operation)) {
-        return Status::NotApplicable("nobody was told anything of a key");
+        return Status::NotApplicable("no response revealed the state of a key");
     }
 
     let known_durable = durable::known_durable_writes(operations);

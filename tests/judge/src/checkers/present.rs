@@ -61,7 +61,7 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 
     match (checked, unread) {
         (0, 0) => Status::NotApplicable("no write was acknowledged"),
-        (_, 0) => Status::Held(format!("{} read in the end", counted(checked, "key"))),
+        (_, 0) => Status::Held(format!("{} read at the end of the run", counted(checked, "key"))),
         _ => Status::Undecided(format!("{} not read in the end, {checked} read", counted(unread, "written key"))),
     }
 }

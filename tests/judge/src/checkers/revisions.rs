@@ -20,13 +20,13 @@ pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
     };
     let shards = revisions::judge(operations, index).map(violated);
     let shards = shards.unwrap_or_else(|| match operations.iter().filter_map(highest_reported).count() {
-        0 => Status::NotApplicable("nobody was told a revision"),
+        0 => Status::NotApplicable("no response contained a revision"),
         told => {
             Status::Held(format!("{} in {} of revisions", counted(told, "answer"), counted(index.groups, "sequence")))
         }
     });
     let forward = match revisions::check_monotonic_reads(operations, index) {
-        Ok(0) => Status::NotApplicable("no key was read after something was known of it"),
+        Ok(0) => Status::NotApplicable("no key was read after an earlier response about it"),
         Ok(judged) => Status::Held(counted(judged, "read")),
         Err(broken) => violated(broken),
     };

@@ -40,7 +40,7 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
     }
 
     match keys {
-        0 => Status::NotApplicable("values of this workload say nothing"),
+        0 => Status::NotApplicable("this workload has no lists or counters"),
         _ => Status::Held(format!(
             "{} with a list or counter, {}",
             counted(keys, "key"),

@@ -55,7 +55,7 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
 
     let count = lanes.len() + usize::from(!notes.is_empty());
     let bottom = TOP + FAULT_LANE * count as f64;
-    let mut svg = open("What was done to the cluster", bottom + BOTTOM);
+    let mut svg = open("Injected faults", bottom + BOTTOM);
     svg += &axis.ticks(TOP, bottom);
 
     let mut y = TOP;

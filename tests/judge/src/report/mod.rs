@@ -50,7 +50,7 @@ pub fn html(run: &Run, results: &CheckResults, outcome: &Outcome, command: &str)
     }
 
     if has_times {
-        body += "<h2>What happened</h2>\n<p>Faults are shaded. Point at a picture to see its figures.</p>\n";
+        body += "<h2>What happened</h2>\n<p>Faults are shaded. Hover over a chart to see its values.</p>\n";
         body += "<div class=\"stack\">\n";
         body += &lanes::faults(run, &axis);
         body += &rates::operations(run, &slices, &axis);
@@ -63,7 +63,7 @@ pub fn html(run: &Run, results: &CheckResults, outcome: &Outcome, command: &str)
     body += &guarantees(results, outcome);
     body += "<h2>The run</h2>\n";
     body += &settings(run);
-    body += "<p>This command checks the history again, without the findings beside it:</p>\n";
+    body += "<p>This command rechecks the history alone, without the run's other findings:</p>\n";
     body += &format!("<pre>{}</pre>\n", escaped(command));
 
     format!(
@@ -114,7 +114,7 @@ fn heading(run: &Run) -> String {
         .collect();
     let span = formatting::span(run.until_micros());
     match faults.len() {
-        0 if run.until_micros() == 0 => "A history without times".to_owned(),
+        0 if run.until_micros() == 0 => "A history without timestamps".to_owned(),
         0 if !run.records_faults() => format!("{span}, faults not recorded"),
         0 => format!("{span} without faults"),
         1..=6 => format!("{span} with {}", faults.into_iter().collect::<Vec<_>>().join(", ")),
@@ -130,7 +130,7 @@ fn tiles(run: &Run, slices: &Slices) -> String {
     let latency = |share: f64| slices.quantile(share).map_or("-".to_owned(), formatting::span);
     let tiles = [
         tile(&formatting::number(counts.operations), "operations"),
-        tile(&svg::short(counts.ok as f64 / seconds), "done a second"),
+        tile(&svg::short(counts.ok as f64 / seconds), "successful per second"),
         tile(&formatting::number(counts.fail), "refused"),
         tile(&formatting::number(counts.unknown), "outcome unknown"),
         tile(&latency(0.5), "median latency"),
@@ -140,7 +140,7 @@ fn tiles(run: &Run, slices: &Slices) -> String {
         } else {
             tile("-", "faults not recorded")
         },
-        tile(&formatting::span(slices.longest_gap_micros()), "longest without an answer"),
+        tile(&formatting::span(slices.longest_gap_micros()), "longest gap in responses"),
     ];
     format!("<div class=\"tiles\">{}</div>\n", tiles.concat())
 }
@@ -157,7 +157,7 @@ fn guarantees(results: &CheckResults, outcome: &Outcome) -> String {
         let words = finding.guarantee.description();
         match &finding.status {
             Status::Held(results) => row(marks(Verdict::Ok), words, results),
-            Status::NotApplicable(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),
+            Status::NotApplicable(why) => row(("none", "&#8211;"), words, &format!("not applicable: {why}")),
             Status::Undecided(why) => row(marks(Verdict::Undecided), words, why),
             Status::Violated(violated) => row(marks(Verdict::Violated), words, &violated.reason),
         }

@@ -23,7 +23,7 @@ pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
     let most = slices.all.iter().map(sum).max().unwrap_or_default();
     let most = slices.per_second(most).max(1.0) * 1.06;
     let y = |per_second: f64| BOTTOM - (BOTTOM - TOP) * per_second / most;
-    let mut svg = open("Operations a second");
+    let mut svg = open("Operations per second");
     svg += &legend(&[("sok", "done"), ("sunknown", "outcome unknown"), ("sfail", "refused")]);
     svg += &axis.ticks(TOP, BOTTOM);
     svg += &axis.bands(run, TOP, BOTTOM);
@@ -126,7 +126,7 @@ fn points(slices: &Slices, axis: &Axis) -> String {
         };
         let per_second = |count| short(slices.per_second(count));
         let tooltip = format!(
-            "at {}: {} done a second, {} refused, {} unknown{latency}",
+            "at {}: {} successful per second, {} refused, {} unknown{latency}",
             span(slice.from_micros),
             per_second(slice.ok),
             per_second(slice.fail),

@@ -27,7 +27,7 @@ pub(super) fn section(guarantee: Guarantee, violated: &Counterexample) -> String
     let key = violated.key.as_ref().map(|key| format!("Key <b>{}</b>: ", escaped(key.as_str()))).unwrap_or_default();
     format!(
         "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. {}; each bar goes from the \
-         call to its answer, and moments stand in their order, not to scale.</p>\n{}</div>\n",
+         call to its answer, and events are shown in order, not to scale.</p>\n{}</div>\n",
         escaped(guarantee.term()),
         escaped(&violated.reason),
         formatting::counterexample_intro(violated.operations.len(), violated.searched_count, ""),

@@ -61,7 +61,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     if let Some(mut load) = load {
         load.stop().await?;
         if let Some(count) = load.snapshots() {
-            println!("snapshots   {count} among the transactions");
+            println!("snapshots   {count} taken during the transactions");
         }
         // Use a new client, so that the result doesn't depend on what the other clients cached.
         let client = builder.connect().await.unwrap_or_else(|error| {

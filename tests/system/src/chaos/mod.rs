@@ -84,6 +84,6 @@ fn list(options: &Options) {
     }
     match namespaces {
         Ok(()) => println!("each node gets a network namespace"),
-        Err(reason) => println!("nodes share the loopback, links between them are proxies: {reason}"),
+        Err(reason) => println!("nodes share the loopback interface and connect through proxies: {reason}"),
     }
 }

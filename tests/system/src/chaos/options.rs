@@ -188,7 +188,7 @@ impl Options {
     /// Checks whether the nodes can run in network namespaces. If not, the error gives the reason.
     pub(crate) fn namespaces(&self) -> Result<(), String> {
         if self.loopback {
-            return Err("asked for by --loopback".to_owned());
+            return Err("requested by --loopback".to_owned());
         }
         let named: Vec<_> = self.names().into_iter().filter_map(Nemesis::named).collect();
         if Self::any_requires(&named, Requirement::ClientProxies) {
@@ -204,7 +204,7 @@ impl Options {
     /// Returns the reason `nemesis` can't run on this machine with these options, or `None` if it can.
     pub(crate) fn unavailable_reason(&self, nemesis: Nemesis, namespaces: bool) -> Option<String> {
         if nemesis == Nemesis::Stall && self.secure {
-            return Some("with --secure, nodes forward calls to the peer ports, past its proxies".to_owned());
+            return Some("with --secure, nodes forward calls to the peer ports, bypassing its proxies".to_owned());
         }
 
         let is_older_missing = nemesis.requirements().contains(&Requirement::Older) && self.older.is_none();
@@ -223,7 +223,7 @@ impl Options {
                 for nemesis in Nemesis::OF_CLUSTER {
                     match self.unavailable_reason(nemesis, namespaces) {
                         None => chosen.push(nemesis),
-                        Some(lacks) => unavailable.push(format!("{nemesis} is left out: {lacks}")),
+                        Some(lacks) => unavailable.push(format!("{nemesis} is skipped: {lacks}")),
                     }
                 }
                 continue;
@@ -244,10 +244,10 @@ impl Options {
             || (!namespaces && Self::any_requires(&chosen, Requirement::Links));
         if has_proxies && Self::any_requires(&chosen, Requirement::Direct) {
             if !self.names().contains(&"all") {
-                return Err("join and replace can't go with slow and cut, nor with partitions on loopback".to_owned());
+                return Err("join and replace can't be combined with slow, cut, or partitions on loopback".to_owned());
             }
             chosen.retain(|nemesis| !nemesis.requirements().contains(&Requirement::Direct));
-            unavailable.push("join and replace are left out: proxies are between the nodes".to_owned());
+            unavailable.push("join and replace are skipped: the nodes connect through proxies".to_owned());
         }
 
         Ok((chosen, unavailable))
@@ -274,7 +274,7 @@ impl Options {
     pub(crate) fn workloads(&self) -> Result<Vec<Workload>, String> {
         let workloads = Workload::named(&self.workload)?;
         if self.tasks < workloads.len() {
-            return Err(format!("{} workloads need as many tasks, not {}", workloads.len(), self.tasks));
+            return Err(format!("{} workloads need a task each, but --tasks is {}", workloads.len(), self.tasks));
         }
         Ok(workloads)
     }

@@ -122,7 +122,7 @@ fn make_directory(options: &Options) -> Result<PathBuf, String> {
         let name = format!("kv-chaos-{}-{}", campaign::now().replace(':', ""), std::process::id());
         std::env::temp_dir().join(name)
     });
-    fs::create_dir(&directory).map_err(|error| format!("{} can't be made: {error}", directory.display()))?;
+    fs::create_dir(&directory).map_err(|error| format!("{} can't be created: {error}", directory.display()))?;
     let directory = directory.canonicalize().map_err(|error| error.to_string())?;
     let seed = fs::write(directory.join("seed"), format!("{}\n", options.seed));
     let maker = fs::write(directory.join(disks::PID_FILE), format!("{}\n", std::process::id()));
@@ -214,7 +214,7 @@ async fn run_in(
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
     let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
     let world = shared.get_or_init(|| World::new(cluster, links, recorder, client));
-    world.wait_healthy(START_TIMEOUT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
+    world.wait_healthy(START_TIMEOUT).await.map_err(|lacks| format!("the cluster did not become healthy: {lacks}"))?;
 
     let url = access.url(&endpoints);
     let token = access.add_users(&endpoints).await.map_err(|error| format!("users can't be added: {error}"))?;
@@ -279,7 +279,7 @@ async fn run_in(
             Err(how) => world.record_problem(Kind::Application, how),
             Ok(()) if has_met_fault || options.command.is_empty() => {}
             Ok(()) => {
-                let why = "the command succeeded, but met no fault; add --min-faults, which repeats it";
+                let why = "the command succeeded, but no fault occurred while it ran; add --min-faults to repeat it";
                 world.record_problem(Kind::NotTested, why.to_owned());
             }
         }
@@ -314,7 +314,7 @@ fn check_all_faults_injected(options: &Options, nemeses: &[Nemesis], world: &Wor
         println!("idle        {idle}");
         return Ok(());
     }
-    Err(format!("no fault was made by {idle}: the run says nothing of it"))
+    Err(format!("no fault was injected by {idle}, so the run did not test it"))
 }
 
 fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces: Option<&String>) {
@@ -349,7 +349,7 @@ async fn run_application(world: &World, options: &Options, application: &Applica
             let fault_count = world.faults_recorded();
             world.record_problem(
                 Kind::Incomplete,
-                format!("the command met only {fault_count} faults; raise --secs, or lower --every-ms"),
+                format!("the command saw only {fault_count} faults; raise --secs, or lower --every-ms"),
             );
         }
         Ok(()) => {}

@@ -99,7 +99,7 @@ impl Report {
         }
 
         match options.workloads()?.into_iter().find(|workload| !has_acknowledged_write(*workload, &self.run)) {
-            Some(workload) => Err(format!("nothing of the workload {workload} was done: the run says nothing of it")),
+            Some(workload) => Err(format!("no write of the workload {workload} succeeded, so the run did not test it")),
             None => Ok(()),
         }
     }

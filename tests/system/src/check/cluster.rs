@@ -82,7 +82,7 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     let builder = target::builder(cluster.as_deref().unwrap_or_default(), context.as_deref())?;
     let connect = |deadline| builder.clone().deadline(deadline);
     let steady = connected(connect(FINAL_TIMEOUT)).await?;
-    let status = steady.status().await.map_err(|fault| format!("no status of the cluster: {fault}"))?;
+    let status = steady.status().await.map_err(|fault| format!("the cluster's status can't be read: {fault}"))?;
     let shards = status.shards.iter().filter(|shard| shard.shard.0 != 0).count();
     let nodes: Vec<_> = status.nodes.iter().map(|node| format!("n{}", node.node.0)).collect();
 
@@ -92,7 +92,7 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     for workload in &shape.workloads {
         // Check for write permission, otherwise a read-only user would pass trivially.
         let tried = steady.delete(format!("{workload}/0/0{suffix}")).await;
-        tried.map_err(|fault| format!("keys below {workload}/ can't be written: {fault}"))?;
+        tried.map_err(|fault| format!("keys under {workload}/ can't be written: {fault}"))?;
     }
 
     // Each node may have its own clock. Quartz clocks drift by less than this.
@@ -150,9 +150,9 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
 async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<LiveRunResult, String> {
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
-    print_progress(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
+    print_progress(&format!("check: {read} keys read at the end, {} of them without a response", unread.len()));
     if let Some(count) = load.snapshots() {
-        print_progress(&format!("check: {count} snapshots among the transactions"));
+        print_progress(&format!("check: {count} snapshots taken during the transactions"));
     }
 
     let mut findings = Vec::new();
@@ -166,9 +166,9 @@ async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Resu
 
     // The history is complete, so this is not fatal. Leftover keys only waste disk space.
     if let Err(fault) = load.clear(steady).await {
-        print_progress(&format!("check: some keys of this run stay: {fault}"));
+        print_progress(&format!("check: some keys of this run were not deleted: {fault}"));
     }
-    let cut_short = unread.first().map(|key| format!("{key} could not be read in the end; is the cluster back?"));
+    let cut_short = unread.first().map(|key| format!("{key} could not be read at the end; has the cluster recovered?"));
     Ok(LiveRunResult { findings, cut_short: Vec::from_iter(cut_short) })
 }
 

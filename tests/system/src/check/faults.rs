@@ -61,9 +61,7 @@ impl Faults {
     }
 
     fn join(&mut self) -> Result<(), String> {
-        self.thread
-            .take()
-            .map_or(Ok(()), |thread| thread.join().map_err(|_| "the thread of the faults has panicked")?)
+        self.thread.take().map_or(Ok(()), |thread| thread.join().map_err(|_| "the fault injection thread panicked")?)
     }
 }
 
@@ -88,7 +86,7 @@ fn repeat(commands: &[String], time: Duration, recorder: &Recorder, stop: &Recei
         if begun.is_ok() {
             let _stopped_or_over = stop.recv_timeout(time);
         }
-        let ended = run(end).map_err(|error| format!("{error}; the fault may still be active, so end it yourself"));
+        let ended = run(end).map_err(|error| format!("{error}; the fault may still be active, so undo it manually"));
 
         let name = begin.split_whitespace().next().and_then(|program| program.rsplit('/').next()).unwrap_or("fault");
         let what = RunEventData::Fault { name: name.to_owned(), nodes: Vec::new(), detail: begin.clone() };
@@ -126,5 +124,5 @@ fn run(command: &str) -> Result<(), String> {
     if kill_process_group(Pid::from_child(&shell), Signal::KILL).is_ok() {
         shell.wait().map_err(failed)?;
     }
-    Err(format!("`{command}` did not end within {} s", COMMAND_TIMEOUT.as_secs()))
+    Err(format!("`{command}` did not finish within {} s", COMMAND_TIMEOUT.as_secs()))
 }

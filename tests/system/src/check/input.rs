@@ -43,7 +43,7 @@ pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, Stri
     let mut bytes = Vec::new();
     input.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|fault| fault.to_string())?;
     if bytes.len() as u64 > TEXT_BYTES_MAX {
-        return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in JSON lines of UTF-8"));
+        return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in UTF-8 JSON Lines format"));
     }
 
     // Fast path that avoids a copy. Large histories are plain UTF-8.

@@ -167,15 +167,15 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
     let has_registers = matches!(&input, Input::Jepsen(history) if !history.registers.is_empty());
     match input {
         _ if arguments.initial.is_some() && !has_registers => {
-            return Err("--initial is only for Jepsen's histories of registers; leave it out".to_owned());
+            return Err("--initial is only for Jepsen register histories; leave it out".to_owned());
         }
         Input::Run(_) if arguments.by_time || arguments.by_line => {
-            return Err("--by-time and --by-line are only for Jepsen's histories; leave them out".to_owned());
+            return Err("--by-time and --by-line are only for Jepsen histories; leave them out".to_owned());
         }
         Input::Run(run) => judge_run(&run, arguments, &mut outcome)?,
         Input::Jepsen(history) => judge_jepsen(history, arguments, &mut outcome)?,
     }
-    print_progress(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
+    print_progress(&format!("read in {read_secs:.2} s, checked in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
     Ok(outcome)
 }
 
@@ -227,14 +227,14 @@ fn write_files(run: &Run, judged: &CheckResults, outcome: &Outcome, arguments: &
 fn judge_jepsen(history: JepsenHistory, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
     let JepsenHistory { registers, transactions, ignored_entries, missing_values, unreadable_times } = history;
     if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
-        return Err("Jepsen's histories of registers get only a report as text; leave out --page and --edn".into());
+        return Err("Jepsen register histories only get a text report; leave out --page and --edn".into());
     }
     if ignored_entries > 0 {
-        print(&format!("ignored  {ignored_entries} entries of the nemesis or lines of other text\n"));
+        print(&format!("ignored  {ignored_entries} nemesis entries or unrelated lines\n"));
     }
     if unreadable_times > 0 {
         print(&format!(
-            "ignored  the :time of {unreadable_times} entries, which is no number; the order of the lines counts\n"
+            "ignored  the :time of {unreadable_times} entries, which is not a number; line order is used instead\n"
         ));
     }
     if missing_values > 0 {

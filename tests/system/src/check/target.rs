@@ -41,7 +41,7 @@ struct KnownCluster {
 pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<ClientBuilder, String> {
     let address = addresses.join(",");
     if has_token(&address) {
-        return Err("other users of this machine see arguments; put the token into KV_TOKEN or a context".into());
+        return Err("other users of this machine can see arguments; put the token into KV_TOKEN or a context".into());
     }
 
     let Context { endpoints, token } = match (context, variable("KV_CONTEXT"), variable("KV_ENDPOINTS")) {
@@ -51,7 +51,7 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
         (None, Some(_), Some(_)) => return Err("both KV_CONTEXT and KV_ENDPOINTS are set; unset one of them".into()),
         (None, None, Some(endpoints)) => Context { endpoints, token: None },
         (None, Some(name), None) => load_context(&name)?,
-        (None, None, None) => return Err("name the cluster by its addresses, KV_ENDPOINTS or --context".into()),
+        (None, None, None) => return Err("specify the cluster with addresses, KV_ENDPOINTS or --context".into()),
     };
 
     let builder = Client::builder().url(&endpoints).map_err(|error| error.to_string())?;
@@ -72,14 +72,17 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
 fn load_context(name: &str) -> Result<Context, String> {
     let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
     let path = variable("KV_CONTEXTS").or_else(|| Some(settings? + "/kv/contexts.toml"));
-    let path = path.ok_or("HOME is not set; name the file of contexts in KV_CONTEXTS")?;
+    let path = path.ok_or("HOME is not set; set KV_CONTEXTS to the path of the contexts file")?;
     let path = fs::canonicalize(&path).unwrap_or_else(|_| PathBuf::from(path));
 
     let Contexts { mut contexts } = read(&path)?;
     let mut context = contexts.remove(name).ok_or("there is no such context; `kv context list` shows all")?;
     let is_open = fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0);
     if is_open && (context.token.is_some() || has_token(&context.endpoints)) {
-        return Err(format!("{} holds tokens, and is open to other users; run chmod 600 on it", path.display()));
+        return Err(format!(
+            "{} contains tokens and is accessible to other users; run chmod 600 on it",
+            path.display()
+        ));
     }
 
     let mut beside = path.into_os_string();

@@ -110,7 +110,7 @@ impl LocalCluster {
             let data = directory.join("data");
             fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
         }
-        Err("other processes took the cluster's ports again and again".to_owned())
+        Err("other processes repeatedly took the cluster's ports".to_owned())
     }
 
     /// Adds a node without starting it, and returns its number.
@@ -180,7 +180,8 @@ impl LocalCluster {
             unhealthy_reason(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
         };
         let whole = until(HEALTHY_TIMEOUT, check).await;
-        whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
+        whole
+            .map_err(|missing| format!("the cluster is not healthy after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
     }
 
     /// Connects a client that has all nodes as its endpoints, and uses `deadline` for its calls.
@@ -189,7 +190,7 @@ impl LocalCluster {
     /// Fails if no node responds.
     pub async fn client(&self, deadline: Duration) -> Result<Client, String> {
         let client = self.builder.clone().endpoints(self.endpoints()).deadline(deadline).connect().await;
-        client.map_err(|error| format!("no client could be made: {error}"))
+        client.map_err(|error| format!("no client could be created: {error}"))
     }
 
     /// Returns the client addresses of all nodes.

@@ -13,10 +13,10 @@ use std::{
 /// Fails if the binary can't be found or built.
 pub fn find_server(given: Option<PathBuf>) -> Result<PathBuf, String> {
     if let Some(server) = given {
-        return if server.is_file() { Ok(server) } else { Err(format!("{} is no file", server.display())) };
+        return if server.is_file() { Ok(server) } else { Err(format!("{} is not a file", server.display())) };
     }
     let own = env::current_exe().map_err(|error| error.to_string())?;
-    let directory = own.parent().ok_or("this program is in no directory")?;
+    let directory = own.parent().ok_or("this executable has no parent directory")?;
 
     // The variable alone isn't enough: an installed binary also inherits it when an application's tests run it.
     if let Some(cargo) = env::var_os("CARGO")

@@ -103,7 +103,7 @@ impl Workload {
                 None if ["all", "mixed"].contains(&name) => workloads.extend(Self::ALL),
                 None => {
                     let names: Vec<_> = known().map(Self::name).collect();
-                    return Err(format!("there is no workload {name}: take mixed, {}", names.join(", ")));
+                    return Err(format!("there is no workload {name}: choose from mixed, {}", names.join(", ")));
                 }
             }
         }
@@ -213,7 +213,7 @@ impl Load {
     pub async fn stop(&mut self) -> Result<(), String> {
         self.common.is_stopping.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
-            task.await.map_err(|error| format!("a task of the load failed: {error}"))?;
+            task.await.map_err(|error| format!("a workload task failed: {error}"))?;
         }
         Ok(())
     }

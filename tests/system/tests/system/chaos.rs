@@ -100,7 +100,7 @@ fn is_green(directory: &Path) -> bool {
 #[test]
 #[ignore = "slow"]
 fn a_short_command_is_repeated_until_it_has_met_faults() {
-    for (faults, status, expected) in [("--nemesis=pause", 0, "application passed"), ("--faults=1", 2, "met only")] {
+    for (faults, status, expected) in [("--nemesis=pause", 0, "application passed"), ("--faults=1", 2, "saw only")] {
         let directory = tempfile::tempdir().unwrap();
         let arguments = [faults, "--min-faults=4", "--every-ms=200", "--", "sh", "-c", "sleep 0.2; echo >> runs"];
         let ended = start(directory.path(), &arguments).wait();

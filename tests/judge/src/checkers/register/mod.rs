@@ -170,11 +170,10 @@ pub fn judge_all(
         match judge_from(first_value, operations) {
             RegisterVerdict::Ok => {}
             RegisterVerdict::Undecided => {
-                undecided = Some(format!("the search{of_key} was given up after {STEPS_MAX} steps"))
+                undecided = Some(format!("the search{of_key} was abandoned after {STEPS_MAX} steps"))
             }
             RegisterVerdict::Violated(_) if is_assumed && judge_from(Some("0"), operations) == RegisterVerdict::Ok => {
-                let doubt =
-                    format!("the history{of_key} is right only if the register begins with 0, and not with nil");
+                let doubt = format!("the history{of_key} is valid only if the register starts at 0, not nil");
                 undecided = Some(format!("{doubt}; say which with --initial 0 or --initial nil"));
             }
             RegisterVerdict::Violated(core) => {
@@ -185,7 +184,7 @@ pub fn judge_all(
                     out += &format!("\n{STEP_LIMIT_NOTE}\n");
                 }
                 if is_assumed {
-                    out += "\nA register is taken to begin with nil; --initial sets another value.\n";
+                    out += "\nRegisters are assumed to start at nil; --initial sets another value.\n";
                 }
                 return (super::Verdict::Violated, out);
             }

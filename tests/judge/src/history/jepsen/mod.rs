@@ -186,7 +186,7 @@ impl<'a> HistoryBuilder<'a> {
         if let Some((function, line)) = self.without_values.iter().find_map(|(name, line)| Some((name, (*line)?))) {
             return Err(ReadError {
                 line,
-                what: format!("expected a :value, which no :{function} of this history has"),
+                what: format!("expected a :value, but no :{function} in this history has one"),
             });
         }
         self.times.check()?;
@@ -228,7 +228,7 @@ impl<'a> HistoryBuilder<'a> {
         let place = if entry.function == "txn" { self.add_transaction(entry)? } else { self.add_operation(entry)? };
         match self.open.insert(entry.process, (entry.function, place)) {
             None => Ok(()),
-            Some(_) => Err("expected an end: the process has a call open".into()),
+            Some(_) => Err("expected a completion: the process already has a call in progress".into()),
         }
     }
 
@@ -260,9 +260,9 @@ impl<'a> HistoryBuilder<'a> {
     }
 
     fn complete(&mut self, entry: &Entry<'_>, end: OperationOutcome) -> Result<(), String> {
-        let (function, place) = self.open.remove(entry.process).ok_or("expected a call before its end")?;
+        let (function, place) = self.open.remove(entry.process).ok_or("expected an :invoke before this completion")?;
         if function != entry.function {
-            return Err(format!("expected the end of :{function}, which the process has called"));
+            return Err(format!("expected the completion of :{function}, which the process invoked"));
         }
 
         match place {

@@ -167,7 +167,7 @@ fn is_blank(byte: u8) -> bool {
 
 /// Returns the error for a bracket or quote that opens on `line` and is never closed.
 pub(super) fn unclosed(line: usize, closing: u8) -> ReadError {
-    ReadError { line, what: format!("a value that begins here lacks its closing `{}`", char::from(closing)) }
+    ReadError { line, what: format!("a value that begins here is missing its closing `{}`", char::from(closing)) }
 }
 
 impl<'a> Value<'a> {

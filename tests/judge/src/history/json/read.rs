@@ -45,7 +45,7 @@ impl Run {
             }
             if let Err(what) = reader.handle_line(&bytes) {
                 let is_text = std::str::from_utf8(&bytes).is_ok();
-                return Err(error(if is_text { what } else { "expected UTF-8; save the file in it".into() }));
+                return Err(error(if is_text { what } else { "expected UTF-8; convert the file to UTF-8".into() }));
             }
         }
         reader.finish()
@@ -138,7 +138,7 @@ impl RunReader {
         let element = |value: &Value| match (value.as_i64(), value.as_str()) {
             (Some(number), _) => Ok(Element::Number(number)),
             (_, Some(text)) => Ok(Element::Text(Name::from_external(text))),
-            _ => Err("expected an element to be a whole number or a text".to_owned()),
+            _ => Err("expected an element to be a whole number or a string".to_owned()),
         };
         let steps = required(line.steps.as_ref(), "steps")?.iter().map(|(f, key, value)| match (f.as_str(), value) {
             ("append", _) => Ok(Step::Append(self.name(key), element(value)?)),
@@ -312,7 +312,7 @@ fn about(bytes: &[u8]) -> Parsed<RunMetadata> {
     let kind = line.as_object_mut().and_then(|fields| fields.remove("type"));
     if kind.as_ref().and_then(Value::as_str) != Some("about") {
         return Err(expected(
-            "its `type` is another; a line in Jepsen's form needs a field `process`, in lower case".into(),
+            "found a different `type`; a line in Jepsen's format needs a lower-case `process` field".into(),
         ));
     }
     let about: RunMetadata = serde_json::from_value(line).map_err(|fault| expected(fault.to_string()))?;

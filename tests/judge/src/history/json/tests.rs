@@ -64,7 +64,7 @@ fn errors_report_their_line_number() {
     let ok = r#"{"type":"ok","id":0,"event":6,"micros":9,"found":null}"#;
     for (lines, line, expected) in [
         (vec![""], 1, "expected an `about` line, found nothing"),
-        (vec![invoke], 1, "expected an `about` line: its `type` is another"),
+        (vec![invoke], 1, "expected an `about` line: found a different `type`"),
         (vec![r#"{"type":"about","format":2}"#], 1, "expected format 1, found 2"),
         (vec![ABOUT, "{"], 2, "expected a line of a run: EOF"),
         (vec![ABOUT, r#"{"type":"invok"}"#], 2, "expected `type` to be"),

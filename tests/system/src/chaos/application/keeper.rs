@@ -112,7 +112,7 @@ fn supervise(command: &[OsString]) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     #[cfg(not(target_os = "linux"))]
-    eprintln!("chaos: end any processes that the command leaves behind; only on Linux can chaos do that");
+    eprintln!("chaos: kill any processes that the command leaves behind; chaos can only do so on Linux");
 
     let mut from_run = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut to_run = from_run.try_clone()?;
@@ -144,7 +144,7 @@ fn supervise(command: &[OsString]) -> io::Result<()> {
     while !reaping.is_finished() {
         let left = processes::generations(std::process::id()).concat();
         if began.elapsed() > KILL_TIMEOUT {
-            eprintln!("chaos: the processes {left:?} of the command can't be ended");
+            eprintln!("chaos: the command's processes {left:?} can't be killed");
             break;
         }
         processes::signal(&left, Signal::KILL);

@@ -115,7 +115,7 @@ impl Disk {
         let fields: Vec<u64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         match fields.as_slice() {
             [_, _, _, _, writes, _, _, _, under_way, ..] => Ok((*writes, *under_way)),
-            _ => Err(format!("{path} has another form than expected")),
+            _ => Err(format!("{path} has an unexpected format")),
         }
     }
 }

@@ -21,7 +21,7 @@ const FULL_MS: std::ops::Range<u64> = 3_000..10_000;
 /// the disk became full.
 pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
-    let disk = world.cluster.borrow().disk(taken.node).ok_or("nodes have no disks of their own")?;
+    let disk = world.cluster.borrow().disk(taken.node).ok_or("the nodes don't have separate disks")?;
     let left = if random.bool() { RESERVE_BYTES / 2 } else { 0 };
     let filler = disk.directory().join("filler");
     let from = world.recorder.micros();

@@ -201,15 +201,15 @@ impl Nemesis {
         match self {
             Self::Kill => "kill -9 of the node that leads most shards; the time to the next write is measured",
             Self::KillAll => "kill -9 of all nodes at once",
-            Self::Pause => "SIGSTOP of a node for up to 8 s, the busiest one half of the times",
-            Self::Starve => "a node runs a tenth of the time, or less",
+            Self::Pause => "SIGSTOP of a node for up to 8 s, the busiest node half of the time",
+            Self::Starve => "a node is starved of CPU: it runs a tenth of the time or less",
 
-            Self::Partition => "the nodes are split in two, the clients reach all of them or only the larger part",
-            Self::OneWay => "one node is not heard by the others, or does not hear them",
-            Self::Bridge => "two halves that share one node",
+            Self::Partition => "the network is split in two; clients reach all nodes or only the majority",
+            Self::OneWay => "one node can't send to the other nodes, or can't receive from them",
+            Self::Bridge => "the network is split into two halves that share one node",
             Self::Flap => "one node's links break and heal several times a second",
             Self::Loss => "up to 40 % of all packets to all nodes are dropped",
-            Self::Slow => "what goes between two nodes, or to and from one, is up to 400 ms late",
+            Self::Slow => "traffic between two nodes, or to and from one node, is delayed by up to 400 ms",
             Self::Cut => "all connections between nodes are cut, several times",
             Self::Stall => {
                 "the calls that a node forwards on its open connections arrive up to 12 s late; not in `all`"
@@ -217,29 +217,29 @@ impl Nemesis {
 
             Self::DiskFull => "a node's disk is filled: below the reserve, or to the last byte",
             Self::SyncFails => "a node's next fdatasync fails with EIO",
-            Self::SyncSlow => "each fdatasync of a node takes up to 700 ms more",
-            Self::SlowNode => "the disk of the node that leads most shards stays slow; it must give them away",
-            Self::Power => "a node loses what the kernel had not written to its disk",
-            Self::PowerAll => "all nodes do, at once",
+            Self::SyncSlow => "each fdatasync of a node takes up to 700 ms longer",
+            Self::SlowNode => "the node that leads most shards gets a slow disk; it must transfer its leaderships",
+            Self::Power => "a node loses power, and with it all data that the kernel had not written to disk",
+            Self::PowerAll => "all nodes lose power at the same time",
 
-            Self::Clock => "a node's wall clock jumps by up to a year, forth or back",
-            Self::Transfer => "leaderships are handed over, several at once",
+            Self::Clock => "a node's wall clock jumps by up to a year, forwards or backwards",
+            Self::Transfer => "several leadership transfers run concurrently",
 
             Self::Flip => {
-                "bits flip in the key index and the checkpoints of a minority, and once in a log: that node stays out"
+                "bits flip in the key index and the checkpoints of a minority, and once in a WAL: that node stays down"
             }
-            Self::LogFlip => "a bit flips in a log; the node must refuse to start until it is flipped back",
-            Self::Wipe => "a data directory is gone; the node must refuse to start until it is put back",
+            Self::LogFlip => "a bit flips in a node's WAL; the node must refuse to start until it is flipped back",
+            Self::Wipe => "a data directory disappears; the node must refuse to start until it is put back",
 
             Self::Replace => "a node leaves, or its disk is lost, and a new one joins in its place",
             Self::Join => "up to two more nodes join; then any node leaves, or its disk is lost and it is removed",
             Self::Drain => "a node is drained, until it is empty or for up to 20 s, and then filled again",
             Self::Split => "a shard is split in two",
-            Self::Backup => "a backup is taken among transactions, restored on five new nodes, and judged",
-            Self::Upgrade => "nodes are upgraded one by one; now and then one goes back while an older one is left",
-            Self::IndexLost => "a key index is deleted; the node must build it anew and answer for every key",
+            Self::Backup => "a backup is taken during transactions, restored on five new nodes, and checked",
+            Self::Upgrade => "nodes are upgraded one by one; some are rolled back while an older node remains",
+            Self::IndexLost => "a key index is deleted; the node must rebuild it and serve every key",
 
-            Self::Isolate => "a leader is cut from its followers while clients reach it, which loses async writes",
+            Self::Isolate => "a leader is cut off from its followers but not its clients, which loses async writes",
             Self::AppPause => "SIGSTOP of all copies of your command but one, then of that one, for --app-pause-secs",
             Self::AppKill => "kill -9 of a copy of your command, which is then started again",
             Self::AppCut => "a copy of your command reaches no node for up to 7 s; its requests arrive afterwards",

@@ -24,7 +24,7 @@ impl Failovers {
             print_times(&format!("first write after {fault}"), first.collect());
             print_times(&format!("each shard after {fault}"), rounds.concat());
         }
-        print_times("last hand-over of a slow node", self.slow_nodes.clone());
+        print_times("last leadership transfer from a slow node", self.slow_nodes.clone());
     }
 }
 

@@ -118,7 +118,8 @@ fn judge(record: &Record) -> Finding {
     let renewed = lifetimes.iter().filter(|lifetime| lifetime.is_renewed).count();
     let found: usize = lifetimes.iter().map(|lifetime| lifetime.found).sum();
     let gone = lifetimes.iter().filter(|lifetime| lifetime.absent.is_some()).count();
-    let summary = format!("{} keys, {renewed} renewed, {found} reads found one, {gone} seen to go", lifetimes.len());
+    let summary =
+        format!("{} keys, {renewed} renewed, {found} reads found one, {gone} seen to expire", lifetimes.len());
     let mut finding = Finding::new("deadlines", summary);
     finding.require_nonzero(lifetimes.len(), "no write with a time to live was acknowledged");
     finding.require_nonzero(found, "no read found a key");

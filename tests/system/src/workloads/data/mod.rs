@@ -135,7 +135,8 @@ impl DataLoad {
         }
         if chosen.data {
             let opened = transfers::open(&mut task("transfers")).await;
-            opened.map_err(|error| format!("--data needs transactions, and the cluster commits none: {error}"))?;
+            opened
+                .map_err(|error| format!("--data needs transactions, but the cluster could not commit one: {error}"))?;
             workloads.extend([
                 tokio::spawn(transfers::run(task("transfers"))),
                 tokio::spawn(watches::run(task("watches"))),

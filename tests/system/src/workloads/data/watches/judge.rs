@@ -84,7 +84,7 @@ pub(super) fn judge(record: &Record) -> Finding {
     let resumed = count(|seen| matches!(seen, WatchObservation::Resumed));
     let lost = count(|seen| matches!(seen, WatchObservation::HistoryLost));
     let summary = format!(
-        "{puts} puts, {events} events at {} watchers, {resumed} watches made anew, {lost} losses of history",
+        "{puts} puts, {events} events at {} watchers, {resumed} watches resumed, {lost} history losses",
         record.watchers.len()
     );
 
