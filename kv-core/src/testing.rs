@@ -62,12 +62,12 @@ pub trait Hooks {
         unreachable!("nobody gives {fetch:?} back");
     }
 
-    /// Runs a checkpoint job that would need real files, such as offering a snapshot to a peer. Returns the event to
-    /// deliver to the node, or `None` to leave it without a response.
+    /// Runs a checkpoint job that would need real files, such as starting a snapshot transfer to a peer. Returns the
+    /// event to deliver to the node, or `None` if the node should get no response.
     fn do_file_job(&mut self, job: CheckpointJob, store: &Self::Store) -> Option<CheckpointEvent>;
 
-    /// Returns whether a node with unfinished work runs further turns even without inputs. Return `false` to let a test
-    /// interact with a node in the middle of that work.
+    /// Returns whether a node's event loop keeps running while it has unfinished work but no inputs. Return `false` to
+    /// let a test interact with a node in the middle of that work.
     fn turns_without_inputs(&self) -> bool {
         true
     }
@@ -225,7 +225,8 @@ pub fn open_node(params: OpenParams, store: Box<dyn StateStore>) -> (Node, Input
     (node, Input::Describe(own), outputs)
 }
 
-/// Builds the event with which the checkpoint thread reports that it loaded a state that has no records.
+/// Builds the event that the checkpoint thread sends after loading a replica's checkpoint. The event describes a
+/// replica with no records.
 #[must_use]
 pub fn loaded(shard: ShardId, replica: ReplicaId, header: StateHeader) -> CheckpointEvent {
     let footer = Footer { header, digest: Digest(0) };

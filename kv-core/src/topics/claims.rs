@@ -119,8 +119,8 @@ impl Draft<'_> {
         Ok(Some((offset, 1)))
     }
 
-    /// Returns whether a due retry should be delivered before a new message. The two alternate, so whichever loses now
-    /// goes first next time.
+    /// Returns whether a due retry should be delivered before a new message. Retries and new messages take turns, so
+    /// that neither starves the other.
     fn wins_turn(&mut self, name: &Name, retry: &PendingDelivery) -> bool {
         // A message that was released without an attempt has not had its turn yet.
         if !self.context.has_timers() || retry.is_untried() {
@@ -237,9 +237,9 @@ impl Draft<'_> {
         Ok(deliveries.len())
     }
 
-    /// Handles the acknowledgement of a delivery that started before its consumer group was rewound. Returns `false` if
-    /// `token` does not belong to such a delivery. Whatever the delivery's result, the group resumes at the offset that
-    /// it was rewound to.
+    /// Handles the acknowledgement of a delivery that was already in flight when its consumer group was rewound to an
+    /// earlier offset. Whether the delivery succeeded or failed, the group resumes at that earlier offset. Returns
+    /// `false` if `token` does not belong to such a delivery.
     fn settle_placeholder(&self, change: &mut GroupChange<'_>, token: u64, disposition: Verdict) -> bool {
         let group = &mut change.group;
         let Some(at) = self.find_placeholder(group).filter(|at| group.pending[*at].token == token) else {
@@ -302,9 +302,11 @@ impl Draft<'_> {
         Ok(GroupChange { name, group: self.group(name)?, settled: Vec::new() })
     }
 
-    /// Finishes a command's changes to a consumer group, and returns the updated group. This frees the messages that no
-    /// group still needs, and moves due retries back among the group's pending deliveries. `count` is the number of
-    /// messages that the command listed or requested.
+    /// Finishes a command's changes to a consumer group, and returns the updated group.
+    ///
+    /// This frees the messages that no group still needs, and makes due retries available for delivery again. `count`
+    /// is the number of messages that the command refers to or requests, and limits how many retries are made
+    /// available.
     fn finish_group_change(&mut self, change: GroupChange<'_>, count: usize) -> PlanResult<Group> {
         let GroupChange { name, mut group, settled } = change;
         self.free_settled(name, &settled)?;

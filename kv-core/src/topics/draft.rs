@@ -17,12 +17,13 @@ use crate::model::{
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
-/// Minimum time to live in milliseconds of a topic partition's `clock` key, whose deadline keeps the shard's clock
-/// running. The minimum saves a busy partition from rewriting the key often.
+/// Minimum time to live of a topic partition's `clock` key, in milliseconds. The key exists because the shard only
+/// persists its clock while some key has a TTL. The minimum saves a busy partition from rewriting the key often.
 const CLOCK_MILLIS_MIN: u64 = 60_000;
 
-/// Number of pending deliveries above which a consumer group discards deliveries of deleted messages, even if they are
-/// in flight. The threshold leaves more free slots than a single command can fill.
+/// Number of pending deliveries above which a consumer group counts as nearly full. It then discards deliveries of
+/// deleted messages, even if they are in flight. At this threshold, the group still has more free slots than one
+/// command can fill.
 pub const PENDING_PRUNE_THRESHOLD: usize = PENDING_MAX - 2 * OFFSETS_MAX;
 
 /// A callback that reads a key's entry from the shard's state.
@@ -47,8 +48,8 @@ impl Moment {
         self.level >= Level::TOPIC_TIMERS
     }
 
-    /// Returns whether a message stays in its partition's list of stored offsets while it waits for a retry. This is
-    /// the case from feature level 5 on.
+    /// Returns whether a topic message stays visible in its partition while it waits for a retry. From feature level 5
+    /// on, its offset remains in the partition's list of stored messages.
     pub(super) fn lists_retries(self) -> bool {
         self.level >= Level::LISTED_RETRIES
     }
@@ -119,8 +120,8 @@ impl<'a> Draft<'a> {
         Ok(draft)
     }
 
-    /// Returns a copy of the partition's working state that uses the given options and counters (`extra`). The copy is
-    /// for a dry run, which reveals the keys that an operation would read.
+    /// Returns a copy of the topic partition's working state for a dry run, which reveals the keys that an operation
+    /// would read. The copy uses the partition options and counters in `extra`.
     pub(super) fn dry_run(&mut self, extra: Extra) -> Draft<'_> {
         let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.context, self.lookup);
         trial.pages = self.pages.clone();
@@ -157,9 +158,9 @@ impl<'a> Draft<'a> {
         self.writes.push(PlannedWrite::Put(key, record.to_value(self.head.topic_id), ttl));
     }
 
-    /// Loads a consumer group, and removes its references to messages that the partition has dropped. An in-flight
-    /// delivery of such a message is kept so that it can still be acknowledged, unless the group is running out of
-    /// slots for pending deliveries.
+    /// Loads a consumer group, and removes its references to messages that the partition has dropped. In-flight
+    /// deliveries of those messages are kept so that they can still be acknowledged, unless the group is close to its
+    /// limit on pending deliveries.
     ///
     /// A caller that modifies the group must store it with [`Self::put_group`].
     pub(super) fn group(&mut self, name: &Name) -> PlanResult<Group> {
@@ -215,8 +216,8 @@ impl<'a> Draft<'a> {
         self.pins.insert(offset, pin);
     }
 
-    /// If the topic is a queue, frees the messages that consumer group `name` has just finished with, unless another
-    /// group still needs them.
+    /// Frees the messages at the offsets in `settled`, which consumer group `name` has just finished with, unless
+    /// another group still needs them. Only queues delete consumed messages, so other topics keep them.
     pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> PlanResult<()> {
         settled.iter().for_each(|offset| self.record_scattered(*offset));
         if self.head.limits.is_queue && !settled.is_empty() {
@@ -228,8 +229,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// If the topic is a queue, frees the messages whose retries this command discarded, unless a consumer group still
-    /// needs them. Returns the number of messages deleted.
+    /// Deletes the messages that were only kept for retries that this command discarded, and returns how many were
+    /// deleted. Messages that a consumer group still needs are kept. Does nothing unless the topic is a queue.
     pub(super) fn free_unpinned(&mut self) -> PlanResult<usize> {
         let unpinned = std::mem::take(&mut self.unpinned);
         if unpinned.is_empty() || !self.head.limits.is_queue || self.head.groups.is_empty() {
@@ -290,9 +291,10 @@ impl<'a> Draft<'a> {
         true
     }
 
-    /// Returns a write that creates the partition's `clock` key, if the key is needed to keep the shard's clock running
-    /// across restarts until these groups' deliveries are due. Replicas only persist and exchange the clock's value
-    /// while some key has a deadline.
+    /// Returns a write that creates the partition's `clock` key, or `None` if no write is needed.
+    ///
+    /// Replicas only persist and exchange the shard's clock while some key has a TTL. The `clock` key provides that
+    /// TTL, so that the clock survives restarts until the deliveries of `groups` are due.
     pub(super) fn clock_for<'g>(&mut self, groups: impl Iterator<Item = &'g Group>) -> Option<PlannedWrite> {
         let last = groups.flat_map(|group| &group.pending).map(|pending| pending.due).max()?;
         if last <= self.context.time {

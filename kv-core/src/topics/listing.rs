@@ -27,8 +27,8 @@ pub(super) struct Pages {
     old_index: Index,
     loaded: BTreeMap<u64, Offsets>,
     changed: BTreeSet<u64>,
-    /// The overflow pages, by number, that cover offsets at which this command may have split a range in the head
-    /// record's offset list. Only these pages may receive ranges from the head record.
+    /// The numbers of the overflow pages that may receive message offsets from the partition's head record. A page
+    /// qualifies if it covers an offset at which this command may have fragmented the head record's offset list.
     scattered: BTreeSet<u64>,
     /// Whether an overflow page of message offsets was missing or unreadable. Such a page is treated as empty, and the
     /// command is rejected when it finishes.
@@ -36,8 +36,8 @@ pub(super) struct Pages {
 }
 
 impl Draft<'_> {
-    /// Loads the index of the partition's overflow pages of message offsets. Does nothing if the partition's feature
-    /// level or metadata rules out such an index.
+    /// Loads the index of the partition's overflow pages, which hold the message offsets that don't fit in its head
+    /// record. Skips the read if the feature level or the partition's metadata shows that there is no index.
     pub(super) fn open_pages(&mut self) -> PlanResult<()> {
         if !self.context.lists_retries() || (self.extra.parked.count == 0 && !self.head.needs_sweep) {
             return Ok(());
@@ -96,8 +96,8 @@ impl Draft<'_> {
         true
     }
 
-    /// Records that a range in the head record's offset list may have been split at `offset`. If the list grows too
-    /// long, ranges may then be moved to the overflow page that covers `offset`.
+    /// Records that the partition's list of message offsets may have become fragmented at `offset`. The list is stored
+    /// as ranges. If there are too many, those near `offset` may later be moved to an overflow page.
     pub(super) fn record_scattered(&mut self, offset: u64) {
         // Without retries, only pending and dead-lettered messages fragment the list, and those must stay in the head.
         if self.context.lists_retries() && (self.extra.retries > 0 || !self.pages.index.pages.is_empty()) {
@@ -139,8 +139,8 @@ impl Draft<'_> {
         self.pages.loaded.entry(number).or_default()
     }
 
-    /// If the partition's head record has too many offset ranges, moves some of them to overflow pages. Only ranges
-    /// near the offsets that this command changed are moved.
+    /// Moves ranges of message offsets from the partition's head record to overflow pages, if the head record has too
+    /// many. Only ranges near the offsets that this command changed are moved.
     fn spill_head_to_pages(&mut self) {
         let scattered = std::mem::take(&mut self.pages.scattered);
         let has_capacity = self.pages.index.pages.len() + scattered.len() <= PAGES_MAX;
@@ -172,8 +172,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Adds the writes for the partition's modified overflow pages of message offsets, and for the index of those
-    /// pages. Called at the end of a command.
+    /// Adds writes for the overflow pages that this command modified, and for the page index. These pages hold the
+    /// message offsets that don't fit in the partition's head record. Called at the end of a command.
     pub(super) fn write_pages(&mut self) -> PlanResult<()> {
         self.spill_head_to_pages();
         let Pages { mut index, old_index, mut loaded, changed, is_corrupt, .. } = std::mem::take(&mut self.pages);

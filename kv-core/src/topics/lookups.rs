@@ -73,8 +73,8 @@ struct Lookups<'a> {
     may_be_queue: bool,
     /// The offsets of the messages that the log entry may acknowledge, set aside for a retry, or requeue.
     offsets: Vec<u64>,
-    /// Whether the partition has retries that wait in timers or return queues rather than in a consumer group's record,
-    /// or this log entry may create such retries.
+    /// Whether any message may be protected from deletion by a retry that is stored outside its consumer group's record
+    /// (in a timer or a queue). Also set if this log entry may create such a retry.
     has_pins: bool,
 }
 
@@ -119,8 +119,10 @@ impl Lookups<'_> {
         }
     }
 
-    /// Prefetches the due retries that the log entry's commands may take from their consumer groups' return queues, and
-    /// the pending deliveries that claims may evict from a full group.
+    /// Prefetches two kinds of deliveries for the consumer groups that the log entry refers to:
+    ///
+    /// * Queued retries that are due, which a command may move back into their group.
+    /// * Pending deliveries that a claim may evict if their group is full.
     fn prefetch_groups(&mut self) {
         let actions = self.actions;
         let swept = OFFSETS_MAX * actions.len();
@@ -161,8 +163,8 @@ impl Lookups<'_> {
         retired.into_iter().for_each(|slot| self.prefetch_slot(slot));
     }
 
-    /// Marks for prefetching the pending deliveries that a consumer group may evict if it runs out of slots. `added` is
-    /// an upper bound on the number of deliveries that the log entry's commands add.
+    /// Schedules a prefetch of the pending deliveries that a consumer group may evict if it becomes full. `added` is
+    /// the maximum number of deliveries that the log entry can add to the group.
     fn prefetch_evicted(&mut self, name: &Name, added: usize) {
         let entry = (self.draft.lookup)(&self.draft.partition.group(name));
         let retries = self.draft.extra.group(name).map_or(0, |extra| extra.retries);
@@ -196,8 +198,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// Prefetches the messages at [`Self::offsets`] with their counts of waiting retries, and the consumer groups that
-    /// determine whether those messages can be deleted.
+    /// Prefetches the messages at [`Self::offsets`], along with the records that determine whether they can be deleted:
+    /// each message's count of waiting retries, and the consumer groups.
     fn prefetch_offsets(&mut self, expired: usize) {
         let Draft { partition, lookup, head, context, pages, .. } = &mut self.draft;
         let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
@@ -217,8 +219,7 @@ impl Lookups<'_> {
         }
     }
 
-    /// Returns the offsets from which the log entry's commands may start advancing consumer groups through the
-    /// partition's messages.
+    /// Returns the message offsets at which consumer groups may start reading when this log entry is applied.
     fn start_offsets(&mut self) -> BTreeSet<u64> {
         let mut starts = BTreeSet::new();
         let mut names = BTreeSet::new();
@@ -241,8 +242,8 @@ impl Lookups<'_> {
         starts
     }
 
-    /// Prefetches the partition's overflow pages of message offsets through which consumer groups may advance, and the
-    /// index of those pages.
+    /// Prefetches the overflow pages that consumer groups may read as they advance, and the page index. These pages
+    /// hold the message offsets that don't fit in the partition's head record.
     fn prefetch_pages(&mut self) {
         let partition = self.draft.partition;
         if self.actions.iter().any(|action| changes_settings(action)) {
@@ -267,8 +268,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// Prefetches the records that a search for parked messages (those hidden while they wait for a retry) would read,
-    /// and the messages that would be the oldest after that search.
+    /// Prefetches the records needed to search for parked messages, which are hidden while they wait for a retry. The
+    /// search makes such messages visible again, so this also prefetches the messages that would then be the oldest.
     fn prefetch_search(&mut self, expired: usize) {
         if !self.draft.needs_search(0) {
             return;

@@ -14,8 +14,8 @@ use crate::model::topic::{MessageTotals, NUMBER_MAX, Pin};
 const SEARCHED_OFFSETS_MAX: usize = 512;
 
 impl Draft<'_> {
-    /// Parks a message: hides it while it waits for a retry, by removing it from the partition's list of stored
-    /// offsets. The message's key is left untouched, because subscribers' positions depend on the key's revision.
+    /// Hides ("parks") a message while it waits for a retry, by removing its offset from the partition's list of stored
+    /// messages. The message's key is not rewritten, because subscribers track their position by the key's revision.
     pub(super) fn park(&mut self, offset: u64, pin: Pin) {
         // If the message's key no longer exists, it is still unlisted, but there is nothing to park.
         let bytes = self.bytes_of(&self.partition.message(offset));
@@ -60,9 +60,9 @@ impl Draft<'_> {
         self.next_to_search() >= Some(from)
     }
 
-    /// Continues the search for parked messages (those hidden while they wait for a retry) down to offset `from`, and
-    /// puts any that it finds back in the partition's list of stored offsets. Each call checks a limited number of
-    /// offsets.
+    /// Searches for parked messages, which are hidden while they wait for a retry, and makes them visible again. The
+    /// search runs from the newest offset down to `from`. Each call checks a limited number of offsets, and resumes
+    /// where the previous call stopped.
     pub(super) fn search_parked(&mut self, from: u64) -> PlanResult<()> {
         for _ in 0..SEARCHED_OFFSETS_MAX {
             let Some(offset) = self.next_to_search().filter(|offset| *offset >= from) else { break };

@@ -90,7 +90,8 @@ impl Draft<'_> {
         self.drop_oldest_to_fit(kept)
     }
 
-    /// Drops the oldest messages until the listed messages plus `others` fit within the partition's limits.
+    /// Drops the oldest messages until the partition is within its limits. `others` is the number and size of
+    /// additional messages that count towards those limits, such as new or delayed ones.
     pub(super) fn drop_oldest_to_fit(&mut self, others: MessageTotals) -> PlanResult<()> {
         while !self.has_capacity_for(others) {
             if self.deletions_left == 0 {

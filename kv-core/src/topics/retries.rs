@@ -18,12 +18,12 @@ use crate::model::{
     types::LogTime,
 };
 
-/// Maximum number of retries that wait in a consumer group's own record. Additional retries wait in timers and, once
-/// they are due, in a separate queue (the group's return queue).
+/// Maximum number of waiting retries that are stored directly in a consumer group's record. Each additional retry is
+/// stored in a timer, and moves to a per-group queue when it is due.
 pub const RETRIES_PENDING_MAX: usize = 128;
 
-/// Returns how many due retries a command may take from a consumer group's return queue, given the number of messages
-/// that the command lists or requests.
+/// Returns how many due retries one command may move from a consumer group's retry queue back into the group. `count`
+/// is the number of messages that the command refers to or requests.
 ///
 /// The result is high enough to keep pace with consumers, while bounding the number of keys that a replica must read
 /// before it applies the command.
@@ -86,11 +86,11 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Moves due retries from a consumer group's return queue, where they wait for a free slot, into the group's
-    /// record. `count` is the number of messages that the current command listed or requested.
+    /// Moves due retries from a consumer group's retry queue into free slots in the group's record. The number moved is
+    /// limited by `count`, the number of messages that the current command refers to or requests.
     ///
-    /// Claims could take the retries directly from the queue, but a client built for feature level 3 only reads the
-    /// record, and would conclude that the group is idle.
+    /// Consumers could be served directly from the queue. However, a client built for feature level 3 only reads the
+    /// group's record, and would conclude that the group is idle.
     pub(super) fn take_returns(&mut self, name: &Name, group: &mut Group, count: usize) -> PlanResult<()> {
         if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
             return Ok(());
@@ -128,8 +128,8 @@ impl Draft<'_> {
         Ok(Some(retry))
     }
 
-    /// Cancels the delayed messages and retries stored in `slots`, except for retries of offsets at or above `end`.
-    /// Returns the number of messages deleted as a result.
+    /// Cancels the delayed messages and waiting retries whose keys are identified by `slots`. A retry is only cancelled
+    /// if its message's offset is below `end`. Returns the number of messages deleted as a result.
     pub(super) fn cancel(&mut self, end: u64, slots: &[Slot]) -> PlanResult<usize> {
         // Lookups don't see the draft's own deletes, so a duplicate slot would be counted twice.
         let mut slots = slots.to_vec();
@@ -178,8 +178,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Discards a retry that is no longer needed. Returns whether this also deleted a message that was kept only for
-    /// the retry, which can only happen at feature level 4.
+    /// Discards a retry that is no longer needed. At feature level 4, this also deletes the message if it was kept only
+    /// for this retry. Returns whether the message was deleted.
     fn drop_retry(&mut self, retry: Retry) -> PlanResult<bool> {
         if self.context.lists_retries() {
             self.unpark(retry.offset)?;

@@ -27,7 +27,8 @@ const ROW_BYTES_MAX: usize = 64 * 1024;
 const ENTRY_BYTES: usize = 160;
 /// Number of hash tables over which each file's cached rows are spread.
 const TABLES_PER_FILE: u64 = 16;
-/// The row cache's admission filter tracks one recently read row for every this many bytes of maximum cache capacity.
+/// Determines the size of the row cache's admission filter, which tracks recently read rows. The filter has one slot
+/// for each 512 bytes of the cache's maximum capacity.
 const BYTES_PER_FIRST_READ: usize = 512;
 /// Maximum number of recently read rows that the admission filter tracks. Each takes two bytes.
 const FIRST_READS_MAX: usize = 1 << 20;

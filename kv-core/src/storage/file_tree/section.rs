@@ -29,7 +29,7 @@ impl Section {
         Self(bytes)
     }
 
-    /// Iterates over the section's records. The caller must stop at the first error.
+    /// Iterates over the records in this section of a checkpoint file. The caller must stop at the first error.
     pub(super) fn records(&self) -> impl Iterator<Item = Result<Record, CodecError>> {
         let mut reader = Reader::new(self.0.clone());
         std::iter::from_fn(move || (reader.remaining() > 0).then(|| self.next_record(&mut reader)))
@@ -46,8 +46,8 @@ impl Section {
         &self.0[record.key.clone()]
     }
 
-    /// Returns a record's value, or `None` for a tombstone. The value is copied unless this is the section's only
-    /// record, so that it does not keep other records in memory.
+    /// Returns a record's value, or `None` for a tombstone. The value is copied, so that it doesn't keep the buffer's
+    /// other records in memory. If the buffer holds only this record, no copy is made.
     pub(super) fn value(&self, record: &Record) -> Option<Bytes> {
         let value = record.value.clone()?;
         let is_alone = record.whole.len() == self.0.len();

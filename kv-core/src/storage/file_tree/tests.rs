@@ -34,8 +34,8 @@ impl OpenFile for MemoryFile {
     }
 }
 
-/// Builds a file and its index, with `block_records` records per block. The file leads from the state at log index
-/// `from` to the state at `to`. It is a base file if `from` is 0.
+/// Builds an in-memory checkpoint file and its index, with `block_records` records per block. The file holds the
+/// changes between log indexes `from` and `to`. If `from` is 0, it is a base file (a full state) rather than a delta.
 fn file(changes: &Changes, from: u64, to: u64, block_records: usize, plan: IndexPlan) -> (MemoryFile, FileIndex) {
     let mut bytes = Vec::new();
     let mut blocks = Vec::new();

@@ -62,7 +62,8 @@ impl SectorStamp {
         (sector[..STAMP_BYTES] == stamp.encode()).then_some(stamp)
     }
 
-    /// Returns a CRC hasher seeded with this stamp's segment and block number.
+    /// Returns a CRC hasher seeded with the WAL segment number and block number, so that a block's CRC is only valid at
+    /// that position.
     fn seed(self) -> crc32fast::Hasher {
         let mut hasher = crc32fast::Hasher::new();
         // Exclude the stamp's own checksum, because the CRC of any bytes followed by their CRC is a constant.
@@ -102,8 +103,8 @@ pub(crate) struct Header {
     pub(crate) crc: u32,
 }
 
-/// A reusable buffer for building WAL blocks. The payload is appended first, and then `finish` fills in the header and
-/// stamps for the block's position.
+/// A reusable buffer for building WAL blocks. The payload is appended first. `finish` then fills in the header, and
+/// labels each sector with the segment and block number.
 #[derive(Debug, Default)]
 pub(crate) struct BlockBuffer {
     bytes: Vec<u8>,
@@ -234,7 +235,8 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: SectorStamp, leve
     BlockRead::Corrupt("the content of a block is damaged")
 }
 
-/// Extracts the payload of a valid WAL block, removing the header and the sector stamps.
+/// Extracts the payload of a valid WAL block, removing the header and the identifying stamp at the start of each
+/// sector.
 pub(crate) fn payload(block: &[u8], header: &Header) -> Bytes {
     let mut out = Vec::with_capacity(block.len());
     for (position, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {

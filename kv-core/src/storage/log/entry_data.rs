@@ -14,9 +14,9 @@ use bytes::{Bytes, BytesMut};
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Minimum size of an arena chunk in bytes, used when the replica holds little entry data.
 const CHUNK_BYTES_MIN: usize = 128;
-/// A new arena chunk's size is the size of the replica's log entry data divided by this number. This limits how much
-/// memory a single remaining entry can keep alive. For the same reason, a new chunk is started after the Raft log is
-/// truncated.
+/// Divisor for sizing a new arena chunk, which gets 1/16 of the size of the replica's log entry data. This limits how
+/// much memory a single remaining entry can keep alive. For the same reason, a new chunk is started after the Raft log
+/// is truncated.
 const CHUNK_SHARE: usize = 16;
 /// Maximum size in bytes of entry data that is copied into a chunk. Larger data gets its own allocation.
 const COPIED_BYTES_MAX: usize = CHUNK_BYTES / 8;

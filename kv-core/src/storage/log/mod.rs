@@ -389,8 +389,8 @@ impl<D: LogDisk> Log<D> {
         self.tail.write(&mut self.disk, &mut self.control_block, BlockKind::Table, oldest)
     }
 
-    /// Returns the oldest WAL segment that holds a live Raft log entry, going by the records that are already synced.
-    /// Returns the current segment if no older one does.
+    /// Returns the oldest WAL segment that holds a live Raft log entry, or the current segment if no older one does.
+    /// Only records that are already synced are considered.
     fn oldest_needed(&self) -> SegmentNumber {
         self.table.oldest_live_segment().map_or(self.tail.segment, |held| held.min(self.tail.segment))
     }

@@ -43,8 +43,8 @@ pub struct LogReport {
     /// The disk space in bytes that the WAL retains after a burst of writes, unless the disk is full: one segment plus
     /// the maximum number of spares.
     pub usual_bytes: u64,
-    /// Whether the WAL is above the minimum size that it keeps on a full disk, and appending another batch would shrink
-    /// it.
+    /// Whether appending another batch would let the WAL release disk space. This is only possible while the WAL is
+    /// larger than the minimum that it keeps on a full disk.
     pub can_shrink: bool,
     /// The shards that still need the oldest WAL segment, and so prevent it from being recycled. Only filled in if the
     /// WAL exceeds half of its size limit, or has to shrink because the disk is full.

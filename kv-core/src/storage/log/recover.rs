@@ -81,8 +81,8 @@ pub(crate) struct Recovery {
 enum Pass {
     /// Only measures the sizes of the entries, without loading them.
     Measure(EntrySizes),
-    /// Loads the Raft log entries into memory. If an earlier pass provided the WAL's final shard table, entries that
-    /// the table shows to be no longer live are skipped.
+    /// Loads the Raft log entries into memory. If an earlier pass already found each shard's final state (the
+    /// `ShardTable`), this pass skips the entries that are no longer live in that state.
     Load(Option<ShardTable>),
 }
 
@@ -509,7 +509,7 @@ impl Entries {
     }
 }
 
-/// Returns the payload of the closing block for `segment`: the number (and thus the epoch) of the next segment.
+/// Returns the payload of the block that closes WAL segment `segment`. The payload is the number of the next segment.
 pub(crate) fn close_payload(segment: SegmentNumber) -> [u8; 8] {
     (segment.0 + 1).to_le_bytes()
 }
