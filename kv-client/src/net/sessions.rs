@@ -31,8 +31,8 @@ use tokio::{
 
 use crate::model::{error::Result, poison::lock};
 
-/// How long a caller waits for a task on another Tokio runtime to open a session. That runtime may have stalled, so
-/// after this time the caller tries to open the session itself.
+/// Maximum time to wait for a session that is being opened by a task on another Tokio runtime. That runtime may have
+/// stalled, so after this time the waiting caller tries to open the session itself.
 const FOREIGN_OPENING_WAIT: Duration = Duration::from_secs(1);
 
 /// A client's write sessions, indexed by shard.
@@ -47,8 +47,8 @@ impl Sessions {
         lock(&self.shards).entry(shard).or_default().clone()
     }
 
-    /// Takes the next stamp (write sequence number) from the shard's [current](ShardSession::current) session. Returns
-    /// `None` if there is no current session, or if it already has the maximum number of writes in flight.
+    /// Allocates the next write sequence number in the shard's [current](ShardSession::current) session. Returns `None`
+    /// if there is no current session, or if it already has the maximum number of writes in flight.
     pub(crate) fn try_stamp(&self, shard: ShardId, restores: u64) -> Option<Stamp> {
         let window = lock(&self.shards).get(&shard)?.current(restores)?;
         let sequence = lock(&window.sequences).take()?;
@@ -142,7 +142,8 @@ impl ShardSession {
         opening.as_ref().and_then(Opening::join).unwrap_or_else(|| opening.insert(begin()).clone())
     }
 
-    /// Installs a newly opened session as the current session, and returns its window.
+    /// Makes a newly opened session the shard's current session. Returns the window that tracks the session's in-flight
+    /// sequence numbers.
     pub(crate) fn opened(&self, session: u64, restores: u64) -> Arc<Window> {
         let sequences = Sequences::default();
         let floor = AtomicU64::new(sequences.floor().0);

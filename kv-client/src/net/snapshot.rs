@@ -33,8 +33,8 @@ use crate::model::{
 
 /// Interval between snapshot renewals. Several renewals in a row can fail before the snapshot expires.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
-/// Interval between snapshot renewals while a read from the snapshot is pending. Renewing more often lets the client
-/// learn quickly if the snapshot's coordinator has given up on the node that serves the read.
+/// Interval between snapshot renewals while a read from the snapshot is pending. A renewal reports whether the snapshot
+/// was lost, so frequent renewals let the read fail quickly if the node that serves it is considered down.
 const FAST_RENEWAL_PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for renewing or closing a snapshot at its coordinator.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);

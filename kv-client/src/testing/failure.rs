@@ -215,8 +215,8 @@ impl Failure {
         self
     }
 
-    /// Checks whether this failure injection rule applies to the call `target`. If so, uses up one of the rule's
-    /// failures, and returns the error to inject and whether the operation should still take effect.
+    /// Checks whether this failure injection rule applies to the call `target`. If so, decrements the rule's remaining
+    /// failure count. Returns the error to inject, and whether the operation should still take effect.
     pub(super) fn trigger(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
         let fits = match self.filter {
             OperationFilter::All => true,

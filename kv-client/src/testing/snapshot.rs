@@ -19,8 +19,8 @@ pub(super) struct CopiedRange {
     kv: MemoryKv,
     /// The copied entries, or `None` once the snapshot is closed.
     copy: Mutex<Option<Store>>,
-    /// The store's `histories_forgotten` count when the snapshot was opened. The snapshot is lost if that count
-    /// changes.
+    /// How many times the store had discarded its change history when the snapshot was opened. If the history is
+    /// discarded again, reads from the snapshot fail.
     histories_forgotten: u64,
 }
 

@@ -41,8 +41,8 @@ pub(super) struct Store {
     pub(super) cluster: ClusterId,
     entries: BTreeMap<bytes::Bytes, StoredEntry>,
     pub(super) revision: Revision,
-    /// When the store was created. The store's clock is the time elapsed since then, plus the manual offset `advanced`.
-    /// `None` in a copy made for a snapshot, where the clock is frozen.
+    /// When the store was created, or `None` in a snapshot's copy of the store, whose clock is frozen. The store's
+    /// clock is the time elapsed since creation plus `advanced`, the time that tests have skipped.
     created_at: Option<Instant>,
     pub(super) advanced: Duration,
     deadlines: BTreeSet<(Duration, Key)>,
@@ -147,8 +147,8 @@ impl Store {
         Self { entries, revision: self.revision, created_at: None, advanced: now, ..Self::default() }
     }
 
-    /// Returns one page of a scan. A count request also gets plain entries instead of totals. The client then counts
-    /// the entries itself, as it does with nodes that run an older version.
+    /// Returns one page of a scan. Server-side counting is not implemented, so a request for a count also returns plain
+    /// entries. The client then counts them itself, as it does with nodes that run an older version.
     pub(super) fn page(&self, request: &PageRequest) -> Page {
         let scan = &request.scan;
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };

@@ -17,8 +17,8 @@ impl BinaryDetector {
         self.has_found
     }
 
-    /// Consumes the first byte of `arrived`, the input buffered so far. If that byte has not been checked yet, checks
-    /// everything up to the next LF for binary data.
+    /// Advances the binary data detector by one byte. `arrived` is the buffered input, starting at that byte. If the
+    /// byte has not been checked yet, the input up to the next LF is checked for binary data.
     pub(super) fn pass_first(&mut self, arrived: &[u8]) {
         if self.has_found {
             return;

@@ -29,8 +29,8 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for the remaining seed addresses after the first one responds.
 const GRACE: Duration = Duration::from_millis(20);
-/// How long to wait for the remaining seed addresses if the nodes advertise addresses that differ from the seeds, for
-/// example behind NAT. The client can then only learn how to reach each node from the seeds' responses.
+/// How long to wait for the remaining seed addresses to respond if nodes advertise addresses other than the seeds, for
+/// example behind NAT. In that case, the seeds' responses are the only way to learn how to reach each node.
 const GRACE_ELSEWHERE: Duration = Duration::from_millis(500);
 
 type Answer<'a> = (&'a str, std::result::Result<MapResponse, NotConnected>);
@@ -181,7 +181,8 @@ fn is_denial(reason: &NotConnected) -> bool {
     matches!(reason, NotConnected::Denied(_) | NotConnected::Plain)
 }
 
-/// Returns the error for a discovery in which no address provided a shard map within the `given` time.
+/// Builds the error for a failed cluster discovery, in which no seed address returned a shard map. `given` is the time
+/// that the discovery was allowed to take.
 fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
     // Round up to recover the caller's timeout, a little of which elapsed before `discover` started.
     let given = Duration::from_millis(given.as_micros().div_ceil(1_000).max(1).try_into().unwrap_or(u64::MAX));
@@ -203,8 +204,8 @@ fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given
 /// Records that `node` responded at the seed address `endpoint`, and returns whether the node advertises a different
 /// address.
 ///
-/// A mismatch suggests that the other nodes may be unreachable at their advertised addresses. It therefore triggers a
-/// shard map refresh, which discovers a working address for each node.
+/// If it does, the other nodes may be unreachable at their advertised addresses. This function then requests a shard
+/// map refresh, which finds a working address for each node.
 fn node_answered(routing: &Routing, node: NodeId, endpoint: &str) -> bool {
     routing.node_answered_at(node, endpoint);
     let elsewhere = routing.announces_another_address(node);

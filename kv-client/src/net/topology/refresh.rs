@@ -23,8 +23,8 @@ use crate::net::{
 
 /// Minimum interval between shard map fetches.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Maximum number of consecutive shard map fetches at the minimum interval while some node reports a conflicting map.
-/// The client then slows down, because a partitioned node may keep reporting a conflicting map for a long time.
+/// Maximum number of rapid shard map fetches in a row while some node's map conflicts with the client's. The client
+/// then polls more slowly, because a partitioned node may keep reporting a conflicting map for a long time.
 const FAST_REFRESH_ROUNDS: u32 = 10;
 /// Maximum delay between shard map fetches while some node reports a conflicting map. Also the maximum backoff before
 /// retrying a failed subscription to map changes.
@@ -40,8 +40,8 @@ pub(crate) struct MapResponse {
     pub(crate) map: ShardMap,
 }
 
-/// Keeps the shard map up to date, by fetching it on demand and by subscribing to changes while no stream is open. Runs
-/// until aborted.
+/// Keeps the client's shard map up to date until this task is aborted. Fetches the map on demand, and subscribes to map
+/// changes whenever the client has no open request stream over which nodes could push them.
 pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, dialer: Arc<Dialer>) {
     tokio::join!(fetch_when_wanted(&routing, &endpoints, &dialer), subscribe_without_streams(&routing, &dialer));
 }
@@ -95,9 +95,9 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     }
 }
 
-/// Subscribes to shard map changes whenever the client has no open request stream over which nodes could push them.
-/// Without this, an idle client would only refresh its map after a failure, and by then every node in the old map may
-/// be gone.
+/// Subscribes to shard map changes while the client has no open request stream. Nodes normally push map changes over
+/// those streams. Without the subscription, an idle client would only refresh its map after a failure, and by then
+/// every node in the old map may be gone.
 async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
     let has_stream = async || {
         while !routing.streams.is_any_open() {

@@ -33,7 +33,7 @@ pub(crate) struct Routing {
     /// Whether the next fetch must request the full shard map. Set if an incremental update could not be applied, or if
     /// the cluster may have been restored since the current map was fetched.
     needs_whole_map: AtomicBool,
-    /// The open streams of the client's links.
+    /// Tracks the client's open request streams to nodes, in order to detect gaps in connectivity.
     pub(crate) streams: Streams,
     /// A copy of [`Router::restores`] that can be read without locking the router.
     restores: AtomicU64,
@@ -41,7 +41,8 @@ pub(crate) struct Routing {
     /// during any of these gaps.
     gaps: AtomicU64,
     epoch: Instant,
-    /// When a message was last received on any link, in microseconds on the router's clock.
+    /// When the client last received a message on a request stream from any node, in microseconds since this routing
+    /// state was created.
     last_contact: AtomicU64,
     /// Notified when a newer shard map is installed.
     pub(crate) map_changed: Notify,
@@ -85,8 +86,8 @@ impl Routing {
         Time(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
-    /// Returns when a message was last received on any link. All results in a message share this timestamp instead of
-    /// each reading the clock.
+    /// Returns when the client last received a message on a request stream from any node. A message can carry many
+    /// results, which all use this timestamp so that the clock is only read once.
     pub(crate) fn last_contact(&self) -> Time {
         Time(self.last_contact.load(Ordering::Relaxed))
     }
@@ -149,8 +150,8 @@ impl Routing {
         self.restores.load(Ordering::Acquire)
     }
 
-    /// Returns a counter that callers can compare to detect a possible cluster restore. It is incremented on each
-    /// detected restore, and each time the client reconnects after losing its streams to all nodes.
+    /// Returns a counter that changes whenever the cluster may have been restored to an earlier state. It is
+    /// incremented on each detected restore, and each time the client reconnects after losing contact with all nodes.
     pub(crate) fn gaps(&self) -> u64 {
         self.gaps.load(Ordering::Acquire) + self.restores()
     }
@@ -160,8 +161,8 @@ impl Routing {
         self.want_whole_map();
     }
 
-    /// Requests a refresh that fetches the full shard map from all nodes. Use this when the client's map may be
-    /// invalid, which an incremental update wouldn't reveal.
+    /// Requests that the full shard map be fetched from all nodes. Use this when the client's map may be invalid,
+    /// because an incremental update wouldn't reveal that.
     pub(crate) fn want_whole_map(&self) {
         self.needs_whole_map.store(true, Ordering::Relaxed);
         self.map_wanted.notify_one();

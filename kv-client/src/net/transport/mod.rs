@@ -40,9 +40,9 @@ pub trait Dial: Send + Sync + 'static {
     /// Connects to `node` at its client address.
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>>;
 
-    /// Connects like `dial`, for a connection that will carry a single stream. An implementation that enables large
-    /// HTTP/2 frames must call `on_data` as bytes arrive, so that the caller can see progress before a frame is
-    /// complete.
+    /// Connects like `dial`, but for a connection that will carry a single stream and whose progress the caller
+    /// monitors. An implementation that enables large HTTP/2 frames must call `on_data` as bytes arrive, because a
+    /// whole frame may take a long time.
     fn dial_observed<'a>(
         &'a self,
         node: NodeId,

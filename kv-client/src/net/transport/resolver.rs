@@ -48,8 +48,7 @@ const NO_SUCH_NAME: [&str; 4] = [
 /// The resolver of the first process that needed one. The resolvers of forked child processes are chained from it.
 static FIRST: OnceBox<ProcessResolver> = OnceBox::new();
 
-/// The DNS resolver of one process. These form a linked list from the original process, through each fork, to the
-/// current process.
+/// One process's DNS resolver, stored in a linked list that gains an element with each fork.
 ///
 /// A forked child inherits its parent's memory but not its threads, so an inherited lookup would never finish and an
 /// inherited mutex could stay locked forever. Each process therefore has its own resolver, which it finds by walking

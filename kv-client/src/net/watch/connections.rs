@@ -34,10 +34,10 @@ const SAME_ZONE_ATTEMPTS_MAX: usize = 2;
 /// HTTP/2 flow control window for one watch: the number of bytes a node may send before it has to wait for the
 /// application to read them.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// HTTP/2 flow control window for a watch connection, large enough that it is never exhausted.
+/// HTTP/2 flow control window for a connection that carries watches, large enough that it is never exhausted.
 ///
-/// The `h2` crate counts each unread frame as 256 bytes, and closes the connection if they add up to half of the
-/// window. The window is therefore sized for the worst case, in which every stream is full of tiny responses.
+/// The `h2` crate charges 256 bytes for each unread frame, and closes the connection once these charges reach half of
+/// the window. The window is therefore sized for the worst case, in which every stream is full of tiny responses.
 const CONNECTION_WINDOW_BYTES: u32 = 16 * WATCHES_MAX as u32 * STREAM_WINDOW_BYTES;
 
 /// A pool of connections for watches. Whenever a watch starts, all idle connections but one are closed.

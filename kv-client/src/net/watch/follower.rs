@@ -89,8 +89,8 @@ fn is_fatal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied)
 }
 
-/// Returns an error that summarizes a watch's repeated failures. The error has the same kind as the `last` failure,
-/// except that kinds which would terminate the watch are replaced by `Unavailable`.
+/// Returns an error that summarizes a watch's repeated failures. It has the same error kind as `last`, the most recent
+/// failure. If that kind would terminate the watch, `Unavailable` is used instead.
 fn summary_error(message: &str, last: &Error) -> Error {
     let kind = if is_fatal(last) { ErrorKind::Unavailable } else { last.kind() };
     Error::not_applied(kind, format!("{message} ({})", last.message()))
@@ -125,11 +125,13 @@ struct FailureState {
     /// The nodes with which the TLS handshake failed because a certificate was rejected. Failures are tracked per node,
     /// because one node's certificate may have expired while the other nodes still work.
     failed_handshakes: BTreeSet<NodeId>,
-    /// Whether the cluster may support watches: at least one attempt failed for a reason other than the node not
-    /// supporting them.
+    /// Whether any attempt to start the watch failed with an error other than `Unsupported`. If so, the cluster may
+    /// support watches, and retrying is worthwhile.
     is_supported: bool,
-    /// Whether a node cancelled the watch since it last worked. If so, the resumed watch only counts as healthy once it
-    /// has run for `SERVER_CANCEL_TIMEOUT`, since events may arrive even while one of its shards is still unavailable.
+    /// Whether a node cancelled the watch during the current series of failures.
+    ///
+    /// If so, the resumed watch must run for `SERVER_CANCEL_TIMEOUT` before it counts as healthy. Receiving events is
+    /// not enough, because one of the watched shards may still be unavailable.
     was_cancelled_by_server: bool,
 }
 

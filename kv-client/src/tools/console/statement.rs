@@ -198,8 +198,8 @@ pub struct Done<'a> {
     pub name: &'static str,
     /// The key that the statement operated on.
     pub key: &'a [u8],
-    /// The revision that was read or written, or 0 if the key was absent. `None` for a read in a retried transaction,
-    /// if the shard no longer has the original result cached.
+    /// The revision that the statement read or wrote, or 0 if the key was absent. `None` if the statement is a read
+    /// whose result is lost, because the transaction was retried and the shard no longer had the original result.
     pub revision: Option<Revision>,
     /// The value that a `get` read, if the key was present.
     pub value: Option<&'a [u8]>,

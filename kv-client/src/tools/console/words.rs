@@ -21,8 +21,8 @@ pub struct Word {
     pub bytes: Vec<u8>,
     /// Whether the word was quoted. A quoted word is never treated as an option.
     pub is_quoted: bool,
-    /// Whether the word is unquoted and followed by a `#` that could either start a comment or continue the text, as in
-    /// `Issue #12`.
+    /// Whether the word is unquoted and followed by an ambiguous `#`. In `Issue #12`, for example, `#12` could be
+    /// either a comment or more text.
     may_continue: bool,
 }
 

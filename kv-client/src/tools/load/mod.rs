@@ -74,8 +74,8 @@ pub trait Target: Clone + Send + Sync + 'static {
 pub enum Pace {
     /// Closed loop: a new operation starts when an earlier one completes.
     Closed,
-    /// Open loop: operations are scheduled at a fixed rate. At most [`Plan::out`] are in flight. The rest wait, and
-    /// their waiting time counts as latency.
+    /// Open loop: operations are scheduled at a fixed rate. Once the in-flight limit ([`Plan::out`]) is reached,
+    /// further operations wait, and their waiting time counts as latency.
     Open {
         /// Number of operations scheduled per second.
         per_second: f64,

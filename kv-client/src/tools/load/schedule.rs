@@ -14,8 +14,8 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-/// Minimum time, in seconds, that the scheduler thread sleeps while waiting for the next operation to become due. The
-/// corresponding maximum, `SLEEP_SECS_MAX`, ensures that the thread soon notices when the schedule is closed.
+/// Minimum time that the scheduler thread sleeps while waiting for the next operation to become due, in seconds. Sleeps
+/// are also capped at `SLEEP_SECS_MAX`, so that the thread exits promptly when the schedule is closed.
 const SLEEP_SECS_MIN: f64 = 0.000_1;
 const SLEEP_SECS_MAX: f64 = 0.1;
 
