@@ -49,8 +49,8 @@ impl Caller {
         Self { credential, origin, port }
     }
 
-    /// Returns the caller that the access guard stored in a request's extensions. On a node without TLS, the caller has
-    /// no credential.
+    /// Returns the caller that the authorization middleware stored in a request's extensions. On a node without TLS,
+    /// the caller has no credential.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_else(|| Self { origin: Origin::of(extensions), ..Self::LOCAL })
     }
@@ -70,8 +70,8 @@ impl Caller {
         users.identify(&self.credential, clock::seconds())
     }
 
-    /// Checks whether an admitted caller also has the permission `need`. Forwarded requests always pass, because the
-    /// forwarding member authorizes its own clients.
+    /// Checks whether a caller that passed the initial authorization check also has the permission `need`. Requests
+    /// forwarded by another cluster member always pass, because that member authorizes its own clients.
     pub(crate) fn is_permitted(&self, security: &Security, need: Need<'_>) -> bool {
         let has_permission = |users: Arc<Users>| self.user_in(&users).is_some_and(|user| user.rights.allow(need));
         self.is_forwarded() || security.users.table().is_none_or(has_permission)

@@ -68,10 +68,10 @@ impl<'a> Admission<'a> {
         self.user.as_ref().map_or(UserId::NOBODY, |user| user.id)
     }
 
-    /// Rate-limits and authorizes an operation, and ties the operation's session to the user. `claimed_user` is the user id
-    /// claimed by the sender, and is trusted only if the sender is a cluster member.
+    /// Rate-limits and authorizes an operation, and records the user in it so that its session belongs to that user.
+    /// `claimed_user` is the user id that the sender supplied. It is trusted only if the sender is a cluster member.
     ///
-    /// If a `PendingCharge` is returned, the caller must settle it with the operation's result to complete the quota
+    /// If this returns a `PendingCharge`, the caller must later pass it the operation's result, to complete the quota
     /// accounting and audit logging.
     pub(crate) fn admit(
         &self,
@@ -113,7 +113,8 @@ impl<'a> Admission<'a> {
     /// the long poll's response. This is required in two cases:
     ///
     /// * Reads are audited, so the audit log must list every key.
-    /// * Authentication is off, but could be enabled while an unauthorized long poll is waiting.
+    /// * Authentication is off, but could be enabled while the long poll is waiting. The poll's permissions would then
+    ///   never have been checked.
     fn must_admit_each_message(&self) -> bool {
         self.security.audit.is_enabled_for(Audited::Reads) || (self.security.tls.is_some() && self.users.is_none())
     }

@@ -53,8 +53,8 @@ async fn leads_meta_shard(shared: &Shared) -> bool {
     shared.inbox.report(&shared.stop).await.is_ok_and(|report| report.shards().iter().any(is_led))
 }
 
-/// Describes the membership events between two shard maps. The user store deduplicates events by their text, so events
-/// that can recur include the map version.
+/// Returns an audit log description of each membership change between two shard maps. Audit events are deduplicated by
+/// their text, so a change that can happen repeatedly includes the map version in its description.
 fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
     let mut events = Vec::new();
     for now in &map.nodes {

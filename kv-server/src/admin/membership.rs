@@ -61,9 +61,10 @@ pub(crate) enum AdminOperation {
     PlanReplicas(v1::PlanReplicasRequest),
     /// Splits a shard in two.
     SplitShard(v1::SplitShardRequest),
-    /// Allows an upgraded cluster to replace nodes and split shards automatically.
+    /// Enables automatic node replacement and shard splitting in a cluster that was upgraded from an older release.
     AcceptPlan(v1::AcceptPlanRequest),
-    /// Reads or changes the cluster policy: the upgrade hold, permanent invitations and settings.
+    /// Reads or changes the cluster policy, which covers whether feature level upgrades are on hold, which hosts may
+    /// always join, and the cluster settings.
     Policy(v1::ChangePolicyRequest),
     /// Applies a command to the user store, which holds the users and audit events.
     UserStore { command: Box<UserStoreCommand>, wants_acts: bool, is_forwarded: bool },

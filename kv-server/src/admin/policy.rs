@@ -74,9 +74,9 @@ pub(crate) async fn change(
     }
 }
 
-/// Refreshes this node's copy of the permanent invitations (the hosts that may join the cluster) if the join `request`
-/// may need one. They are read from the meta shard's leader every time, so that a withdrawn invitation never admits a
-/// node.
+/// Refreshes this node's list of the hosts that are permanently invited to join the cluster, if the list may be needed
+/// to decide on `request`. The list is read from the meta shard's leader every time, so that a host can't join after
+/// its invitation was withdrawn.
 ///
 /// # Errors
 /// Fails if the meta shard doesn't respond. The join could not succeed in that case anyway.

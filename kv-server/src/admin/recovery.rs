@@ -74,8 +74,9 @@ pub struct Reading<'a> {
 }
 
 impl LeftCluster {
-    /// Reads the surviving data directories, including those of any additional members they host, and plans the
-    /// recovery. Reports progress to `on_progress`. Nothing on disk is changed.
+    /// Reads the surviving data directories and plans the recovery, without changing anything on disk. If a server
+    /// process ran several nodes, the directories of its additional nodes are read too. Reports progress to
+    /// `on_progress`.
     ///
     /// # Errors
     /// Fails if a directory is unusable, or if two directories belong to different clusters or to the same node.
@@ -230,9 +231,10 @@ impl LeftCluster {
         parts
     }
 
-    /// Returns whether the surviving data has revisions at or above the value to which the recovery bumps revisions,
-    /// which is derived from this machine's clock. If so, a later recovery from copies of the data directories could
-    /// issue lower revisions than this one.
+    /// Returns whether the surviving data's revisions are ahead of this machine's clock.
+    ///
+    /// A recovery normally raises all revisions to a value derived from the clock. If the data has already reached that
+    /// value, a later recovery from copies of the data directories could issue lower revisions than this recovery does.
     #[must_use]
     pub fn is_ahead_of_clock(&self) -> bool {
         let mut revisions = self
@@ -272,8 +274,8 @@ impl LeftCluster {
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
 
-    /// Returns the shards whose Raft logs on `node` are [truncated](kv_core::checkpoint::CheckpointVerification::is_log_truncated),
-    /// in ascending order.
+    /// Returns the shards whose Raft log on `node` [lost fsynced
+    /// entries](kv_core::checkpoint::CheckpointVerification::is_log_truncated), in ascending order.
     #[must_use]
     pub fn truncated_shards(&self, node: NodeId) -> Vec<ShardId> {
         self.survivors.iter().filter(|left| left.node == node).flat_map(|left| &left.truncated).copied().collect()
@@ -349,7 +351,8 @@ fn random() -> Result<u64, Failure> {
         .map_err(|error| Failure::new(Trouble::Internal, format!("can't get random numbers from the system: {error}")))
 }
 
-/// Computes the revision bump for a recovery from the current wall-clock time.
+/// Computes how far a cluster recovery advances revisions, to get past any that the lost nodes may have issued. The
+/// result is based on the current wall-clock time.
 fn revision_bump() -> Result<Leap, Failure> {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Ok(Leap::new(u64::try_from(since.as_micros()).unwrap_or(u64::MAX), random()?))

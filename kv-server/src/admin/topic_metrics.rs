@@ -49,7 +49,8 @@ pub(crate) struct ScanSchedule {
     earliest: Instant,
     /// The time at which the next topic metrics scan is due, even if no topic requests arrive before then.
     latest: Instant,
-    /// Number of successful `Execute` requests when the last scan started. A change suggests that topics are in use.
+    /// Number of successful `Execute` requests (which carry topic commands) when the last scan for topic metrics
+    /// started. If the count has changed since then, topics are probably in use.
     commands: u64,
 }
 

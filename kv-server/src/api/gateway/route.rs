@@ -249,8 +249,8 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Waits until the connection's memory budget has space for a value of size `bytes`, and then retries a get. The value
-/// is not held in memory during the wait. The callback `get` makes one attempt with the given deadline.
+/// Retries a get whose value didn't fit in the connection's memory budget. First waits until `bytes` bytes are
+/// available, without holding the value in memory. The callback `get` makes one attempt with the given deadline.
 pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Result, Error>>>(
     connection: &ConnectionState,
     mut bytes: usize,

@@ -37,8 +37,8 @@ pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
     }
 }
 
-/// Removes the shard id that the gateway encoded into a write's session id, restoring the session id that `shard`
-/// originally issued.
+/// Strips the shard id from a write's session id, leaving the id that `shard` originally issued. The gateway adds the
+/// shard id when a session is opened, because session ids are only unique within a shard.
 ///
 /// # Errors
 /// Fails if the session was opened in a different shard.

@@ -50,8 +50,8 @@ use crate::{
 
 /// Maximum total size in bytes of the messages returned by one claim.
 const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Determines the total read-ahead budget of all topic subscriptions: roughly the node's memory limit for clients,
-/// divided by this number.
+/// Divisor for the read-ahead budget of topic subscriptions. Together, they may prefetch about 1/8 of the node's memory
+/// limit for clients.
 const READ_AHEAD_DIVISOR: usize = 8;
 /// Maximum time that a subscription goes without sending an item. Proxies close idle streams, and only a write reveals
 /// that a client has disappeared.
@@ -285,8 +285,8 @@ impl GatewayRelay {
         answer.map_err(|error| if is_read { error.with_outcome(Outcome::NotApplied) } else { error })
     }
 
-    /// Returns whether this request is claiming topic messages and must wait before returning a message of size
-    /// `bytes`, because the node is low on memory for client responses.
+    /// Returns whether a consumer's claim must wait before it returns a topic message of `bytes` bytes, because the
+    /// node is low on memory for client responses. Always `false` for requests other than claims.
     fn is_too_large_for_claim(&self, bytes: usize) -> bool {
         let memory = &self.gateway.shared.clients.memory;
         self.reader.as_ref().is_some_and(|reader| reader.is_claim)
@@ -296,8 +296,8 @@ impl GatewayRelay {
     /// Returns the backoff before retrying an operation that failed with `error`, or `None` if the whole topic request
     /// should fail.
     ///
-    /// A topic request consists of several operations. A rate limit may reject the first one, but only delays the later
-    /// ones. If it rejected those too, a request that needs more operations than the per-second limit could never
+    /// A topic request consists of several operations. If the first one hits a rate limit, the request fails. Later
+    /// ones are retried instead. Otherwise, a request that needs more operations than the per-second limit could never
     /// succeed.
     fn backoff_after(&self, error: &Error) -> Option<Duration> {
         let is_deferred = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);

@@ -196,8 +196,8 @@ impl ClusterService {
 }
 
 impl ClusterService {
-    /// Records an admin operation in the audit log and executes it. If this node's build doesn't support membership
-    /// operations, fails with the same status as for an unknown gRPC method.
+    /// Records an admin operation in the audit log and executes it. If this node doesn't support membership operations,
+    /// it responds as if the gRPC method didn't exist.
     async fn change(
         &self,
         caller: &Caller,
@@ -211,11 +211,11 @@ impl ClusterService {
         self.change_with_audit(caller, what, is_forwarded, membership::change(&self.shared, operation)).await
     }
 
-    /// Records an admin operation in the audit log under the description `what`, then runs `work`. Pass `None` for a
-    /// step of a larger operation that was already recorded.
+    /// Records an admin operation in the audit log, then runs `work`. `what` describes the operation, or is `None` if
+    /// it is part of a larger operation that was already recorded.
     ///
-    /// In the metrics, the operation counts as a client request only on the node that the client contacted, not on a
-    /// node to which it was forwarded.
+    /// A forwarded operation is not counted as a client request in the metrics, because the node that the client
+    /// contacted counts it.
     async fn change_with_audit(
         &self,
         caller: &Caller,
@@ -236,8 +236,8 @@ impl ClusterService {
     }
 }
 
-/// Checks whether a shard's replica plan does nothing but drop the replicas on nodes that are being removed. After
-/// requesting a node's removal, a client submits such a plan for each shard whose replica count has to shrink.
+/// Checks whether a request to change a shard's replicas only drops those on nodes that are being removed. Clients send
+/// such requests after removing a node, one for each shard whose replica count has to shrink.
 fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
     let Some(row) = map.row(ShardId(plan.shard)) else { return false };
     let is_leaving = |node: &NodeId| map.members.standing(*node) == Standing::Leaving;

@@ -89,11 +89,11 @@ pub(super) fn timeout_of(metadata: &MetadataMap) -> Option<Duration> {
     timeout_in(metadata.as_ref())
 }
 
-/// Marks a publish request as idempotent, so that the client's retry policy can resend it after an unknown outcome. Use
+/// Marks a publish request as idempotent, which lets the client's retry policy resend it if its outcome is unknown. Use
 /// this for publishes that have a deduplication id.
 ///
-/// The node must not resend such a publish itself, because the abandoned attempt could arrive after the topic's
-/// deduplication window has expired.
+/// The node itself must not resend the publish. Its first attempt could arrive after the topic's deduplication window
+/// has expired, and create a duplicate.
 pub(super) fn allow_retries<T>(request: &Request<T>) {
     if let Some(call) = request.extensions().get::<Arc<OpenCall>>() {
         call.is_idempotent.store(true, Ordering::Relaxed);

@@ -57,8 +57,8 @@ pub(super) struct WatchStream {
 
 enum State {
     Open,
-    /// The client lost a permission. Each watch on the stream first gets to report whether the loss affects it, and
-    /// then the whole stream fails with this error.
+    /// The client lost a permission. Each watch on the stream may first report its own error, if it is affected. The
+    /// whole stream then fails with the stored error.
     Revoked(Error),
     Ended,
 }

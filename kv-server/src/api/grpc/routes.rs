@@ -245,8 +245,8 @@ fn erase_response<A: Message + 'static>(response: A) -> AnyResponse {
 
 /// A type-erased codec that decodes the requests of one method and encodes responses of any type.
 ///
-/// Requests must be decoded here rather than in the handler. When the handler runs, tonic has already read the whole
-/// body, and any failure from that point on is reported to the client as possibly applied.
+/// Requests are decoded here rather than in the handler, so that a malformed request is reported as not applied. By the
+/// time the handler runs, tonic has read the whole body, and any failure is reported to the client as possibly applied.
 #[derive(Clone, Copy)]
 struct AnyCodec {
     decode: fn(Bytes) -> Result<AnyRequest, Status>,

@@ -54,8 +54,8 @@ async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response
     }
 }
 
-/// A tonic service that opens a watch stream and stores it in `opened`, so that the caller can encode the responses
-/// without tonic's buffers. tonic itself only receives an empty stream.
+/// A tonic service that opens a watch stream and stores it in the `opened` field, while returning an empty stream to
+/// tonic. The caller can then encode the responses itself, which avoids tonic's per-call buffers.
 struct WatchOpener<'a> {
     service: &'a KvService,
     opened: &'a mut Option<WatchStream>,

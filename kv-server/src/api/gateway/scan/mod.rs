@@ -47,15 +47,15 @@ use crate::{
 const CONCURRENT_SHARDS_MAX: usize = 64;
 /// Backoff in milliseconds before retrying an overloaded node that didn't specify a retry delay.
 const OVERLOAD_BACKOFF_MILLIS: u64 = 50;
-/// Determines how many bytes of large entries a scan may prefetch: the node's memory limit for unread responses,
-/// divided by this number.
+/// Divisor for a scan's read-ahead budget. A scan may prefetch large entries up to 1/32 of the node's memory limit for
+/// responses that clients haven't read yet.
 const READ_AHEAD_DIVISOR: usize = 32;
 /// Interval at which a scan renews its snapshot.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan counts as stalled if the client requests no page for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(50);
-/// Interval at which a scan renews its snapshot while the client isn't reading. It is long enough that the snapshot
-/// counts as abandoned, and so can be evicted, for most of the time between renewals.
+/// Interval at which a scan renews its snapshot while the client isn't reading. The interval is deliberately long: for
+/// most of it, the snapshot counts as abandoned and can be evicted.
 const STALLED_RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An open scan: its stream of result pages and the snapshot that it reads, if any.
@@ -229,8 +229,8 @@ impl Source for OpenScan {
 impl OpenScan {
     /// Waits until the scan holds a turn, which is a time-limited permit to fetch pages.
     ///
-    /// Before its first turn, a scan also waits for the connection's unsent responses to drain. Later turns skip that
-    /// wait, because a started scan holds memory that it can only free by making progress.
+    /// Before its first turn, a scan also waits for the connection's unsent responses to drain. It doesn't wait for
+    /// that again, because a running scan holds memory that it can only free by making progress.
     async fn wait_for_turn(&mut self) -> Result<(), Error> {
         let connection = self.reader.caller.connection();
         let _admitted = match (&self.turn, connection) {
@@ -286,9 +286,9 @@ impl OpenScan {
 
 /// Periodically renews a scan's snapshot. Returns an error once the snapshot is lost.
 ///
-/// Client libraries buffer megabytes, so the node can't distinguish a slow reader from one that abandoned its stream.
-/// If the scan stalls and opened the snapshot itself (`is_own`), the snapshot is therefore marked as evictable. It may
-/// then be evicted if the same user has no capacity left for new snapshots.
+/// `is_own` means that the scan opened the snapshot itself. If such a scan stalls, its snapshot is marked as evictable,
+/// and may be closed when the same user has no capacity left for new snapshots. It isn't closed immediately, because
+/// client libraries buffer megabytes, so a slow reader looks the same as one that abandoned its stream.
 async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> Error {
     let mut progressed = Instant::now();
     loop {

@@ -27,11 +27,11 @@ use crate::{
     support::{clock, stop::stopping},
 };
 
-/// Extra time in microseconds that opening a snapshot may take compared with a get. The coordinator tries to take a
-/// consistent cut for about a second before it responds.
+/// Extra time allowed for opening a snapshot, on top of the timeout for a get, in microseconds. The snapshot's
+/// coordinator may spend about a second finding a consistent point across shards before it responds.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
-/// How long to keep retrying when a request to open a snapshot is rejected because there is no free capacity, in
-/// microseconds. A retry can succeed because the rejection starts freeing capacity.
+/// How long to keep retrying if a request to open a snapshot is rejected for lack of capacity, in microseconds. Such a
+/// rejection makes the cluster start freeing capacity, so a retry may succeed.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// Timeout for notifying the coordinator that a snapshot may be evicted. This bounds how long the notification can
 /// delay a scan page.
@@ -132,7 +132,8 @@ impl Drop for Snapshot {
     }
 }
 
-/// Keeps a snapshot open for another minute, and returns the table of its pinned shards.
+/// Keeps a snapshot open for another minute. Returns the snapshot's table, which lists the node that holds each shard's
+/// data.
 async fn renew(route: &SnapshotRoute, id: SnapshotId) -> Result<SnapshotTable, Error> {
     request_table(route, id, SnapshotRequest::Renew(id)).await
 }
@@ -163,9 +164,9 @@ fn lost_error(loss: Loss) -> Error {
     Error::not_applied(ErrorKind::HistoryLost, loss.to_string())
 }
 
-/// Opens a snapshot on the leader of the shard that owns the hash ring position `position`, or on the meta shard's
-/// leader if no position is given. Returns `None` if that shard can't open the snapshot alone, because it must be
-/// coordinated across shards.
+/// Opens a snapshot on the leader of the shard that owns `position` on the hash ring. Without a position, uses the meta
+/// shard's leader. Returns `None` if the snapshot must be coordinated across shards, so that the chosen shard can't
+/// open it alone.
 async fn open_at_leader(
     route: &SnapshotRoute,
     position: Option<Position>,

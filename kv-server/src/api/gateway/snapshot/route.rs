@@ -20,12 +20,12 @@ use crate::{
 
 /// A snapshot counts as lost if one of its nodes stays unreachable for this many microseconds.
 const UNREACHABLE_MICROS_MAX: u64 = 3_000_000;
-/// If a snapshot's node is still unreachable at a call's deadline, the snapshot is reported as lost only if the call
-/// ran for at least this many microseconds. A shorter call can't distinguish a dead node from one that is still
-/// connecting.
+/// Minimum time in microseconds that a call must have tried to reach a snapshot's node before it may report the
+/// snapshot as lost. A call with a shorter deadline can't distinguish a dead node from one that is still connecting.
 const UNREACHABLE_MICROS_MIN: u64 = 1_000_000;
 
-/// Sends a user's admitted snapshot requests to specific nodes, retrying until a deadline.
+/// Sends a user's snapshot requests to specific nodes, retrying until a deadline. The requests must already be
+/// authorized and rate-limited.
 #[derive(Clone)]
 pub(crate) struct SnapshotRoute {
     pub(super) gateway: Gateway,

@@ -15,8 +15,8 @@ use kv_proto::limits::OUTSTANDING_MAX;
 
 use crate::support::locks::lock;
 
-/// Maximum number of watch long polls on one stream to another node. It is slightly below the stream's in-flight limit,
-/// to leave headroom for polls that this node has abandoned but the remote node still holds.
+/// Maximum number of a node's watch long polls that may share one stream to another node. This is slightly below the
+/// stream's in-flight limit, because polls that this node has abandoned may still be pending on the remote node.
 const LANE_POLLS_MAX: usize = OUTSTANDING_MAX - 24;
 /// Maximum number of watch poll streams to one node. Additional polls fail as overloaded, and their watches try other
 /// replicas.

@@ -44,8 +44,8 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// For the purpose of watch limits, this many bytes of a watch token count as one watched shard. The token's size has
-/// to be limited too, because a client can craft a token that contains a key for each of many hash ranges.
+/// Number of bytes of a watch's resume token that count as one shard towards the limit on watched shards. This bounds
+/// the token's size, because a client could otherwise craft a huge token with a key for each of many hash ranges.
 const TOKEN_BYTES_PER_SHARD: usize = 1024;
 
 type UpdateBatch = Vec<(News, WatchToken)>;
@@ -62,15 +62,15 @@ struct OpenWatch {
     driver: Arc<WatchDriver>,
     reader: RangeReader,
     id: u64,
-    /// Whether the client supports watch tokens that include shard generation ids, which let a shard detect that it was
-    /// restored from a copy.
+    /// Whether the client supports generation ids in watch tokens. These are random ids with which a shard detects that
+    /// it was restored from an older copy of its data after the token was issued.
     has_generations: bool,
     stage: Stage,
     mailbox: Arc<Mailbox>,
     /// The watch updates that the client hasn't consumed yet. The memory that they use is tracked in `memory_charge`.
     updates: std::vec::IntoIter<(News, WatchToken)>,
     memory_charge: Option<BacklogCharge>,
-    /// Polls to resend because there was no memory for their responses.
+    /// The watch's long polls that must be resent, because there was no memory for their responses.
     #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
     polls_to_retry: Vec<Box<Poll>>,
     /// When the watch was requested. Cleared once the first response is recorded in the metrics.

@@ -19,8 +19,8 @@ use tokio::{task::yield_now, time::sleep};
 
 use crate::{net::replies::mailbox::Poll, support::locks::lock};
 
-/// Approximate limit on the total number of watch polls that occupy flow control slots. It is divided evenly among the
-/// shards to determine the size of each shard's window.
+/// Approximate limit on the number of watch polls in flight to other nodes. Dividing it by the number of shards gives
+/// the size of each flow control window.
 const SLOTS_TOTAL: usize = 768;
 /// Minimum and maximum size of a flow control window, which limits the number of watch polls in flight to one remote
 /// replica.

@@ -26,8 +26,9 @@ use crate::support::locks::lock;
 /// Maximum number of watches that may be starting concurrently. The limit applies separately to the watches of each
 /// single shard, and to the watches that span all shards.
 const CONCURRENT_STARTS_MAX: usize = 64;
-/// Limits concurrent watch starts by cost: the watches starting from one queue may cover at most this many shards in
-/// total. A watch that covers more shards than this starts on its own.
+/// Maximum total number of shards covered by watches that are starting concurrently. The limit applies separately to
+/// each queue of waiting watches. A watch that exceeds the limit alone starts when no other watch in its queue is
+/// starting.
 const SHARDS_MAX: usize = 768;
 
 /// Limits how many watches start concurrently. Watches on a single shard queue under that shard's id, and watches that
