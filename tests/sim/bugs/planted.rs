@@ -51,14 +51,15 @@ pub fn clock_micros() -> u64 {
     NOW_MICROS.get()
 }
 
-/// Returns a different number on each call, from a thread-local counter.
+/// Returns a different number on each call, from a thread-local counter. Mutants (planted bugs) use this to introduce
+/// nondeterminism.
 pub fn draw() -> u32 {
     DRAWN.set(DRAWN.get().wrapping_add(1));
     DRAWN.get()
 }
 
-/// Records that a watch requested the changes after the given revision. Mutants (planted bugs) read it back with
-/// `watched`.
+/// Records the revision after which the most recent watch request starts, so that mutants (planted bugs) can read it
+/// with `watched`.
 pub fn set_watched(after: Option<Revision>) {
     WATCHED.set(after);
 }

@@ -181,9 +181,9 @@ pub enum Answer {
         entry: Option<ObservedEntry>,
         /// The shard's revision at the point in time that the read observed, if the response included it.
         at: Option<Revision>,
-        /// Upper bound on how stale the returned data was when the response was created, in microseconds of *simulated*
-        /// time. It is 0 for a linearizable read. If a node measured the staleness on its own clock, the program that
-        /// records the history converts it, rounding up.
+        /// Upper bound on the staleness of the returned data at the time of the response, or 0 for a linearizable read.
+        /// The unit is microseconds of *simulated* time. Staleness that a node measured on its own clock is converted
+        /// when it is recorded, rounding up.
         age_micros: u64,
     },
     /// The write was committed and applied. Both sync and async writes can get this response.
@@ -251,7 +251,8 @@ pub struct History {
 }
 
 impl Name {
-    /// Converts a key or value to a name by escaping it. Large inputs are reduced to a prefix, their length and a hash.
+    /// Converts a key or value to the escaped string that represents it in a history. A large input is reduced to its
+    /// prefix, length and hash.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         if bytes.len() <= NAME_BYTES_MAX {
@@ -291,8 +292,8 @@ impl Name {
         Self(text.into())
     }
 
-    /// Creates a name from a key or value in another program's history file. The text is used verbatim, unless it is
-    /// empty or contains whitespace or control characters, in which case it is escaped.
+    /// Converts a key or value from another program's history file to a `Name`, the string that represents it in a
+    /// history. The text is only escaped if it is empty, or contains whitespace or control characters.
     pub(crate) fn from_external(text: &str) -> Self {
         let breaks = |letter: char| letter.is_whitespace() || letter.is_control();
         if text.is_empty() || text.contains(breaks) { Self::untruncated(text) } else { Self::from_escaped(text) }

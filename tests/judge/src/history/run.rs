@@ -38,8 +38,8 @@ pub struct RunMetadata {
     pub version: String,
     /// The seed for the program's random choices.
     pub seed: u64,
-    /// The name of the workload. The checkers interpret values in the `append` and `counter` workloads (see
-    /// [`super::json`]).
+    /// The name of the workload. If it is `append` or `counter`, the checkers parse the stored values as lists or
+    /// counts (see [`super::json`]).
     pub workload: String,
     /// Display names of the nodes, such as addresses or `n1`. Events refer to a node by its 1-based index in this list.
     pub nodes: Vec<String>,
@@ -61,7 +61,7 @@ pub struct Settings {
     pub sessions: bool,
     /// Maximum drift of a node's clock against the history's clock, in parts per million.
     pub clock_drift_ppm: u64,
-    /// Microseconds added to the staleness (age) that a node reports for each read, to allow for rounding.
+    /// Margin added to the staleness that a node reports for each read, to allow for rounding, in microseconds.
     pub age_slack_micros: u64,
     /// Maximum number of async writes per shard that a leader may have acknowledged but not yet committed.
     pub async_commands_max: u64,
@@ -117,7 +117,8 @@ pub enum RunEventData {
     /// The final reads start: no more faults are injected, and every key that was written is read with a linearizable
     /// get. All acknowledged writes must be present.
     FinalReads {
-        /// The first event number (see [`super::Moment`]) that belongs to the final reads.
+        /// The event number (see [`super::Moment`]) at which the final reads start. These read back every written key
+        /// after fault injection has stopped.
         event: u64,
     },
     /// A free-form remark for people who read the report.
@@ -155,8 +156,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Converts an age reported by a node to the history's clock, allowing for drift and rounding. The result is never
-    /// less than the true age.
+    /// Converts the staleness that a node reported for a read from the node's clock to the history's clock. Adds
+    /// margins for clock drift and rounding, so the result is never less than the true staleness.
     #[must_use]
     pub fn age_micros(&self, reported_micros: u64) -> u64 {
         let drift = u128::from(reported_micros) * u128::from(self.clock_drift_ppm) / 1_000_000;
@@ -175,8 +176,8 @@ impl From<Durability> for Mode {
 }
 
 impl Run {
-    /// Returns the event number (see [`super::Moment`]) at which the final reads start, or `None` if the run has no
-    /// final reads.
+    /// Returns the event number (see [`super::Moment`]) at which the run starts its final reads of all written keys, or
+    /// `None` if it has no such phase.
     #[must_use]
     pub fn final_reads_from(&self) -> Option<u64> {
         self.events

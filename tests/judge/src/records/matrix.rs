@@ -10,13 +10,13 @@ pub struct Row {
     pub fault: &'static str,
     /// The names of the `sim` fault counters for this fault.
     pub simulated: &'static [&'static str],
-    /// A note for the fault matrix's "simulated" column. It describes how the simulator produces the fault, apart from
-    /// the ways that have a fault counter.
+    /// A note for the "simulated" column in the table of tested faults. It describes any ways of simulating the fault
+    /// that are not tracked by a fault counter.
     pub simulated_note: &'static str,
     /// The names of the `chaos` fault counters for this fault.
     pub real: &'static [&'static str],
-    /// A note for the fault matrix's "real processes" column. It names another test that covers the fault, or a
-    /// limitation in how the `chaos` tool injects the fault.
+    /// A note for the "real processes" column in the table of tested faults. It either names another test that covers
+    /// the fault, or describes a limitation of the `chaos` test tool.
     pub real_note: &'static str,
     /// The guarantees that are checked under this fault, as the one-letter codes defined in docs/reliability.md. For
     /// example, `L` stands for linearizability.

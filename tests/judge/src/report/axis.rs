@@ -29,9 +29,10 @@ impl Axis {
         LEFT + (END - LEFT) * (micros.min(self.until_micros) as f64 / self.until_micros as f64)
     }
 
-    /// Returns the time at which a fault's bar ends in a chart. If the fault has no end time, the result depends on
-    /// which program recorded the run. For kv's own tools, the fault was never healed and extends to the end of the
-    /// run. For other programs, the fault is treated as instantaneous.
+    /// Returns the time at which a fault's bar ends in a chart.
+    ///
+    /// A fault may have no recorded end time. If kv's own tools recorded the run, this means that the fault was never
+    /// healed, so the bar extends to the end of the run. If another program did, the fault is treated as instantaneous.
     pub(super) fn end_micros(&self, run: &Run, fault: &RunEvent) -> u64 {
         let is_own = matches!(run.about.program.as_str(), "chaos" | "check");
         fault.until_micros.unwrap_or(if is_own { self.until_micros } else { fault.from_micros })

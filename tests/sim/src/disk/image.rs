@@ -16,8 +16,8 @@ pub struct Image {
 /// The unsynced changes on a disk, each of which may or may not survive a power loss.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unsynced {
-    /// Number of unsynced directory entry changes. In the numbering of all unsynced changes, they come before the
-    /// sectors, oldest first.
+    /// Number of unsynced directory entry changes. When unsynced changes are referred to by index, these come first
+    /// (oldest first), followed by the sectors.
     pub names: usize,
     /// The unsynced sectors, as (file path, sector number).
     pub sectors: Vec<(String, u64)>,
@@ -43,8 +43,8 @@ impl Image {
         Unsynced { names, sectors }
     }
 
-    /// Returns the disk that results from a power loss at the time of this disk image. `keep` is called with the index
-    /// of each change in [`Unsynced`], and returns whether that change survives. Directory entry changes are numbered
+    /// Simulates a power loss on this disk image, and returns the resulting disk. `keep` is called with the index of
+    /// each change in [`Unsynced`], and returns whether that change survives. Directory entry changes are numbered
     /// first, followed by sectors.
     #[must_use]
     pub fn after_power_loss(&self, unsynced: &Unsynced, keep: impl Fn(usize) -> bool) -> SimDisk {

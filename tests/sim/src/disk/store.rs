@@ -47,8 +47,8 @@ struct Inner {
     /// before the first process starts.
     process: Option<(SimDisk, IndexPlan)>,
     trees: BTreeMap<ReplicaId, FileTree<SimOpenFile>>,
-    /// The pins (sets of checkpoint files retained for snapshots) by id, each with the id of the replica whose files it
-    /// retains.
+    /// The checkpoint files that each snapshot retains, along with the replica that they belong to. The map is keyed by
+    /// the id under which the files were pinned.
     pins: BTreeMap<ReplicaId, (FileTree<SimOpenFile>, ReplicaId)>,
     /// For each replica, a key that lookups fail to find until the replica's key index is rebuilt. This simulates a
     /// corrupt Bloom filter.
@@ -64,8 +64,8 @@ struct Inner {
 }
 
 impl MemoryStore {
-    /// Resets the key index for a newly started process, which has no checkpoint files open, either for replicas or for
-    /// snapshots. The process will read checkpoint files from `disk`, and build their indexes according to `plan`.
+    /// Resets the key index when a simulated process starts, closing all checkpoint files that replicas and snapshots
+    /// had open. The new process reads checkpoint files from `disk`, and builds their indexes according to `plan`.
     pub fn begin(&self, disk: &SimDisk, plan: IndexPlan) {
         self.drop_pins();
         let mut inner = self.inner.borrow_mut();
@@ -84,13 +84,14 @@ impl MemoryStore {
         inner.charge_disk();
     }
 
-    /// Returns the ids of all pins (tree states kept for snapshots).
+    /// Returns the ids of all pins. A pin is a set of checkpoint files that is retained for a snapshot.
     #[must_use]
     pub fn pins(&self) -> Vec<ReplicaId> {
         self.inner.borrow().pins.keys().copied().collect()
     }
 
-    /// Simulates the loss of the key index by removing all trees and persisted indexes.
+    /// Simulates the loss of the key index, by discarding every replica's open checkpoint files and all persisted file
+    /// indexes.
     pub fn lose(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.trees.clear();
@@ -141,8 +142,8 @@ impl MemoryStore {
         Some(file.0)
     }
 
-    /// Makes lookups in a replica's tree miss a randomly chosen key. Returns the key, or `None` if the tree has no
-    /// readable records.
+    /// Makes lookups in a replica's key index fail to find one randomly chosen key, as a corrupt Bloom filter would.
+    /// Returns the key, or `None` if the replica has no readable records.
     pub fn hide_random_key(&self, replica: ReplicaId, random: &mut fastrand::Rng) -> Option<Bytes> {
         let mut inner = self.inner.borrow_mut();
         let (key, _) = random.choice(inner.trees.get(&replica)?.range(b"", usize::MAX).ok()?)?;
@@ -188,8 +189,8 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// Calls `read` with the checkpoint files of `tree`, which identifies either a replica or a pin (files retained for
-    /// a snapshot). Fails without calling it if a read failure is injected, or if a pinned file was deleted.
+    /// Calls `read` with the checkpoint files of a replica or a snapshot, whose id is `tree`. Fails without calling
+    /// `read` if a read failure is injected, or if one of the snapshot's files was deleted.
     fn read<T>(
         &self,
         tree: ReplicaId,
@@ -214,8 +215,9 @@ impl MemoryStore {
         self.inner.borrow().hidden_keys.get(&tree).is_some_and(|missed| missed == key)
     }
 
-    /// Returns an error if a corrupt Bloom filter was injected into the key index of replica `tree`. This simulates the
-    /// filter verification that background scrubs and scans outside the event loop perform.
+    /// Returns an error if a corrupt Bloom filter was injected into the key index of replica `tree`. This stands in for
+    /// a real node's filter verification, which happens during background scrubs and during scans that run outside the
+    /// event loop.
     fn check_filters(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.inner
             .borrow()

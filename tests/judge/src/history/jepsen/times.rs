@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use super::entries::Entry;
 use crate::history::ReadError;
 
-/// Maximum tolerated clock skew in a Jepsen history, in nanoseconds. An operation's completion timestamp may be this
-/// much earlier than the timestamp of an entry that was logged before the operation was invoked.
+/// Maximum tolerated clock skew in a Jepsen history, in nanoseconds. Skew shows up when an operation's completion has
+/// an earlier timestamp than an entry that was logged before the operation started.
 const SLACK_NANOS_MAX: f64 = 1e8;
 /// Maximum tolerated clock skew, as a fraction of the history's duration. Unlike an absolute limit, this works for
 /// timestamps in any unit.
@@ -26,12 +26,12 @@ type TimedLine = (f64, usize);
 pub(super) struct TimeOrderCheck<'a> {
     earliest: Option<f64>,
     latest: Option<TimedLine>,
-    /// For each Jepsen process with an operation in flight, the highest timestamp in the history before that operation
-    /// was invoked, and the number of the line with that timestamp.
+    /// For each Jepsen process with an operation in flight, the highest timestamp that was logged before that operation
+    /// started, along with its line number.
     before_calls: HashMap<&'a str, TimedLine>,
-    /// The largest timestamp discrepancy so far, as (amount, line of the completion, line of the earlier entry). A
-    /// discrepancy is a completion whose timestamp is lower than that of an entry logged before the operation was
-    /// invoked.
+    /// The largest clock skew found so far, as (amount, line of the completion, line of the earlier entry). Skew shows
+    /// up when an operation's completion has an earlier timestamp than an entry that was logged before the operation
+    /// started.
     worst: Option<(f64, usize, usize)>,
 }
 

@@ -7,8 +7,9 @@ use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
 use super::out::print_line;
 
-/// Number of post-crash disk states that the crash test checks per whole-cluster run. In a whole-cluster run, the
-/// cluster keeps running after the crash and must pass all checks.
+/// The crash test does one whole-cluster run for every 5,000 post-crash disk states that it checks. Such a run keeps
+/// the whole cluster running after the crash, instead of restarting the crashed machine in isolation, and must pass all
+/// checks.
 const STATES_PER_CLUSTER: u64 = 5_000;
 
 /// Tests crash recovery for `runs` consecutive seeds, checking about `states` post-crash disk states per seed. Half of

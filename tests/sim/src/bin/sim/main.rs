@@ -60,8 +60,8 @@ struct Arguments {
     /// With `--save`: a sentence that explains why the plan is worth keeping.
     #[arg(long, value_name = "SENTENCE", requires = "save")]
     why: Option<String>,
-    /// Adds the totals of these runs to the given campaign file, which records how much has been simulated. The runs
-    /// start after the last seed recorded in that file.
+    /// Adds the totals of these runs to the given campaign file, which records how much has been simulated. The first
+    /// seed to run is the one after the last seed in that file.
     #[arg(long, value_name = "FILE")]
     campaign: Option<PathBuf>,
     /// Runs consecutive seeds until the total simulated time reaches this number of days.
@@ -91,8 +91,8 @@ struct Arguments {
     /// third of the runs also take backups.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups"])]
     topics: bool,
-    /// Generates short simulation runs that open many read snapshots, and injects faults at random points while the
-    /// shards agree on each snapshot's log positions.
+    /// Generates short simulation runs that open many read snapshots. Faults are injected at random moments while the
+    /// shards are agreeing on a snapshot's point in time.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics"])]
     snapshots: bool,
     /// Writes a text trace of all events to this file, or to standard output for `-`.
@@ -107,8 +107,8 @@ struct Arguments {
     /// Continues with the next seed after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Tests crash recovery by crashing one machine at each of its disk operations. This is done for two recorded runs:
-    /// one with injected faults, and one with a node join, replica moves and a shard split.
+    /// Tests crash recovery by replaying a simulation and crashing one machine at each of its disk operations. Two
+    /// simulations are used: one with injected faults, and one with a node join, replica moves and a shard split.
     #[arg(long)]
     crash_points: bool,
     /// With `--crash-points`: the approximate number of post-crash disk states from which to test recovery.

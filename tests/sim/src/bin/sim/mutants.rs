@@ -185,15 +185,15 @@ impl MutantWorkspace {
         ended.is_ok_and(|ended| ended.status.success())
     }
 
-    /// Checks whether the simulator tests that match `filter` pass, with the mutant `bug` enabled if one is given. The
-    /// tests run at the small default size of `cargo test`, regardless of `KV_SWEEP`.
+    /// Checks whether the simulator tests that match `filter` pass, with the mutant (planted bug) `bug` enabled if one
+    /// is given. The `KV_SWEEP` environment variable is cleared, so that the tests run at their small default size.
     fn tests_pass(&self, filter: &str, bug: Option<&str>) -> bool {
         let mut tests = self.cargo("test");
         tests.env(VARIABLE, bug.unwrap_or_default()).env_remove("KV_SWEEP").args(["--test", "sim", filter]);
         tests.output().is_ok_and(|ended| ended.status.success())
     }
 
-    /// Runs the first few seeds of the simulator mode named by `search` with no mutant enabled, as a control.
+    /// Runs a few seeds with no mutant (planted bug) enabled, as a control. `search` names the simulator mode to run.
     fn control(&self, search: &str) -> Option<SearchResult> {
         let scenarios = match search {
             "changes" => changes::SCENARIO_COUNT,

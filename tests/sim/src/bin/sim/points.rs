@@ -14,8 +14,8 @@ pub(crate) enum RequiredPoints {
     Runs,
 }
 
-/// Prints the coverage table if `table` is set, and lists the required coverage points that were never reached. Returns
-/// `false` if there are any.
+/// Lists the required coverage points (instrumented branches) that were never reached, and returns `true` if there are
+/// none. If `table` is set, first prints the full coverage table.
 pub(crate) fn report_coverage(coverage: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
     if table {
         print_line(coverage);

@@ -29,8 +29,8 @@ struct Call {
     at: Moment,
     run_outcome: Option<CommandOutcome>,
     is_refused: bool,
-    /// The index and term of the log entry in which the write was acknowledged as an async write, or `None` if there
-    /// was no such acknowledgement.
+    /// If the write was acknowledged before it committed (an async write), the index and term of its log entry
+    /// according to that acknowledgement.
     accepted: Option<(LogIndex, Term)>,
     blocked: Vec<(LogIndex, Term)>,
 }
@@ -73,11 +73,11 @@ impl AtomicityChecker {
         Ok(Some(call.at))
     }
 
-    /// Records that the write `command` was blocked by a transaction's lock when its Raft log entry was applied.
-    /// `entry` is the entry's index and term.
+    /// Records that a write was blocked by a transaction's lock at the time it was to be applied. `entry` is the index
+    /// and term of the write's Raft log entry.
     ///
     /// # Errors
-    /// Fails if the client already received an async acknowledgement for that same log entry.
+    /// Fails if that log entry was already acknowledged to the client as an async write.
     pub fn blocked(&mut self, command: &Command, entry: (LogIndex, Term)) -> Result<(), String> {
         let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(()) };
         call.blocked.push(entry);

@@ -37,8 +37,8 @@ impl BackupChecker {
         }
     }
 
-    /// Adds `writes` to the most recently recorded transaction. These are the keys that the transaction wrote through
-    /// its command on a message topic.
+    /// Adds `writes` to the most recently recorded transaction. A transaction can include a topic command, such as a
+    /// publish, and these are the keys that the command wrote.
     pub fn also_wrote(&mut self, writes: &[(Key, Revision)]) {
         self.transactions.last_mut().into_iter().for_each(|last| last.extend_from_slice(writes));
     }
@@ -105,8 +105,9 @@ mod tests {
     use crate::invariants::facts::versions::testing::{at, event, two_keys};
 
     /// Checks a backup against the [`two_keys`] test history, and returns the name of the violated property, if any.
-    /// The backup started at `began` and contains the (key, revision) pairs in `backup`. The writes in `together` form
-    /// one transaction.
+    ///
+    /// `began` is the backup's start time, and `backup` lists its (key, revision) pairs. `together` lists the writes
+    /// that belong to a single transaction.
     fn violated_property(
         began: u64,
         together: &[(&'static str, u64)],
