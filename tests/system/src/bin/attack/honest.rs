@@ -41,7 +41,7 @@ const IN_FLIGHT_MAX: u32 = 512;
 const KEYS: u64 = 2_000;
 /// Interval at which a new short-lived client (a newcomer) is started.
 const NEWCOMER_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of concurrent tasks whose calls are recorded and checked.
+/// Number of concurrent client tasks whose calls are recorded during an attack, and later checked for correctness.
 const JUDGED_TASKS: usize = 6;
 const JUDGED_PAUSE: Duration = Duration::from_millis(40);
 const JUDGED_KEYS: u64 = 6;
@@ -65,8 +65,8 @@ pub(crate) struct HonestClients {
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers {
     results: Mutex<NewcomerResults>,
-    /// Describes the first case in which a short-lived client didn't read back the value that it had just written. This
-    /// fails the run, even outside a measurement window or with `--no-times`.
+    /// A description of the first time that a short-lived client didn't read back the value that it had just written.
+    /// This always fails the run, even outside a measurement window or with timing checks disabled (`--no-times`).
     wrong_read: OnceLock<String>,
 }
 

@@ -32,7 +32,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 300)]
     pub(crate) rate: u32,
     /// Don't fail because of high p99 latency, leader elections, or new clients that time out. Use this on slow or busy
-    /// machines. With this flag, each attack continues for up to 10 s more until a new client is served.
+    /// machines. If no new client has been served yet, an attack is extended by up to 10 s to wait for one.
     #[arg(long)]
     pub(crate) no_times: bool,
     /// The kv-server binary to attack. By default it is built with cargo. If this program was not started by cargo, it

@@ -20,8 +20,8 @@ use crate::{
 
 /// The concurrency levels (numbers of in-flight calls) that are tried in order to find the peak goodput.
 const OUTSTANDING: [u32; 6] = [32, 64, 128, 256, 512, 1_024];
-/// The search for peak goodput keeps raising the concurrency as long as each increase multiplies goodput by more than
-/// this factor.
+/// Minimum goodput gain, as a factor, for the search for peak goodput to continue. The search stops when raising the
+/// concurrency gains no more than this.
 const GOODPUT_GAIN_MIN: f64 = 1.05;
 /// Concurrency under overload, as a multiple of the concurrency at peak goodput.
 const OVERLOAD_FACTOR: u32 = 10;

@@ -8,10 +8,11 @@ use crate::attacker::Tally;
 
 /// Factor by which the honest clients' p99 latency may grow under attack. See also `P99_FLOOR_MS`.
 const P99_GROWTH_FACTOR: f64 = 2.0;
-/// Increase in p99 latency that is always tolerated under attack, in milliseconds, even if it exceeds
-/// `P99_GROWTH_FACTOR`. It covers delays that the server can't avoid, because the attackers and the well-behaved
-/// clients share two cores with the cluster. A process keeps a core for a scheduler time slice (about 3 ms), and the
-/// kernel may interrupt any process to handle the attackers' packets.
+/// Increase in p99 latency that is always tolerated under attack, in milliseconds, even if latency grows by more than
+/// `P99_GROWTH_FACTOR`.
+///
+/// Some delay is unavoidable, because the attackers, the clients and the cluster share two cores. A process may have to
+/// wait for another's time slice (about 3 ms), or be interrupted while the kernel handles the attackers' packets.
 const P99_FLOOR_MS: f64 = 2.0;
 /// Maximum growth of the attacked node's resident memory. The node allows 256 MiB for responses that clients haven't
 /// read, and each of 10,000 connections takes about 20 KiB including buffers.
@@ -43,9 +44,10 @@ pub(crate) struct Line {
     /// attack.
     pub(crate) resident_before_bytes: u64,
     pub(crate) resident_peak_bytes: u64,
-    /// Number of files that the attacked node had open before the attack. `files_peak` is the peak count, and
-    /// `files_after` the count after the last round. `files_back_secs` is the longest time that the count took to
-    /// return to about this baseline.
+    /// Number of files that the attacked node had open before the attack.
+    ///
+    /// Of the related fields, `files_peak` is the peak count and `files_after` is the count after the last round.
+    /// `files_back_secs` is the longest time that the count took to drop back to about its initial value.
     pub(crate) files_before: u64,
     pub(crate) files_peak: u64,
     pub(crate) files_after: u64,
@@ -63,8 +65,11 @@ pub(crate) struct Line {
 /// Statistics for all the measurement windows of one phase: either the baseline or the attack.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct PhaseStats {
-    /// Number of successful calls. Failed calls are counted by name in `errors`, gets that didn't find their key in
-    /// `not_found`, and calls that were due but not yet started in `waiting`.
+    /// Number of successful calls. Three related fields count problems:
+    ///
+    /// * `errors`: failed calls, by error name.
+    /// * `not_found`: gets that didn't find their key.
+    /// * `waiting`: calls that were due but had not started yet.
     pub(crate) operations: u64,
     pub(crate) errors: BTreeMap<String, u64>,
     pub(crate) not_found: u64,
@@ -75,8 +80,8 @@ pub(crate) struct PhaseStats {
     pub(crate) get: Latency,
     /// The p99 latency of each measurement window, in milliseconds.
     pub(crate) rounds_p99_ms: Vec<f64>,
-    /// Number of short-lived clients that were served. Their latencies are in `newcomer_p50_ms` and
-    /// `newcomer_worst_ms`, and the errors of those that weren't served are in `newcomers_failed`.
+    /// Number of short-lived clients (newcomers) that were served. `newcomer_p50_ms` and `newcomer_worst_ms` are their
+    /// median and maximum latency. `newcomers_failed` lists the errors of the clients that were not served.
     pub(crate) newcomers: u64,
     pub(crate) newcomers_failed: Vec<String>,
     pub(crate) newcomer_p50_ms: f64,

@@ -31,9 +31,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between the start of an attack and the first measurement. This keeps the initial burst, in which the kernel
 /// sets up thousands of connections, out of the results.
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
-/// With `--no-times`, the maximum time that an attack runs while waiting for a new client to be served. New clients
-/// queue behind the attackers' first calls, and on a slow build that can take longer than a measurement window. A much
-/// longer wait would prove nothing, because the server closes unresponsive connections after 15 s.
+/// Maximum time for which an attack keeps running until a newly connected client is served. Only used if timing checks
+/// are disabled (`--no-times`).
+///
+/// New clients queue behind the attackers' first calls, which can take longer than a measurement window on a slow
+/// build. A much longer wait would prove nothing, because the server closes unresponsive connections after 15 s.
 const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the server to close an attack's connections. It pings idle connections every 10 s, and waits 5 s
 /// for the reply.

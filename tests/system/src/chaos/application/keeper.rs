@@ -47,8 +47,9 @@ pub(super) struct SupervisedCommand {
 }
 
 impl SupervisedCommand {
-    /// Spawns a keeper process to supervise a command. `set_up` must add the command as the keeper's arguments, and set
-    /// its environment variables. The command's output is appended to the file `output`.
+    /// Spawns a supervisor process (the keeper) that runs a command. The `set_up` callback must pass the command as the
+    /// supervisor's arguments, and set any environment variables. The command's output is appended to the file
+    /// `output`.
     pub(super) fn spawn(output: &Path, set_up: impl FnOnce(&mut Command)) -> Result<Self, String> {
         let failed = |error: io::Error| format!("the command can't be started: {error}");
         let (socket, theirs) = UnixStream::pair().map_err(failed)?;

@@ -140,7 +140,7 @@ impl Application {
         if is_killed { self.start(copy) } else { Ok(()) }
     }
 
-    /// Returns the lengths of the successive application pauses in seconds, from `--app-pause-secs`.
+    /// Returns how long the application under test is paused each time, in seconds, as given by `--app-pause-secs`.
     pub(crate) fn pause_secs(&self) -> &[u64] {
         &self.options.app_pause_secs
     }

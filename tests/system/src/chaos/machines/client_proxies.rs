@@ -29,9 +29,9 @@ use crate::chaos::application::processes::has_connection;
 /// Maximum number of bytes forwarded at a time. This is also all that a proxy buffers in each direction of a
 /// connection.
 const PIECE_BYTES: usize = 32 * 1024;
-/// When a stalled connection resumes, how long the proxy waits after forwarding the first delayed chunk. The sender has
-/// usually closed the connection by then, and the receiver would discard a request that arrived together with the
-/// close.
+/// How long the proxy waits after it forwards the first chunk of a connection that was stalled. By then the sender has
+/// usually closed the connection. Without this gap, the request and the close would arrive together, and the receiver
+/// would discard the request.
 const RELEASE_GAP: Duration = Duration::from_millis(200);
 
 /// How a proxy fault affects the connections of an application copy or a node.

@@ -48,7 +48,8 @@ pub(crate) struct Setup {
     pub(crate) namespaces: bool,
     /// Whether connections between nodes go through proxies.
     pub(crate) proxies: bool,
-    /// Whether the user's command and the calls that nodes forward go through proxies in front of the client ports.
+    /// Whether the nodes' client ports are behind proxies. The proxies carry the traffic of the application under test,
+    /// and the calls that nodes forward to each other.
     pub(crate) client_proxies: bool,
     /// Whether the nodes allow reading and writing keys over HTTP.
     pub(crate) http_data: bool,
@@ -206,8 +207,8 @@ impl Cluster {
         self.nodes[node - 1].is_spare = true;
     }
 
-    /// Returns, for each machine, the address that the user's command should use for the port selected by `port`. This
-    /// is the proxy's address if the port has a proxy.
+    /// Returns one address per machine, at which the application under test should connect. `port` selects which of the
+    /// machine's ports to use. If that port is behind a proxy, the proxy's address is returned.
     pub(crate) fn for_command(&self, port: fn(Addresses) -> SocketAddr) -> Vec<String> {
         let targets = self.machines().map(|node| port(self.addresses(node)));
         targets.map(|target| self.client_proxies.proxy_for(target).unwrap_or(target).to_string()).collect()

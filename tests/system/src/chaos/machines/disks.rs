@@ -65,7 +65,7 @@ impl Disk {
     }
 
     /// Copies the disk image in its current state, and returns the path of the copy. No process may write to the file
-    /// system meanwhile. If the kernel writes back data during the copy, it is retried.
+    /// system meanwhile. If the kernel flushes data to the image while it is being copied, the copy is retried.
     pub(crate) fn copy(&self) -> Result<PathBuf, String> {
         let copy = self.image.with_extension("cut");
         for _ in 0..COPY_ATTEMPTS {

@@ -70,12 +70,11 @@ pub(crate) fn flip_somewhere(files: &[PathBuf], random: &mut fastrand::Rng) -> R
     Flip::make(path, offset, random.u8(0..8)).map(Some)
 }
 
-/// Flips a bit in the middle of the newest non-empty WAL segment, so that the corrupted block is in use and is followed
-/// by other blocks. Returns `None` if the WAL is empty.
+/// Flips a bit in the middle of the data in the newest non-empty WAL segment, so that other blocks follow the corrupted
+/// one. Returns `None` if the WAL is empty.
 ///
-/// A sector is in use if it starts with the segment number that is also the file's name. Other sectors are left over
-/// from an earlier use of the file or belong to a discarded segment. They are skipped, because corrupting them is
-/// harmless.
+/// Only sectors that start with the segment's number (its file name) hold current data. The others are left over from
+/// an earlier use of the file or from a discarded segment. They are skipped, because corrupting them is harmless.
 pub(crate) fn flip_in_the_log(files: &[PathBuf]) -> Result<Option<Flip>, String> {
     for path in files.iter().rev() {
         let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();

@@ -24,8 +24,8 @@ const PARTITIONED_MS: std::ops::Range<u64> = 1_000..7_000;
 /// How long responses to a copy of the application are lost, in milliseconds. This is longer than the 5 s for which a
 /// client retries a write before it returns an error.
 const ANSWERS_LOST_MS: std::ops::Range<u64> = 5_500..7_000;
-/// Delay between resuming one level of a paused application's process tree and resuming the level above it. Child
-/// processes are resumed before their parents.
+/// Delay between the steps of resuming a paused application. Its process tree is resumed one level at a time, children
+/// before their parents.
 const HEAD_START: Duration = Duration::from_millis(300);
 
 /// Returns the copies of the application that are running and not paused, in random order. Each is given as its copy
@@ -45,8 +45,10 @@ struct PausedCopies {
     from_micros: u64,
 }
 
-/// Pauses all copies of the application but one, then repeatedly swaps the paused and the running copies. Each pause
-/// therefore hits every copy that was just working, including the holder of any lock or job, while other copies are
+/// Pauses all but one copy of the application under test. Then repeatedly switches over, pausing the running copies and
+/// resuming the paused ones.
+///
+/// Each switch pauses every copy that was working, including any that holds a lock or a job, and leaves other copies
 /// available to take over.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(application) = world.application.get() else { return Ok(false) };
@@ -99,11 +101,11 @@ async fn resume(world: &World, PausedCopies { copies, processes, from_micros }: 
     }
 }
 
-/// Returns whether `nemesis` must delay its fault until the current pause of the application's copies is over. This
-/// gives the application time to recover before the next pause starts.
+/// Returns whether it is too late in the application's current pause for `nemesis` to inject a fault. Late faults are
+/// postponed, so that the application can recover before its next pause starts.
 ///
-/// Faults that target the application may only start in the first third of a pause, because the application may then
-/// have to wait for a lock to expire. The cluster recovers faster, so cluster faults may start in the first two thirds.
+/// A fault that targets the application must start in the first third of a pause, because the application may then have
+/// to wait for a lock to expire. The cluster recovers faster, so cluster faults may start in the first two thirds.
 pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
     let Some((began, length)) = world.pause.get() else { return false };
     let hits_copies = matches!(nemesis, Nemesis::AppKill | Nemesis::AppCut | Nemesis::AppAnswers);

@@ -33,7 +33,7 @@ use crate::{
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the cluster to become healthy after the corrupted node is restarted.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
-/// A bit flip targets the WAL with a probability of 1 in this number, as long as no node is permanently down.
+/// On average, one in six bit flips targets the WAL, as long as no node is permanently down.
 const LOG_FLIP_ONE_IN: u8 = 6;
 /// Number of attempts to start a node with a corrupt WAL, all of which must fail. Trying again checks that the first
 /// failed start didn't change anything.

@@ -97,7 +97,8 @@ pub(crate) enum Requirement {
     Links,
     /// The user must supply an application command after `--`.
     Command,
-    /// The nodes' client ports must be behind proxies, which carry the application's traffic and forwarded calls.
+    /// The nodes' client ports must be behind proxies. These carry the traffic of the application under test, and the
+    /// calls that nodes forward to each other.
     ClientProxies,
 }
 
@@ -139,8 +140,8 @@ impl Nemesis {
         Self::SlowNode,
     ];
 
-    /// Returns all fault injectors. Unlike `--nemesis all`, this includes `Stall`, whose proxies can't be combined with
-    /// network namespaces.
+    /// Returns all fault injectors, including those that `--nemesis all` leaves out: the application faults and
+    /// `Stall`. `Stall` needs proxies, which can't be combined with network namespaces.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         Self::OF_CLUSTER.into_iter().chain([Self::Stall]).chain(Self::OF_APPLICATION)
     }

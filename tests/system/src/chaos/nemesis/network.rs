@@ -45,8 +45,8 @@ fn shuffled(world: &World, random: &mut fastrand::Rng) -> Vec<usize> {
     nodes
 }
 
-/// Blocks the given links for a random time. Returns the number of packets dropped, or of times that data was held
-/// back.
+/// Blocks the given network links for a random time. Returns how many packets were dropped or, if the links use
+/// proxies, how many times data was held back.
 async fn hold(world: &World, random: &mut fastrand::Rng, pairs: &Pairs) -> Result<u64, String> {
     let blocked = world.block(pairs).await?;
     world.hold(Duration::from_millis(random.u64(HELD_MS))).await;

@@ -41,10 +41,11 @@ const STARVED_MS: std::ops::Range<u64> = 3_000..10_000;
 /// How long a starved node is stopped in each cycle, in milliseconds. In between, it runs for `STARVED_RUNS_MS`.
 const STARVED_STOPPED_MS: std::ops::Range<u64> = 45..95;
 const STARVED_RUNS_MS: u64 = 5;
-/// Minimum percentage of cycles in which a starved node must be observed as stopped for the fault to count.
+/// Minimum percentage of stop and resume cycles in which a CPU-starved node must actually be observed as stopped. Below
+/// this, the fault is not recorded.
 const STARVED_SEEN_PERCENT: usize = 90;
-/// Maximum measurement error in the kernel's CPU accounting: one clock tick each for user and system time, in both the
-/// first and the last sample.
+/// Maximum error when measuring a process's CPU time as the difference between two samples. Each sample can be off by
+/// one kernel clock tick of user time and one of system time.
 const CPU_SLACK: Duration = Duration::from_millis(40);
 
 /// Kills and restarts the node that leads the most shards, and measures how long each of those shards takes to accept a
@@ -104,10 +105,11 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     Ok(true)
 }
 
-/// Pauses a node with SIGSTOP for a while. The fault only counts if none of the node's threads ran during the pause.
+/// Pauses a node with SIGSTOP for a while. The fault is only recorded if none of the node's threads ran during the
+/// pause.
 ///
-/// Half of the time, the target is the node that leads the most shards. If that node is paused for at least `FREEZE`,
-/// this also measures how long each of those shards takes to accept a write again.
+/// Half of the time, the target is the node that leads the most shards. If the pause is long enough for an election
+/// (`FREEZE`), this also measures how long each of those shards takes to accept a write again.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
     let (busy, led) = if random.bool() { busiest(world, &world.status().await?) } else { (None, Vec::new()) };
@@ -155,8 +157,10 @@ fn cpu_time_if_stopped(process: u32) -> Option<Duration> {
     if is_stopped(process) == Ok(true) { cpu(process).ok() } else { None }
 }
 
-/// Starves a random node of CPU by repeatedly stopping it and briefly resuming it. The fault only counts if the node
-/// was observed to be stopped, and its CPU usage was above zero but no higher than the brief running periods allow.
+/// Starves a random node of CPU by repeatedly stopping it and briefly resuming it.
+///
+/// The fault is only recorded if it verifiably worked: the node must be observed as stopped, and must use some CPU
+/// time, but no more than fits in the periods when it was resumed.
 pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };

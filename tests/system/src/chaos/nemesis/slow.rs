@@ -14,8 +14,9 @@ use crate::chaos::{machines::client_proxies::Effect, world::World};
 const SLOW_MS: std::ops::Range<u64> = 2_000..10_000;
 /// Delay added to each chunk of data on a slow link, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 2..400;
-/// How long connections stall, in milliseconds. A node replaces an unresponsive connection after 3 s. The stall must
-/// continue beyond that point for longer than the deduplication window of the `publishes` workload's topic.
+/// How long connections stall, in milliseconds. A node replaces an unresponsive connection after 3 s. The rest of the
+/// stall must be longer than the deduplication window in the `publishes` workload, so that deduplication can't hide a
+/// duplicate message that arrives late.
 const STALL_MS: std::ops::Range<u64> = 10_000..12_000;
 /// Number of times that all connections are closed in one round of the `cut` nemesis.
 const CUTS: std::ops::Range<u32> = 1..12;

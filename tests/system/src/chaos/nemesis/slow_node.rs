@@ -57,8 +57,8 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     Ok(true)
 }
 
-/// Returns whether a node that becomes slow can be expected to transfer its leaderships away. That requires a cluster
-/// feature level with slow node detection, and that no node is already marked as slow.
+/// Returns whether a node that becomes slow can be expected to transfer its leaderships away. The cluster's feature
+/// level must support slow node detection, and no node may already be marked as slow.
 fn can_spare_a_leader(layout: &Layout) -> bool {
     layout.level >= Level::SLOW_NODES.0 && layout.nodes.iter().all(|node| !node.is_slow)
 }

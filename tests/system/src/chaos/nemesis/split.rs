@@ -9,12 +9,12 @@ use crate::chaos::world::{
     changes::{self, Change},
 };
 
-/// The delay after a split is this duration times the number of shards, which limits a ten-minute run to about 50
-/// shards. The limit is needed because shards are never merged, and each one slows down membership changes.
+/// Delay after a split, for each shard in the cluster. The growing delay limits a ten-minute run to about 50 shards.
+/// The limit is needed because shards are never merged, and each one slows down membership changes.
 const PAUSE_PER_SHARD: Duration = Duration::from_millis(300);
 
-/// Splits the shard that owns a random position on the hash ring. The fault counts once that shard's hash range has
-/// shrunk and the new shard operates independently.
+/// Splits the shard that owns a random position on the hash ring. The split is recorded as a fault once the shard's
+/// hash range has shrunk and the new shard operates independently.
 pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let position = random.u64(..);

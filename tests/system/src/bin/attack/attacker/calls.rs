@@ -41,8 +41,8 @@ fn prefix(length: u32) -> [u8; 5] {
     [0, length[0], length[1], length[2], length[3]]
 }
 
-/// Returns the bytes of a handshake and of a call whose message is never completed. The attacker sends them one byte at
-/// a time.
+/// Returns an HTTP/2 handshake followed by the start of a gRPC call whose message is never completed. The attacker
+/// sends this data one byte at a time.
 pub(super) fn slow_call(port: Port) -> Vec<u8> {
     let headers = frame(HEADERS, END_HEADERS, 1, &call_headers(streaming(port)));
     [handshake(WINDOW_BYTES), headers, frame(DATA, 0, 1, &prefix(1_000))].concat()
@@ -72,9 +72,10 @@ async fn complete_handshake(mut stream: TcpStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends a message of nearly the maximum size on every stream, but withholds each message's last byte. This ignores
-/// HTTP/2 flow control: the server extends its windows as it reads, and any data that it doesn't accept stays queued at
-/// the sender.
+/// Sends a message of nearly the maximum size on every stream, but withholds each message's last byte.
+///
+/// The attacker doesn't track HTTP/2 flow control windows. The server extends them as it reads, and any data that it
+/// doesn't accept stays queued at the sender.
 pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let length = message_bytes_max(crowd.port) - 1024;

@@ -108,7 +108,8 @@ fn on_new_streams(mut each: impl FnMut(u32, &mut Vec<u8>) + 'static) -> PieceGen
     })
 }
 
-/// Sends `begin` followed by the chunks from `again`, discarding all responses, until the server closes the connection.
+/// Sends the bytes in `begin`, and then the chunks that the generator `again` produces, until the server closes the
+/// connection. All responses are discarded.
 pub(super) async fn send_forever(
     crowd: &AttackState,
     stream: TcpStream,

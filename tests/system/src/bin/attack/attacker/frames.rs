@@ -90,8 +90,8 @@ pub(super) fn streaming(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Batch" }
 }
 
-/// Returns the path of the gRPC method that attacks use for requests with a single message. On the client port, this is
-/// the unary `Put` method. On the peer port, it is the streaming `Exchange` method.
+/// Returns the path of the gRPC method that an attack calls to send a single message. This is the unary `Put` method on
+/// the client port, and the streaming `Exchange` method on the peer port.
 pub(super) fn single(port: Port) -> &'static str {
     if port == Port::Peer { "/kv.v1.Peer/Exchange" } else { "/kv.v1.Kv/Put" }
 }
