@@ -30,8 +30,8 @@ use crate::{
 /// Extra time allowed for opening a snapshot, on top of the timeout for a get, in microseconds. The snapshot's
 /// coordinator may spend about a second finding a consistent point across shards before it responds.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
-/// How long to keep retrying if a request to open a snapshot is rejected for lack of capacity, in microseconds. Such a
-/// rejection makes the cluster start freeing capacity, so a retry may succeed.
+/// How long to keep retrying if a request to open a snapshot is rejected because there is no capacity, in microseconds.
+/// Such a rejection makes the cluster start freeing capacity, so a retry may succeed.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// Timeout for notifying the coordinator that a snapshot may be evicted. This bounds how long the notification can
 /// delay a scan page.
