@@ -46,8 +46,8 @@ pub(crate) struct Line {
     pub(crate) resident_peak_bytes: u64,
     /// Number of files that the attacked node had open before the attack.
     ///
-    /// Of the related fields, `files_peak` is the peak count and `files_after` is the count after the last round.
-    /// `files_back_secs` is the longest time that the count took to drop back to about its initial value.
+    /// `files_peak` is the peak count, and `files_after` is the count after the last round. `files_back_secs` is the
+    /// longest time that the count took to drop back to about the initial value.
     pub(crate) files_before: u64,
     pub(crate) files_peak: u64,
     pub(crate) files_after: u64,
