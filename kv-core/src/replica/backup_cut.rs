@@ -21,19 +21,20 @@ use crate::{
     turn::{Context, io::Answer},
 };
 
-/// How long a leader postpones its regular checkpoints after each backup step, in microseconds. This applies to the
-/// steps both before and after the backup pauses writes.
+/// How long a leader postpones its regular checkpoints after each request from a backup client, in microseconds. The
+/// same limit applies before and after the backup's write pause.
 const PAUSE_MICROS: u64 = 30_000_000;
-/// Maximum duration of one backup stage while the node's memtables or Raft logs are full, in microseconds. The backup
-/// is then aborted, because it postpones the checkpoints that writes are waiting for.
+/// How long one stage of a backup may last while the node's memtables or Raft logs are full, in microseconds. After
+/// that, the leader aborts the backup. A backup postpones checkpoints, and the blocked writes need a checkpoint to free
+/// memory.
 const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 
 /// A shard leader's state for the backup that it is taking part in.
 pub(super) struct LeaderBackup {
     id: CutId,
     term: Term,
-    /// Whether the meta shard's leader coordinates the backup's point in time across shards. If not, the backup client
-    /// does.
+    /// Whether the meta shard's leader coordinates the backup across shards. If `false`, the backup client coordinates
+    /// the shards itself.
     is_coordinated: bool,
     stage: Stage,
     /// When the backup's current stage began, on the node's steady (monotonic) clock.
@@ -44,7 +45,7 @@ pub(super) struct LeaderBackup {
     waiting: Option<(RequestId, Time)>,
     /// The log index of the backup's checkpoint mark, once it has been proposed.
     mark: Option<LogIndex>,
-    /// The shard's state as of the log entry that triggers the backup's checkpoint, once that entry has been applied.
+    /// The shard's state at the log index of the backup's checkpoint. `None` until the entry at that index is applied.
     marked: Option<AppliedState>,
     /// The id of the ReadIndex check which confirms that no other replica became leader while the backup was pausing
     /// writes.
@@ -55,7 +56,8 @@ pub(super) struct LeaderBackup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// The client asked the leader to pause writes. The leader responds once it has applied the given log index.
+    /// The backup client asked the leader to pause writes. The leader responds once it has applied its log up to the
+    /// given index.
     Hold(LogIndex),
     Mark,
     Confirm,
@@ -97,8 +99,12 @@ impl LeaderBackup {
 }
 
 impl Replica {
-    /// Handles one of the four backup steps that a shard leader performs: `Prepare` postpones regular checkpoints,
-    /// `Hold` pauses writes, `Mark` triggers the backup's checkpoint, and `Prove` confirms leadership.
+    /// Handles a backup client's request on a shard leader. `step` is one of:
+    ///
+    /// - `Prepare`, which postpones regular checkpoints.
+    /// - `Hold`, which pauses writes.
+    /// - `Mark`, which triggers the backup's checkpoint.
+    /// - `Prove`, which confirms that this replica is still the leader.
     pub(crate) fn backup_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
         // The backup may have timed out, or the replica may have lost leadership, since the last turn. It must not take
         // another step in that case.
@@ -170,8 +176,8 @@ impl Replica {
         self.backup.as_ref().is_some_and(|backup| backup.id == id && backup.is_coordinated && backup.mark.is_none())
     }
 
-    /// Appends the entry that triggers the backup's checkpoint (its *mark*) to the Raft log, ahead of all queued
-    /// commands. Returns `false` if the entry can't be proposed right now.
+    /// Proposes the Raft log entry that triggers the backup's checkpoint, ahead of all queued commands. Returns `false`
+    /// if the entry can't be proposed right now.
     pub(super) fn append_mark(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(backup) = &mut self.backup else { return false };
         backup.mark = self.requests.propose_mark(&mut self.consensus, &self.machine, cx);
@@ -186,7 +192,8 @@ impl Replica {
         }
     }
 
-    /// Responds to the pending backup step if it has completed, and aborts the backup if it can't continue.
+    /// Responds to the backup client's pending request, if the work for that request is done. Aborts the backup if it
+    /// can't continue, for example after a leader change or a timeout.
     #[cold]
     pub(super) fn advance_backup(&mut self, cx: &mut Context<'_>) {
         let state = self.applied_state(cx);
@@ -243,8 +250,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether this leader is postponing its regular checkpoints for backup `id`, without also pausing writes
-    /// for it.
+    /// Returns whether this leader is postponing its regular checkpoints for backup `id`. Returns `false` while the
+    /// backup client also has the shard's writes paused.
     pub(crate) fn pauses_for(&self, id: CutId) -> bool {
         self.backup.as_ref().is_some_and(|backup| backup.id == id && !backup.holds_writes())
     }
@@ -271,8 +278,8 @@ impl Replica {
         backup.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
     }
 
-    /// Returns whether this replica's checkpoint at log index `mark` is the latest one confirmed by a quorum, or could
-    /// still become that.
+    /// Returns whether a quorum may still confirm this replica's checkpoint at log index `mark`. Also returns `true` if
+    /// that checkpoint is already the latest confirmed one.
     pub(crate) fn may_confirm(&self, mark: LogIndex) -> bool {
         let may_write = |applied| applied < mark || self.machine.is_checkpoint_in_progress();
         self.confirmed_index() <= Some(mark)

@@ -32,8 +32,8 @@ fn header(cluster: &Cluster, node: NodeId) -> StateHeader {
     cluster.nodes[&node].replicas.get(ShardId(1)).unwrap().state().unwrap().header().clone()
 }
 
-/// Builds the message with which the leader offers a Raft snapshot to the node `to`. The snapshot is at the log
-/// position given by `index` and `term`, and the message itself has the term `of`.
+/// Builds the message with which the leader offers a Raft snapshot to the node `to`. `index` and `term` identify the
+/// snapshot's last log entry. `of` is the term in which the message is sent.
 fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, index: LogIndex, term: Term, of: Term) -> Input {
     let (from, to) = (status(cluster, leader).replica, status(cluster, to).replica);
     let configuration = header(cluster, leader).configurations.last().unwrap().1.clone();

@@ -17,8 +17,8 @@ use crate::{
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
 const TICKS_IN_A_SECOND: u64 = 20;
-/// A small memtable budget, in bytes. A put of 1% of this size is small enough not to be throttled as a bulk write, so
-/// such puts can fill the budget completely.
+/// A small memtable budget, in bytes. Tests fill it with puts that are each 1% of this size. Such puts are too small to
+/// be throttled as bulk writes, so they can use up the whole budget.
 const BUDGET_BYTES: usize = 800_000;
 
 /// A three-node cluster with a test key that has the value "old", and whose shard leader isn't the snapshot
@@ -110,7 +110,8 @@ impl Fixture {
         self.cluster.settle();
     }
 
-    /// Delivers a step of a snapshot's cut protocol, as if the network had delayed or duplicated it.
+    /// Delivers one message of the protocol that opens a cross-shard snapshot, as if the network had delayed or
+    /// duplicated that message.
     fn deliver(&mut self, table: &SnapshotTable, from: NodeId, to: NodeId, step: CutStep) {
         let message =
             PeerMessage::Cut(Box::new(CutMessage { from, to, cut: table.id.cut, step, keys: RangeSet::default() }));

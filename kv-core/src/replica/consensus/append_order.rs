@@ -30,15 +30,15 @@ pub(super) struct BulkFollower {
     term: Term,
     /// The highest log index that was sent to the follower over the connection for bulk data.
     sent: LogIndex,
-    /// The log index up to which appends stay on the connection for bulk data, which is [`TRAILING_ENTRIES`] past the
-    /// last large append.
+    /// The log index up to which a follower's appends keep using the separate connection for bulk data. It is
+    /// [`TRAILING_ENTRIES`] entries past the last large append.
     trail: LogIndex,
     trail_ends: Time,
 }
 
 impl Consensus {
-    /// Keeps the appends to each follower in order, given that large appends use a separate connection. Flags `message`
-    /// for that connection too if it is an append that could otherwise overtake a large one.
+    /// Prevents an outgoing append from overtaking an earlier large append to the same follower. Large appends use a
+    /// separate connection, so this flags `message` to use that connection too when necessary.
     pub(super) fn keep_append_order(&mut self, message: &mut RaftMessage, steady: Time) {
         if message.kind != RaftMessageKind::Append {
             return;

@@ -71,8 +71,7 @@ struct FastElection {
 }
 
 impl Campaigns {
-    /// Returns whether the replica has no pending reason to campaign before its election timeout, so that a tick
-    /// wouldn't start an election.
+    /// Returns whether the replica has no plans to start an election before its election timeout expires.
     pub(super) fn is_quiescent(&self) -> bool {
         self.eager_ticks == 0 && self.fast_election.is_none()
     }
@@ -120,9 +119,11 @@ impl Consensus {
         }
     }
 
-    /// Returns whether the replica may campaign before its election timeout expires. It may not if it is already a
-    /// candidate, because Raft would restart the election and lose the votes in flight. Nor may it disrupt a candidate
-    /// that it just voted for.
+    /// Returns whether the replica may campaign before its election timeout expires.
+    ///
+    /// A replica that is already a candidate may not, because Raft would restart the election and lose the votes in
+    /// flight. A replica that just voted for another candidate may not either, because it would disrupt that
+    /// candidate's election.
     fn may_campaign_early(&self, steady: Time) -> bool {
         let raft = &self.raft.raft;
         // During a fast election, the recorded vote belongs to an earlier election, which the lost leader won.
@@ -249,9 +250,10 @@ impl Consensus {
         }
     }
 
-    /// Returns a replica's rank among the followers that compete to replace a failed leader. Ties between equal logs
-    /// are broken by a hash, which spreads the failed node's leaderships across the remaining nodes. Every replica must
-    /// compute the same rank, so it can't depend on the local shard map.
+    /// Returns a replica's rank among the followers that compete to replace a failed leader. A more up-to-date log
+    /// ranks higher. Ties are broken by a hash, so that different nodes take over the shards that the failed node led.
+    ///
+    /// Every replica must compute the same rank, so the rank can't depend on the local shard map.
     fn rank(&self, last_term: Term, last_index: LogIndex, replica: ReplicaId) -> (Term, LogIndex, u64) {
         (last_term, last_index, xxh3_64_with_seed(&self.shard.0.to_le_bytes(), replica.0))
     }

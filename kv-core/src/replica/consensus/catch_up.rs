@@ -24,8 +24,8 @@ pub(super) struct CatchUp {
     has_initially_caught_up: bool,
     /// The highest commit index received in an append from a leader.
     leader_commit: LogIndex,
-    /// The commit index that the replica must apply in order to count as caught up. It is a sample of the leader's
-    /// commit index from an earlier tick.
+    /// The log index that the replica must apply to count as caught up. It is the leader's commit index as of an
+    /// earlier tick.
     target_commit: LogIndex,
     /// Number of ticks for which the replica's applied index has been below `target_commit`.
     behind_ticks: u64,
@@ -47,8 +47,10 @@ impl CatchUp {
         self.leader_commit = self.leader_commit.max(commit);
     }
 
-    /// Updates whether the replica has caught up. Called on every tick. `is_current` is whether the replica's state was
-    /// confirmed to be up to date, either by a ReadIndex request or because the replica is the leader.
+    /// Re-evaluates whether the replica has caught up with its leader. Called on every tick.
+    ///
+    /// `is_current` is `true` if the replica's state was confirmed to be up to date, either by a ReadIndex request or
+    /// because the replica is the leader.
     pub(super) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool) {
         // A new replica sends no ReadIndex request. It has caught up once it has applied the commit index that it
         // received with its entries.
@@ -71,7 +73,8 @@ impl CatchUp {
         !self.has_initially_caught_up && !self.is_new
     }
 
-    /// Returns whether the replica is fully caught up at commit index `commit`, so that a tick has nothing to update.
+    /// Returns whether the replica has caught up with its leader and knows of no commit index beyond `commit`. In that
+    /// case, ticks don't change this state.
     pub(super) fn is_quiescent(&self, commit: LogIndex) -> bool {
         self.has_initially_caught_up && self.behind_ticks == 0 && self.leader_commit <= commit
     }

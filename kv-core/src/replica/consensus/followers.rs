@@ -50,8 +50,11 @@ impl Followers {
         self.ticks == 0 && self.last_contact.is_empty()
     }
 
-    /// Records that a follower was in contact `ticks` ticks after the current tick count. Used to replay a quiescent
-    /// period, just before [`Self::advance_ticks`] adds that period's ticks.
+    /// Records that the leader received a message from `replica`, `ticks` ticks after the currently recorded tick
+    /// count.
+    ///
+    /// The count isn't updated while the leader is quiescent (idle). When the leader wakes up, it calls this for the
+    /// messages that it received in the meantime, and then calls [`Self::advance_ticks`].
     pub(super) fn record_contact_at(&mut self, replica: ReplicaId, ticks: u64) {
         self.last_contact.insert(replica, self.ticks + ticks);
     }

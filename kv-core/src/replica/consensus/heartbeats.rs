@@ -29,8 +29,8 @@ use crate::{
 /// Maximum number of other replicas that a Raft group can have for its leader to become quiescent.
 const OTHERS_MAX: usize = 4;
 
-/// Handles ticks and heartbeats on behalf of a quiescent (idle) replica, so that the replica's much larger state
-/// doesn't have to be touched.
+/// A small stand-in that handles ticks and heartbeats for a quiescent (idle) replica. It avoids having to access the
+/// replica's much larger state on every tick.
 #[derive(Clone, Debug)]
 pub(crate) struct HeartbeatProxy {
     leads: bool,
@@ -57,8 +57,8 @@ pub(crate) struct HeartbeatProxy {
 struct HeartbeatPeer {
     replica: ReplicaId,
     node: NodeId,
-    /// When this follower last responded, in ticks since the leader became quiescent, and the highest commit index that
-    /// it reported. `None` if it hasn't responded in that time.
+    /// The time of this follower's last response, and the highest commit index that it reported. The time is in ticks
+    /// since the leader became quiescent (idle). `None` if the follower hasn't responded since then.
     last_contact: Option<(u64, LogIndex)>,
 }
 

@@ -31,17 +31,19 @@ use crate::{
 /// Number of election timeouts for which a leader waits, if it is ineligible to lead (for example because its disk is
 /// full), before transferring leadership.
 const INELIGIBLE_TIMEOUTS: u64 = 2;
-/// Maximum number of times that a leader which is ineligible to lead doubles its delay before transferring leadership.
-/// The delay doubles whenever leadership returns to a replica that is still ineligible.
+/// Maximum number of times that the delay before a leadership transfer is doubled. The delay applies to a leader that
+/// is ineligible to lead, for example because its disk is full. It doubles each time the replica is re-elected while
+/// still ineligible.
 ///
-/// The backoff exists because a group with no eligible replica needs a stable leader in order to recover, above all to
-/// finish sending a snapshot to a lagging follower.
+/// Without this backoff, a group with no eligible replica would keep changing leaders. Such a group needs a stable
+/// leader to recover, above all to finish sending a snapshot to a lagging follower.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
-/// A replica that keeps being elected while ineligible to lead waits longer before each leadership transfer. That delay
-/// resets once the replica has been a follower for this many times the delay.
+/// How long a replica must remain a follower for its leadership transfer backoff to reset, as a multiple of the current
+/// backoff delay. The backoff grows when the replica keeps being elected while ineligible to lead.
 const BACKOFF_RESET_FACTOR: u64 = 16;
 
-/// Number of ticks beyond an election timeout after which a leadership transfer attempt counts as failed.
+/// Extra time allowed for each leadership transfer attempt, in ticks. An attempt counts as failed after one election
+/// timeout plus this many ticks.
 const OFFER_TICKS: u64 = 2;
 
 /// Number of election timeouts that a leader waits before trying again, if its node is declining leadership but no
@@ -54,8 +56,8 @@ const DECLINE_BACKOFF_TIMEOUTS: u64 = 20;
 pub(super) struct LeaderTransferState {
     /// How long the shard's preferred leader has been continuously eligible to take over leadership.
     preferred: EligibleStreak,
-    /// How long a more suitable replica than this one has been available to lead in place of the ineligible preferred
-    /// leader.
+    /// How long another replica has been ready to take over leadership in place of the preferred leader, which is
+    /// ineligible to lead. Only replicas on a more suitable node than the current leader's count.
     substitute: EligibleStreak,
     /// When this leader last started transferring leadership to a stand-in for the preferred leader, on the node's
     /// steady (monotonic) clock.
@@ -64,15 +66,17 @@ pub(super) struct LeaderTransferState {
     commits: [LogIndex; 2],
     /// Number of ticks for which this replica has been the leader, excluding ticks during a leadership transfer.
     leading_ticks: u64,
-    /// Number of ticks that this replica has spent as leader since it last started a leadership transfer. Only
-    /// transfers to the preferred leader count, and those made because the node was slow or was declining leadership.
-    /// The count saturates instead of overflowing.
+    /// Number of ticks that this replica has spent as leader since it last started a leadership transfer. The counter
+    /// saturates instead of overflowing.
+    ///
+    /// Only two kinds of transfer reset the counter: one to the preferred leader, and one made because this node is
+    /// slow or is declining leadership.
     since_transfer_ticks: u64,
     has_transferred: bool,
     /// Whether a leadership transfer is in progress.
     is_transferring: bool,
-    /// Number of leadership transfers that this leader has attempted since its election, because it is ineligible to
-    /// lead.
+    /// Number of times since its election that this leader has tried to transfer leadership on account of being
+    /// ineligible to lead.
     offers: u64,
     /// Number of ticks for which this replica has been the leader since its node was asked to shut down.
     stopping_ticks: u64,
@@ -84,8 +88,8 @@ pub(super) struct LeaderTransferState {
     ineligible_transfers: u32,
     /// Number of ticks since this replica was last the leader.
     since_led_ticks: u64,
-    /// The value of the shard's clock at the last tick, along with the leader's term at that point. The leader writes
-    /// this time to the Raft log before it transfers leadership.
+    /// The leader's term and the time on the shard's replicated clock, both as of the last tick. Before transferring
+    /// leadership, the leader writes this time to the Raft log for its successor.
     time_at_transfer: Option<(Term, LogTime)>,
     successor: Option<Successor>,
 }
@@ -172,7 +176,7 @@ impl LeaderTransferState {
         }
     }
 
-    /// Resets the per-leadership state after the replica's role or term changed.
+    /// Resets the progress of leadership transfers. Called when the replica's role or term changes.
     pub(super) fn begin_role(&mut self, leads: bool) {
         point!(LeaderTransferDone if self.is_transferring && !leads);
         self.is_transferring = false;
@@ -210,9 +214,11 @@ impl Consensus {
         cx.map.row(self.shard).and_then(ShardRow::preferred_leader).and_then(|node| self.replica_on(node))
     }
 
-    /// Starts a leadership transfer if this replica is ineligible to lead, or if the preferred leader is ready to take
-    /// over. While the preferred leader is ineligible, a replica on a more suitable node can take over instead. Called
-    /// on every tick on the leader.
+    /// Starts a leadership transfer if one is needed. Called on the leader on every tick.
+    ///
+    /// A transfer is needed if this replica is ineligible to lead, or if the shard's preferred leader is ready to take
+    /// over. If the preferred leader is ineligible, leadership may go to another replica whose node is more suitable
+    /// than this one.
     pub(super) fn maybe_transfer_leadership(&mut self, has_state: bool, cx: &Context<'_>) {
         self.tick_successor(cx.settings.election_ticks);
 
@@ -280,9 +286,11 @@ impl Consensus {
         self.transfer_leadership(preferred);
     }
 
-    /// Transfers leadership to a stand-in for the ineligible preferred leader, once such a transfer is due. Picks the
-    /// voter on the most suitable node among those that have replicated the log up to `index`, but only if that node is
-    /// more suitable than this one.
+    /// Transfers leadership to a more suitable node while the shard's preferred leader is ineligible to lead. Does
+    /// nothing until the transfer is due.
+    ///
+    /// Only voters that have replicated the log up to `index` are considered. Of those, picks the one on the most
+    /// suitable node.
     fn transfer_to_substitute(&mut self, index: LogIndex, cx: &Context<'_>) {
         let own = self.suitability(self.id, cx);
         let voters = self.configuration.voters.iter().copied();
@@ -386,9 +394,10 @@ impl Consensus {
         self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
     }
 
-    /// Sets the value of the shard's clock to write to the Raft log before a leadership transfer. `time` is `None` if
-    /// no keys have an expiry time. The write is needed because the next leader may have just restarted, and would only
-    /// know the last time recorded in the log.
+    /// Sets the timestamp that this leader writes to the Raft log before it transfers leadership. `time` is the current
+    /// time on the shard's clock, or `None` if no key has an expiry time.
+    ///
+    /// The next leader may have just restarted, in which case it only knows the last time recorded in the log.
     pub(crate) fn set_time_at_transfer(&mut self, time: Option<LogTime>) {
         self.transfers.time_at_transfer = time.map(|time| (self.term(), time));
     }
@@ -428,8 +437,9 @@ impl Consensus {
         self.successor().is_some()
     }
 
-    /// Starts a pending leadership transfer in Raft once it has waited half an election timeout for the leader's
-    /// entries to be applied. The wait is bounded because a stalled disk may never finish them.
+    /// Counts one tick of a pending leadership transfer, which is waiting for the leader's proposals to be applied.
+    /// After half an election timeout, starts the transfer in Raft anyway, because a stalled disk could make the wait
+    /// last forever.
     fn tick_successor(&mut self, election_ticks: u64) {
         let Some(successor) = &mut self.transfers.successor else { return };
         successor.waited_ticks += 1;

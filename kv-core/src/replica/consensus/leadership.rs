@@ -52,21 +52,21 @@ impl Consensus {
         self.raft.mut_store().clear_checkpoint();
     }
 
-    /// Prepares the replica for its node shutting down.
+    /// Prepares the replica for the shutdown of its node. If the replica is the leader, it tries to transfer leadership
+    /// to each of the other voters in turn, and gives up once it has tried them all.
     ///
-    /// Invariant: from now on the replica never campaigns, even on `TimeoutNow`. Otherwise the others would need
-    /// another election once the node is gone, and nodes that shut down together would keep passing leadership between
-    /// them. Nodes running release 0.1.0 still accept leadership while shutting down.
-    ///
-    /// If the replica is the leader, it offers leadership to each of the other voters in turn, and gives up once it has
-    /// tried them all.
+    /// Invariant: from now on the replica never campaigns, even on `TimeoutNow`. If it won, the group would need
+    /// another election once the node is gone. Nodes that shut down together would also keep passing leadership back
+    /// and forth. Nodes running release 0.1.0 don't follow this rule, and still accept leadership while shutting down.
     pub(crate) fn prepare_to_stop(&mut self) {
         self.leadership.is_stopping = true;
         self.transfers.reset_offers();
     }
 
-    /// Advances Raft's logical clock by one tick. `applied` is the last applied index, or `None` if the replica hasn't
-    /// loaded and verified its state. `is_current` is whether that state was ever confirmed to be up to date.
+    /// Advances Raft's logical clock by one tick.
+    ///
+    /// `applied` is the last applied index, or `None` if the replica hasn't loaded and verified its state machine yet.
+    /// `is_current` is `true` if the state machine was confirmed to be up to date at some point.
     pub(crate) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_>) {
         let role = self.raft.raft.state;
         let term = self.raft.raft.term;

@@ -37,8 +37,8 @@ pub(crate) struct LogStore {
     appended_bytes: u64,
     /// The newest confirmed checkpoint, which is sent as a snapshot to followers that are too far behind.
     checkpoint: Option<Boundary>,
-    /// The group configuration that raft-rs is initialized with. It is the one in effect at the log index from which
-    /// raft-rs starts returning committed entries.
+    /// The initial Raft group configuration that is passed to raft-rs. It is the configuration as of the log index at
+    /// which raft-rs resumes delivering committed entries.
     start: Configuration,
     /// Whether Raft requested a snapshot when no suitable checkpoint was available.
     snapshot_wanted: Cell<bool>,
@@ -137,8 +137,8 @@ impl LogStore {
         self.boundary = boundary;
     }
 
-    /// Returns whether Raft requested a snapshot that wasn't available since the last call to
-    /// [`Self::take_snapshot_wanted`].
+    /// Returns whether Raft requested a snapshot when none was available. The flag stays set until
+    /// [`Self::take_snapshot_wanted`] clears it.
     pub(crate) fn is_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.get()
     }
@@ -177,7 +177,7 @@ impl LogStore {
         self.checkpoint.as_ref()
     }
 
-    /// Returns whether Raft requested a snapshot that wasn't available since the previous call, and clears the flag.
+    /// Returns and clears the flag that is set when Raft requests a snapshot and none is available.
     pub(crate) fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.replace(false)
     }

@@ -278,11 +278,11 @@ impl Consensus {
         false
     }
 
-    /// Returns whether a leader that is leaving the group should stay a little longer, because a new voter is still
-    /// missing entries that were committed at the last check.
+    /// Returns whether a leader that is leaving the group should wait for a newly promoted voter to catch up. It waits
+    /// while such a voter is missing entries that were already committed at the previous call.
     ///
-    /// A learner may still lag by a second when it is promoted, and only the current leader retains the entries and
-    /// files that it needs. The next leader may have neither, and would have to resend the whole shard.
+    /// A learner may still lag by a second when it is promoted. The current leader retains the entries and files that
+    /// the learner needs, but the next leader may not, and would have to resend the whole shard.
     fn waits_for_new_voters(&mut self) -> bool {
         let now = self.plan_progress.ticks;
         let commit = self.commit();
@@ -316,9 +316,11 @@ impl Consensus {
             self.raft.propose_conf_change(change.encode().to_vec(), change_to_raft(&change.step, &self.configuration));
     }
 
-    /// Sends a creation request for each replica in the group that has no log entries and hasn't responded recently.
-    /// This includes replicas that responded earlier, since a node loses a new replica if it stops before syncing the
-    /// creation record.
+    /// Asks other nodes to create the group's replicas that may not exist yet: those that have acknowledged no log
+    /// entries and haven't responded recently.
+    ///
+    /// An earlier response doesn't prove that a replica still exists. A node loses a new replica if it stops before
+    /// syncing the replica's creation to disk.
     fn request_replicas(&self, cx: &mut Context<'_>) {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         let is_new = |place: &ReplicaPlace| {
@@ -340,13 +342,15 @@ pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<Confi
     is_change.then(|| ConfigurationChange::decode(context.clone()).ok()).flatten()
 }
 
-/// Returns the index of the second-to-last configuration change in `entries`. That change is known to be committed,
-/// because a leader only proposes a change after applying the previous ones.
+/// Returns the index of the second-to-last configuration change in `entries`. That change must be committed, because a
+/// leader only proposes a change after applying the previous ones.
 ///
-/// A restarting replica must apply that change even if it lost its commit index. Otherwise it would use the voters from
-/// two changes ago, whose quorum need not overlap with a quorum of the current voters, so each set could elect a
-/// leader. The commit index can be lost when a large batch of entries spans several WAL blocks, since only the last
-/// block records it.
+/// A restarting replica must apply that change even if it lost its commit index. Otherwise it would use a configuration
+/// that is two changes old. The quorums of that configuration and the current one need not overlap, so each could elect
+/// a leader.
+///
+/// The commit index can be lost when a large batch of entries spans several WAL blocks, because only the last block
+/// records it.
 pub(super) fn committed_change(entries: &[LogEntry]) -> Option<LogIndex> {
     let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
     changes.rev().nth(1).map(|entry| entry.index)

@@ -234,8 +234,8 @@ impl Consensus {
         self.node_of(ReplicaId(self.raft.raft.leader_id))
     }
 
-    /// Returns whether this replica is the leader or was recently in contact with the leader. That is never the case
-    /// for a replica that was removed from its group.
+    /// Returns whether this replica is the leader, or recently received a message from the leader. Returns `false` for
+    /// a replica that was removed from its group.
     pub(crate) fn has_leader_contact(&self) -> bool {
         let raft = &self.raft.raft;
         raft.state == StateRole::Leader
@@ -349,8 +349,8 @@ impl Consensus {
         self.raft.ping();
     }
 
-    /// Returns a counter for deciding whether to call [`Self::broadcast_commit`]. It increases whenever a broadcast
-    /// would advance some follower's commit index.
+    /// Returns a counter that increases whenever a follower could be sent a higher commit index than before. Callers
+    /// compare it with an earlier value to decide whether to call [`Self::broadcast_commit`].
     pub(crate) fn commit_broadcast_version(&self) -> u64 {
         let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
         // The commit index in a heartbeat is capped at what that follower has acknowledged.

@@ -20,12 +20,14 @@ use crate::{
     },
 };
 
-/// A replica's read lease state: its promise not to help elect another leader, and whether it revoked its own leases.
+/// A replica's state for read leases. As a voter, the replica promises not to help elect another leader for a while. As
+/// a leader, it records whether it revoked its own leases.
 #[derive(Debug)]
 pub(super) struct Promise {
     /// When the latest promise expires, on the node's steady clock.
     until: Time,
-    /// The last term in which this replica started a leadership transfer, which revokes its leases for that term.
+    /// The last term in which this replica started a leadership transfer. The replica can't use read leases for the
+    /// rest of that term.
     transfer_term: Option<Term>,
 }
 
