@@ -120,8 +120,9 @@ pub trait LogDisk {
     fn sync_directory(&mut self) -> Result<(), DiskError>;
 }
 
-/// A directory tree that holds a small number of files. Paths are relative and use `/` as the separator. All files are
-/// written once and never modified, except for the data directory's start history
+/// A directory tree that holds a small number of files. Paths are relative and use `/` as the separator.
+///
+/// Files are written once and never modified. The only exception is the file that records the node's startups
 /// ([`crate::membership::identity::STARTS_PATH`]).
 pub trait FileDisk: FileSource {
     /// Returns the sorted names of the files and subdirectories in a directory, or an empty list if the directory does
@@ -165,9 +166,10 @@ pub trait FileDisk: FileSource {
         Ok(())
     }
 
-    /// Makes the next read of `bytes` bytes at `offset` go to the device rather than the page cache. Most of the rest
-    /// of the file stays cached. The caller must read the file sequentially from its start, and call this before each
-    /// read.
+    /// Evicts part of a file from the page cache, so that the next read of `bytes` bytes at `offset` goes to the
+    /// device. Most of the rest of the file stays cached.
+    ///
+    /// The caller must read the file sequentially from its start, and call this before each read.
     ///
     /// # Errors
     /// Fails if the file can't be opened.

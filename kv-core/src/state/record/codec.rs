@@ -28,12 +28,13 @@ use crate::model::{
 const HEADER_FORMAT: u8 = 1;
 /// Format byte of a state header whose feature level is above `Level::FIRST`. The level follows this byte.
 const HEADER_FORMAT_WITH_LEVEL: u8 = 2;
-/// Format byte of a state header that has both a feature level and a nonzero shard clock. In this format, the
-/// `strays_since` field is followed by the clock's value, and then by the time of each pending shard split.
+/// Format byte of a state header that stores both a feature level and a nonzero time on the shard's replicated clock.
+/// That time is encoded after the `strays_since` field, followed by the time of each pending shard split.
 const HEADER_FORMAT_WITH_TIME: u8 = 3;
-/// Flag in a state header's format byte, which indicates that the header ends with the shard's backup and restore
-/// status, followed by the restore status of each pending shard split. It can be combined with formats 2 and 3, from
-/// feature level 3 on.
+/// Flag in a state header's format byte. If it is set, the header ends with the shard's backup and restore status,
+/// followed by the restore status of each pending shard split.
+///
+/// The flag requires feature level 3 or higher, and can be combined with header formats 2 and 3.
 const HEADER_WITH_NOTES: u8 = 0x80;
 
 /// Returns the record key under which a user key's entry is stored.
@@ -93,8 +94,10 @@ pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
     Some((LogTime(u64::from_be_bytes(*deadline)), name))
 }
 
-/// Returns the record key for an entry in the commit list, where a transaction's primary shard records that `lock`,
-/// held in another shard, is committed. `primary` is the hash ring position of the transaction's primary key.
+/// Returns the record key for an entry in the commit list. A transaction's primary shard uses this list to record which
+/// of the transaction's locks in other shards are committed.
+///
+/// `primary` is the hash ring position of the transaction's primary key.
 #[must_use]
 pub fn commit_list_key(primary: Position, lock: LockId) -> RecordKey {
     let numbers = [primary.0, lock.position.0, lock.revision.0];
@@ -400,8 +403,11 @@ fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> 
     (0..count).map(|_| DroppedChild::decode(reader)).collect()
 }
 
-/// Decodes a shard's list of generations (random ids that reveal a rollback to a disk copy) from its state header. Also
-/// fills in the generation of each child shard in `split_children`.
+/// Decodes a shard's list of generations from its state header. Also fills in the generation of each child shard in
+/// `split_children`.
+///
+/// A generation is a period of the shard's history with a random id. It lets clients detect that the shard was restored
+/// from an older copy of its disks.
 fn decode_generations(
     reader: &mut Reader,
     split_children: &mut [SplitChild],
@@ -421,8 +427,8 @@ fn decode_generations(
     Ok(generations)
 }
 
-/// Decodes the value of a shard's replicated clock from its state header. Also fills in the time at which each child
-/// shard in `split_children` was split off.
+/// Decodes the current time on a shard's replicated clock from the shard's state header. Also fills in the time at
+/// which each child shard in `split_children` was split off.
 fn decode_times(reader: &mut Reader, split_children: &mut [SplitChild]) -> Result<LogTime, CodecError> {
     let time = LogTime(reader.varint()?);
     for split_child in split_children {

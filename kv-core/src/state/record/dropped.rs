@@ -25,8 +25,8 @@ use super::{header::StateHeader, keys::SPACE_CHILD_SESSIONS, split_child::positi
 use crate::model::{level::Level, shard_map::DroppedChild, types::Position};
 
 impl StateHeader {
-    /// Returns whether the record with this key was moved to a child shard by a completed split, and was dropped from
-    /// this shard's state.
+    /// Returns whether the record with this key is no longer part of this shard's state, because a completed split
+    /// moved it to a child shard.
     #[inline]
     #[must_use]
     pub fn is_dropped(&self, key: &[u8]) -> bool {
@@ -39,8 +39,8 @@ impl StateHeader {
         self.dropped.get(earlier.dropped.len()..).unwrap_or_default()
     }
 
-    /// Returns whether this shard can drop the records of another split-off child shard. The feature level must support
-    /// that, and the list of dropped children must not be full.
+    /// Returns whether this shard can drop all records of one more child shard after a split. This requires a high
+    /// enough feature level, and free space in the header's list of dropped child shards.
     pub(crate) fn may_drop(&self) -> bool {
         self.level >= Level::DROPPED_CHILDREN && self.dropped.len() < DROPPED_MAX
     }
@@ -57,8 +57,8 @@ impl StateHeader {
         }
     }
 
-    /// Returns the last hash ring position to which a recovery from quorum loss may extend this shard's range. Any
-    /// further, the range would overlap a split-off child shard whose records were already dropped.
+    /// Returns the furthest hash ring position to which this shard's range may be extended when recovering from quorum
+    /// loss. The positions beyond it were split off to child shards, and this shard has already dropped their records.
     pub(crate) fn last_not_dropped(&self) -> Position {
         Position(self.dropped.iter().map(|child| child.arc.first.0.saturating_sub(1)).min().unwrap_or(u64::MAX))
     }

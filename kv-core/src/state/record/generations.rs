@@ -17,9 +17,11 @@ use crate::model::{
     types::{Generation, Revision, SessionId},
 };
 
-/// Maximum number of generations (random ids that reveal a rollback to a disk copy) that a shard retains. Only
-/// generations in which a key changed are counted. A watch whose position refers to an evicted generation has lost its
-/// history.
+/// Maximum number of generations that a shard retains. A generation is a period of the shard's history with a random
+/// id, used to detect that the shard was restored from an older copy of its disks.
+///
+/// Generations in which no key changed don't count. A watch can't resume from a position in a generation that is no
+/// longer retained.
 pub const GENERATIONS_MAX: usize = 64;
 
 /// Mask for the counter bits of a session id. The higher bits identify the shard.
@@ -39,17 +41,21 @@ pub enum Fit {
 }
 
 impl StateHeader {
-    /// Returns the generation in which `revision` was assigned, or `None` if the revision predates the oldest one that
-    /// the shard retains. A generation is a period of the shard's history, with a random id that reveals a rollback to
-    /// a disk copy.
+    /// Returns the generation in which `revision` was assigned, or `None` if the revision is older than all retained
+    /// generations.
+    ///
+    /// A generation is a period of the shard's history with a random id. It lets clients detect that the shard was
+    /// restored from an older copy of its disks.
     #[must_use]
     pub fn generation_of(&self, revision: Revision) -> Option<Generation> {
         let assigned_in = self.generations.iter().rev().find(|(_, begins_after)| *begins_after < revision);
         assigned_in.map(|(generation, _)| *generation)
     }
 
-    /// Checks whether the replica has all the changes up to a watch's position. The position consists of a generation
-    /// (a period of the shard's history) and a revision that was assigned in or before that generation.
+    /// Checks whether the replica has all the changes that a watch has already delivered.
+    ///
+    /// `generation` and `revision` are the watch's position. A generation is a period of the shard's history, and
+    /// `revision` was assigned in that period or an earlier one.
     #[must_use]
     pub fn fit(&self, generation: Option<Generation>, revision: Revision) -> Fit {
         let mut remaining = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
@@ -63,8 +69,10 @@ impl StateHeader {
         }
     }
 
-    /// Starts a new generation: a period of the shard's history, with a random id that reveals a rollback to a disk
-    /// copy. Also raises the shard's feature level to at least `Level::GENERATIONS`.
+    /// Starts a new generation, and raises the shard's feature level to at least `Level::GENERATIONS`.
+    ///
+    /// A generation is a period of the shard's history with a random id. It lets clients detect that the shard was
+    /// restored from an older copy of its disks.
     pub(crate) fn begin_generation(&mut self, generation: Generation) {
         self.level = self.level.max(Level::GENERATIONS);
         // A generation that assigned no revision can be removed, since no watch can refer to it.

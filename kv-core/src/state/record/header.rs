@@ -39,15 +39,17 @@ pub struct StateHeader {
     pub configurations: Vec<(LogIndex, Configuration)>,
     /// The shard's feature level, which determines the storage formats and commands that the shard uses.
     pub level: Level,
-    /// The child shards that were split off from this shard but are not yet serving independently. Like `strays_since`,
-    /// this field can't be renamed, because it has been public since release 0.1.1.
+    /// The child shards that were split off from this shard but are not yet serving independently.
+    ///
+    /// This field can't be renamed, because it has been public since release 0.1.1. The same goes for `strays_since`.
     pub offshoots: Vec<SplitChild>,
     /// The log index of the last split or quorum loss recovery that may have left records in this shard which belong to
     /// another shard. It is 0 if no such records remain.
     pub strays_since: LogIndex,
     /// The shard's replicated clock, against which keys expire.
     pub time: LogTime,
-    /// The recent generations, oldest first, each with the last revision assigned before it started.
+    /// The shard's recent generations (periods of its history, each with a random id), oldest first. Each is paired
+    /// with the last revision that was assigned before it started.
     pub generations: Vec<(Generation, Revision)>,
     /// The split-off child shards whose records were [dropped](super::dropped) from this shard's state, oldest first.
     pub dropped: Vec<DroppedChild>,
@@ -81,8 +83,7 @@ impl StateHeader {
         self.level >= Level::RESTORES_WITHOUT_EXPIRY && self.is_closed()
     }
 
-    /// Returns the context in which a topic command runs on this shard: the shard's current time, next revision and
-    /// feature level.
+    /// Returns the shard's current time, next revision and feature level, which a topic command needs in order to run.
     pub(crate) fn moment(&self) -> Moment {
         Moment { time: self.time, revision: self.revision.next(), level: self.level }
     }
@@ -98,9 +99,10 @@ impl StateHeader {
 /// Maximum number of Raft terms whose first log index is kept in the state header.
 pub const TERMS_MAX: usize = 4096;
 
-/// Maximum number of split-off child shards whose records a shard can drop. Each split permanently halves the shard's
-/// range of the 64-bit hash ring, so there can be no more splits than this. The records of any additional child would
-/// be deleted with `Discard` commands instead.
+/// Maximum number of child shards whose records a parent shard can drop in one step after a split.
+///
+/// Each split permanently halves the parent's range of the 64-bit hash ring, so a shard can't split more often than
+/// this. If it did, the extra children's records would be deleted in batches, with `Discard` commands.
 pub const DROPPED_MAX: usize = 64;
 
 /// The footer of a checkpoint file, which holds the state header and the state digest.
@@ -129,8 +131,8 @@ pub struct SplitChild {
     pub level: Level,
     /// The time of the split, on the parent shard's replicated clock.
     pub time: LogTime,
-    /// The parent shard's generation (a random id that reveals a rollback to a disk copy) as of its last revision
-    /// before the split. The child shard inherits it, so that watches can continue there.
+    /// The generation (period of the parent shard's history) that contains the parent's last revision before the split.
+    /// The child shard inherits it, so that watches on the parent can resume on the child.
     pub generation: Option<Generation>,
     /// The status of the parent shard's last restore from a backup, as of the split.
     pub restore: Restore,

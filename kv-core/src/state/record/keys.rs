@@ -21,16 +21,17 @@ pub const SPACE_DEADLINES: u8 = b'd';
 pub const SPACE_ENTRIES: u8 = b'k';
 /// First byte of the record keys that store transaction locks.
 pub const SPACE_LOCKS: u8 = b'l';
-/// First byte of the record keys in the commit list. In that list, a transaction's primary shard records which of the
-/// locks in other shards are committed.
+/// First byte of the record keys that store the commit list. A transaction's primary shard uses this list to record
+/// which of the transaction's locks in other shards are committed.
 pub const SPACE_COMMIT_LIST: u8 = b'p';
 /// First byte of the record keys that store node descriptions.
 pub const SPACE_NODES: u8 = b'm';
 /// First byte of the record keys that store sessions.
 pub const SPACE_SESSIONS: u8 = b's';
-/// First byte of the record keys that store the copies of sessions which a split makes for the child shard. This byte
-/// sorts after `SPACE_SESSIONS`, so the child's records are still in order when the copies are renamed to ordinary
-/// sessions.
+/// First byte of the record keys under which a splitting shard stores session copies for its child shard.
+///
+/// The child renames these copies to ordinary session keys. This byte sorts after `SPACE_SESSIONS`, so the child's
+/// records are still in order after the renaming.
 pub const SPACE_CHILD_SESSIONS: u8 = b't';
 
 /// Returns whether the record with this key is always kept in memory: a lock, a commit list entry or cluster metadata.

@@ -116,8 +116,10 @@ impl SplitChild {
     }
 }
 
-/// Returns the hash ring position that determines which shard owns a record, or `None` if the record has no position.
-/// This is the position of the record's user key or, for a commit list entry, of the transaction's primary key.
+/// Returns the hash ring position that determines which shard owns a record. For most records, this is the position of
+/// the user key. A record of a committed lock in another shard uses the position of its transaction's primary key.
+///
+/// Returns `None` for records that have no position, such as sessions.
 pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
@@ -170,8 +172,8 @@ impl StateHeader {
         }
     }
 
-    /// Records that a scan has found and deleted all records that were left over from shard splits. `since` is the
-    /// value that `strays_since` had when the scan started.
+    /// Records that a cleanup scan has deleted all records left over from shard splits. `since` is the value that the
+    /// `strays_since` field had when the scan started.
     pub(crate) fn finish_sweep(&mut self, since: LogIndex) {
         // If another split was settled during the scan, the scan may have missed some of that split's records.
         if self.strays_since <= since {

@@ -14,9 +14,8 @@ use crate::{
     state::record::{StateHeader, TERMS_MAX},
 };
 
-/// Number of low bits that hold the actual Raft term in the `term` field of an async write's token. The next 20 bits
-/// hold a tag that identifies the shard's last restore from a backup. The result is still small enough to be exact as a
-/// JSON number.
+/// Number of low bits that hold the Raft term in the `term` field of an async write's token. The next 20 bits identify
+/// the shard's last restore from a backup. The 52 bits together still fit in a JSON number without loss of precision.
 const TERM_BITS: u32 = 32;
 const TAGS: u64 = (1 << 20) - 1;
 
@@ -29,8 +28,8 @@ pub enum TokenState {
     Lost,
     /// The replica cannot determine yet whether the write will commit.
     Undecided,
-    /// The write's outcome is no longer known. Its token either predates the oldest term that the replica retains, or
-    /// was not issued under the shard's most recent restore from a backup.
+    /// The write's outcome is no longer known. Either the write is older than the oldest term that the replica retains,
+    /// or its token was not issued by this cluster since the shard's last restore from a backup.
     Forgotten,
 }
 
@@ -47,8 +46,10 @@ pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
     }
 }
 
-/// XORs the term in an async write's token with a tag that identifies the shard's last restore from a backup. This adds
-/// the tag, or removes it if it is already there. Returns the token unchanged if the shard was never restored.
+/// Adds the restore tag to an async write's token, or removes the tag if it is already there. The tag identifies the
+/// shard's last restore from a backup, and is XORed into the token's term.
+///
+/// Returns the token unchanged if the shard was never restored.
 #[inline]
 pub(crate) fn toggle_restore_tag(header: &StateHeader, cluster: ClusterId, token: Token) -> Token {
     let tag = match header.notes.restore.number {
@@ -58,8 +59,8 @@ pub(crate) fn toggle_restore_tag(header: &StateHeader, cluster: ClusterId, token
     Token { term: Term(token.term.0 ^ (tag << TERM_BITS)), ..token }
 }
 
-/// Returns the status of the async write that a client's token identifies. The token may carry a tag that identifies a
-/// restore from a backup.
+/// Returns whether the async write that `token` identifies is durable, lost, still undecided or no longer known.
+/// Accounts for the tag that tokens carry once the shard has been restored from a backup.
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
     let has_tag = token.term.0 >> TERM_BITS != 0;
     let token = toggle_restore_tag(header, cluster, token);

@@ -253,9 +253,11 @@ impl Sessions {
         self.enforce_bounds();
     }
 
-    /// Caches the outcome of a cross-shard transaction in its session, even if the session is full, because the
-    /// transaction's locks cannot be released until it is decided. If the session already has twice the allowed number
-    /// of unacknowledged writes, the session is evicted instead, which also decides the transaction.
+    /// Caches the outcome of a cross-shard transaction in its session, even if the session is full. The transaction's
+    /// locks can't be released until it has an outcome.
+    ///
+    /// If the session already has twice the allowed number of unacknowledged writes, evicts the session instead. The
+    /// transaction can then no longer commit, so its locks can be released too.
     pub(crate) fn force_cache_outcome(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
         let slot = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
 

@@ -49,8 +49,9 @@ pub enum CachedOutcome {
     },
     /// The write was not executed because its condition failed.
     ///
-    /// Invariant: the key's conflicting entry is neither cached in the session nor included in the session's digest, so
-    /// that replicas running different builds agree. The entry is read from the shard when the response is built.
+    /// Invariant: the key's current entry is not cached in the session, and so doesn't affect the state digest. This
+    /// keeps the digest the same on replicas that run different builds. The entry is instead read from the shard when
+    /// the response is built.
     Conflict {
         /// The key's revision when the condition was checked.
         current: Revision,

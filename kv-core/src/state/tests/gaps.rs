@@ -14,8 +14,8 @@ use crate::{
     },
 };
 
-/// Number of distinct keys in the randomized test. It is large enough to produce more long runs of tombstones than a
-/// replica can cache for its scans to skip.
+/// Number of distinct keys in the randomized test. A replica caches a limited number of tombstone ranges so that scans
+/// can skip them, and this many keys are enough to overflow that cache.
 const KEYS: usize = 1_200;
 
 /// A deterministic pseudorandom number generator.

@@ -38,8 +38,9 @@ use crate::{
 pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Fixed overhead in bytes that each lock counts towards `LOCK_BYTES_MAX`, in addition to its key and value.
 pub const LOCK_BYTES: usize = 256;
-/// Maximum number of committed locks in other shards that a shard tracks in its commit list, as the primary shard of
-/// their transactions. The shard aborts new transactions while the list is full.
+/// Maximum number of locks in a shard's commit list. The list holds the locks in other shards that belong to
+/// transactions which this shard committed as their primary shard. While the list is full, the shard aborts new
+/// transactions.
 pub const COMMIT_LIST_LOCKS_MAX: usize = 65_536;
 
 /// A cross-shard transaction's lock on a single key. The key does not have to exist.
@@ -49,7 +50,7 @@ pub struct KeyLock {
     pub key: Key,
     /// The transaction that holds the lock.
     pub owner: TransactionId,
-    /// The revision allocated when the lock was taken.
+    /// The shard revision that was allocated when the lock was acquired.
     pub revision: Revision,
     /// The change to apply to the key if the transaction commits.
     pub intent: Intent,
@@ -67,7 +68,8 @@ pub enum Intent {
 }
 
 impl KeyLock {
-    /// Returns the lock's id, which consists of the key's ring position and the lock's revision.
+    /// Returns the lock's id, which consists of the key's hash ring position and the revision at which the lock was
+    /// acquired.
     #[must_use]
     pub fn id(&self) -> LockId {
         LockId { position: ring::position(self.key.as_bytes()), revision: self.revision }
@@ -126,7 +128,8 @@ fn lock_key(key: &Key) -> Vec<u8> {
     [&[SPACE_LOCKS], &key.as_bytes()[..]].concat()
 }
 
-/// The in-memory lock table and commit list of one shard.
+/// A shard's in-memory table of transaction locks. Also holds its commit list: the locks in other shards that belong to
+/// transactions which this shard committed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
     by_key: BTreeMap<Bytes, KeyLock>,
@@ -136,7 +139,8 @@ pub(crate) struct Locks {
 }
 
 impl Locks {
-    /// Decodes a lock record or a commit list record and adds it to the in-memory table.
+    /// Decodes a stored record and adds it to the in-memory lock table. The record is either a lock in this shard, or
+    /// an entry in the list of committed locks in other shards.
     pub(crate) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if key.first() != Some(&SPACE_LOCKS) {
             let listed = parse_commit_list_key(key).filter(|_| record.is_empty());
@@ -197,9 +201,10 @@ impl Locks {
         key.starts_with(prefix).then_some(lock)
     }
 
-    /// Returns whether a key's expiry must be deferred because a transaction holds a lock. The lock may be on the key
-    /// itself or, for a topic key, on another key in the partition that the expiry would write. A deferred key stays in
-    /// the expiry index, so its expiry is retried later.
+    /// Returns whether a key's expiry must be deferred because a transaction has locked the key. Expiring a topic's key
+    /// also writes other keys in its partition, so a lock on one of those defers the expiry too.
+    ///
+    /// A deferred key stays in the expiry index, so its expiry is retried later.
     pub(crate) fn must_defer_expiry(&self, key: &Key, partition: Option<&Partition>, level: Level) -> bool {
         match partition {
             Some(partition) if level >= Level::TOPIC_TIMERS => self.in_partition(partition).is_some(),

@@ -157,8 +157,8 @@ impl Participant<'_> {
         Ok(StepAnswer::Granted(granted))
     }
 
-    /// Applies a `Decide` step on the primary shard, after the other shards have granted their locks. Commits or aborts
-    /// the transaction, unless it is already decided.
+    /// Applies the `Decide` step of two-phase commit, which commits or aborts the transaction unless it is already
+    /// decided. Runs on the transaction's primary shard, after the other shards have granted their locks.
     fn decide(&mut self, at: LastApplied, decide: &Decide, changes: &mut Vec<Change>) -> Result<Decision, StoreError> {
         let Decide { stamp, transaction, bytes, granted } = decide;
         // An outcome that is already in the session is final, whether it came from an earlier `Decide` or from a
@@ -208,9 +208,11 @@ impl Participant<'_> {
         Ok(decision)
     }
 
-    /// Applies the `Resolve` step of two-phase commit, and returns the transaction's decision. An undecided transaction
-    /// is aborted first. This step ignores the primary shard's locks, and does not count as a use of the session for
-    /// LRU eviction.
+    /// Applies the `Resolve` step of two-phase commit: aborts the transaction if it is still undecided, and returns its
+    /// final decision.
+    ///
+    /// Locks in the primary shard don't block this step. The step doesn't count as a use of the session for LRU
+    /// eviction.
     fn resolve(&mut self, resolve: &Resolve) -> Decision {
         decision_on(self.sessions, &resolve.owner).unwrap_or_else(|| {
             // Record the abort in the session, so that a late `Decide` finds it and does not commit.
@@ -219,8 +221,8 @@ impl Participant<'_> {
         })
     }
 
-    /// Builds the response to a `Decide` or `Resolve` step of two-phase commit. It contains the decision, and those of
-    /// `locks` that this shard has recorded as committed.
+    /// Builds the primary shard's response to a `Decide` or `Resolve` step of two-phase commit. The response contains
+    /// the transaction's decision, and the subset of `locks` that this shard has recorded as committed.
     fn answer(&self, decision: Decision, primary: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
         // Even if the session has discarded the outcome, the commit list still shows which locks were committed.
         let listed: Vec<_> = locks.filter(|lock| self.locks.commit_list().contains(&(primary, *lock))).collect();
@@ -254,9 +256,10 @@ pub(crate) fn decision_on(sessions: &Sessions, owner: &TransactionId) -> Option<
     }
 }
 
-/// Converts the write outcome cached in a session into a transaction decision. Returns `Decision::Forgotten` if the
-/// outcome belongs to another kind of write: that write used up the sequence number, so the transaction can no longer
-/// commit.
+/// Converts the write outcome cached in a session into a transaction decision.
+///
+/// Returns `Decision::Forgotten` if the outcome isn't that of a transaction. In that case another write has used the
+/// transaction's sequence number, so the transaction can no longer commit.
 fn decision_of(outcome: CommandOutcome) -> Decision {
     match outcome {
         CommandOutcome::Transacted(transacted) => (*transacted).into(),

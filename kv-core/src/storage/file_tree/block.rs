@@ -94,8 +94,8 @@ impl BlockHead {
         BLOCK_HEAD_BYTES + self.payload_bytes
     }
 
-    /// Verifies the payload of the block at `offset` and returns its records, decompressing them if necessary. A
-    /// compressed block is rejected if decompression would expand it by more than `saved_bytes_max` bytes.
+    /// Verifies the payload of the block at `offset` and returns its records, decompressing them if necessary. Rejects
+    /// a compressed block whose uncompressed size exceeds its stored size by more than `saved_bytes_max` bytes.
     pub(crate) fn records(self, offset: u64, payload: Bytes, saved_bytes_max: u64) -> Result<Bytes, CodecError> {
         if Self::of(offset, &payload, self.is_compressed) != self {
             return Err(CodecError("the checksum of a block"));

@@ -23,7 +23,7 @@ pub(super) struct Cursor<'a, F, E> {
     read_extent: ReadExtent<'a, F, E>,
     file: &'a IndexedFile<F>,
     span: &'a Span<'a>,
-    /// The numbers of the sections that the cursor has not visited yet.
+    /// The indexes of the file sections (units of a single read) that the cursor has not visited yet.
     ahead: Range<usize>,
     /// The number of the current section, if it holds a single record and has not been read yet.
     unread: Option<usize>,

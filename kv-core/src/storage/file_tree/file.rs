@@ -93,8 +93,8 @@ pub trait OpenFile {
     /// Returns the path under which the file was opened, for use in error messages.
     fn path(&self) -> &str;
 
-    /// Records in the metrics a lookup of a key that is in none of the tree's files. The argument says whether a Bloom
-    /// filter gave a false positive for it.
+    /// Updates the metrics after a lookup of a key that is in none of the replica's checkpoint files. The argument is
+    /// `true` if a Bloom filter gave a false positive for the key.
     fn count_absent_key(&self, _has_passed_a_filter: bool) {}
 }
 

@@ -44,10 +44,10 @@ use crate::{
 /// Maximum number of record bytes that a scan on the event loop reads before it stops and returns a partial result.
 pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// The operations with which the checkpoint thread maintains a key index that consists of [`FileTree`]s.
+/// The operations that the checkpoint thread uses to maintain the replicas' [`FileTree`]s.
 ///
-/// Each file's index is persisted under the file's hash, so that it can be reused after a restart. Persisted indexes
-/// may be silently lost or altered, so the methods that access them don't report errors.
+/// Each checkpoint file's index is persisted under the file's hash, so that it can be reused after a restart. A
+/// persisted index may be silently lost or altered, so the methods that access persisted indexes don't report errors.
 pub trait FileTrees: StateStore {
     /// Returns the memory budget and parameters for indexing new files with a total size of `file_bytes`.
     fn plan(&self, file_bytes: u64) -> IndexPlan;
@@ -66,7 +66,8 @@ pub trait FileTrees: StateStore {
     /// Fails if the tree does not exist or an index is corrupt.
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError>;
 
-    /// Keeps one of a replica's files open, so that it stays readable after its path is replaced or removed.
+    /// Keeps one of a replica's checkpoint files open, so that it stays readable even if the file at `path` is replaced
+    /// or deleted.
     fn keep_open(&self, tree: ReplicaId, path: &str);
 
     /// Persists the encoded index of the checkpoint file with the given hash. The stored index survives a reset or
@@ -96,7 +97,8 @@ enum LookupPurpose {
     /// A client's get. Only these lookups fill the row cache. There is no point in caching the record that a write
     /// reads, because the write is about to replace it.
     Get,
-    /// A background prefetch. It is not counted in the metrics, because the event loop repeats the lookup afterwards.
+    /// A background read that prefetches data for a lookup. It is not counted in the metrics, because the event loop
+    /// then performs the same lookup again.
     Fetch,
     Other,
 }

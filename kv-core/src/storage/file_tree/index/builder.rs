@@ -19,8 +19,8 @@ const BASE_BITS_PER_KEY: u64 = 12;
 /// Bloom filter bits per key for a delta file, if the memory budget allows. This gives a false positive rate of 0.1%.
 /// Deltas get more bits than a base file because most lookups check every delta, so their false positives add up.
 const DELTA_BITS_PER_KEY: u64 = 16;
-/// Maximum uncompressed size in bytes of a section that combines several compressed blocks. This is about the size of
-/// one uncompressed block.
+/// Maximum uncompressed size in bytes of a file section (the unit of a single read) that spans several compressed
+/// blocks. This is about the size of one uncompressed block.
 const SHARED_SECTION_BYTES: usize = 64 * 1024;
 
 /// Builds a `FileIndex` incrementally from the blocks of a checkpoint file.
@@ -151,8 +151,8 @@ impl IndexBuilder {
         }
     }
 
-    /// Returns whether the index has enough memory for two more file sections, each with a lower-bound key of
-    /// `key_bytes` bytes. The memory budget is prorated to the part of the file before `offset`.
+    /// Returns whether two more file sections, each with a key of `key_bytes` bytes, would fit in the index's memory
+    /// budget. The available budget is proportional to how much of the file has been indexed, which is `offset` bytes.
     fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
         let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>()) as u64;
         needed <= mul_div(self.sections_bytes_max, offset, self.index.file_bytes)

@@ -44,7 +44,7 @@ pub struct IndexPlan {
 pub struct FileIndex {
     /// The log index of the state that this delta file builds on, or `None` for a base file.
     pub(super) based_on: Option<LogIndex>,
-    /// The Raft log index up to which this checkpoint file brings the shard's state.
+    /// The index of the last Raft log entry whose changes this checkpoint file includes.
     pub(super) state: LogIndex,
     file_bytes: u64,
     seed: u64,
