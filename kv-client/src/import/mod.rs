@@ -64,8 +64,8 @@ pub struct ImportOptions {
     /// Whether to skip keys and blobs that already exist in the cluster, instead of overwriting them. Existing topics
     /// are never overwritten, regardless of this setting.
     pub only_missing: bool,
-    /// Whether the source is known to contain either all of a topic partition's keys or none of them. This is true of
-    /// backups.
+    /// Whether the imported data is known to contain only complete topic partitions, never just some of a partition's
+    /// keys. This is true of backups.
     pub has_whole_partitions: bool,
     /// Timeout for each put, or `None` to use the client's deadline.
     pub deadline: Option<Duration>,

@@ -21,8 +21,10 @@ pub enum ErrorKind {
     /// A queue is full, either in this client or on the node. Wait for [`Error::retry_after`] and retry.
     Overloaded,
     /// The node is low on disk space, and rejects puts until space is freed. It still accepts deletes, as long as at
-    /// least half of its reserved disk space remains. The disk may have gigabytes free, because by default the node
-    /// reserves enough space to compact (merge) its largest shard.
+    /// least half of its reserved disk space remains.
+    ///
+    /// This error can occur while the disk still has gigabytes free. By default, the node reserves enough space to
+    /// compact (merge) its largest shard.
     DiskFull,
     /// The deadline expired before the call completed. Retry, or set a longer deadline.
     Timeout,

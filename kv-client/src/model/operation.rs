@@ -48,7 +48,8 @@ pub(crate) enum Operation {
     AwaitMessages(Box<Wait>),
 }
 
-/// What a single-key read returns. All variants share the same routing, retries and failure injection.
+/// Selects whether a single-key read returns only the key's entry, or also its TTL. Both kinds of read use the same
+/// routing, retries and failure injection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum KeyRead {
     /// Reads the key's entry.

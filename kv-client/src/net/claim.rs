@@ -68,8 +68,8 @@ pub(crate) struct Claim {
     value: Bytes,
     /// The send time of the last successful write that set the lock's TTL. `None` once the lock is lost or released.
     renewed: watch::Sender<Option<Moment>>,
-    /// The ordinal of the newest stream on which the lock's fencing token is known to be valid. `None` once a cluster
-    /// restore is detected, since the same token may then be issued to another holder.
+    /// The newest stream to a node on which the lock's fencing token is known to be valid. `None` once the client
+    /// detects that the cluster was restored, because a restored cluster may issue the same token to another holder.
     checked: Mutex<Option<StreamOrdinal>>,
 }
 
@@ -134,8 +134,8 @@ impl Claim {
         }
     }
 
-    /// Returns the ordinal of the newest stream on which the lock's fencing token may be sent. A newer stream could
-    /// lead to a restored cluster, so the token must be revalidated before using one.
+    /// Returns the newest stream on which the lock's fencing token may be sent. A stream that was opened later might be
+    /// connected to a restored cluster, so the token must be revalidated before it is sent there.
     ///
     /// # Errors
     /// Returns `Conflict` if a cluster restore invalidated the lock.
@@ -147,12 +147,12 @@ impl Claim {
         })
     }
 
-    /// Revalidates the fencing token against a linearizable read of the lock's key, and marks the lock as lost if the
-    /// read shows that the cluster was restored. `newest` is the ordinal of the most recently opened stream when the
-    /// read started.
+    /// Revalidates the lock's fencing token against `read`, a linearizable read of the lock's key. Marks the lock as
+    /// lost if the read shows that the cluster was restored. Otherwise, the token may now be sent on all streams up to
+    /// `newest`, the newest stream at the time the read started.
     ///
-    /// A lock that merely expired or was deleted passes the check. The cluster rejects that lock's token anyway, and
-    /// can still report the outcome of a retried write.
+    /// A lock that merely expired or was deleted passes this check. Sending its token is safe, because the cluster
+    /// rejects the token, and it lets a retried write learn its outcome.
     pub(crate) fn check(&self, read: &Read, newest: StreamOrdinal) {
         // There are two signs of a restore: the key has a different value at the token's revision, or the shard hasn't
         // reached that revision.

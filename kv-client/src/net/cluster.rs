@@ -29,8 +29,8 @@ use crate::model::{error::Result, poison::lock};
 /// Maximum number of links (request streams) to one node that are used for long polls. Together they carry up to 64,000
 /// long polls, which is below the server's per-shard limit. Additional long polls fail with `Overloaded`.
 const WAIT_LINKS_MAX: u8 = 64;
-/// How many of every 1,024 in-flight request slots on a link may be used for long polls. The rest is headroom in case
-/// several threads pick the same link concurrently.
+/// The share of a stream's in-flight request limit that long polls may use, in parts per 1,024. The rest is headroom,
+/// in case several threads pick the same stream concurrently.
 const WAITS_PER_1024: usize = 1_000;
 /// Interval at which idle long-poll links are closed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,8 +53,8 @@ pub(crate) struct Cluster {
 #[derive(Debug)]
 struct RuntimeState {
     runtime: Handle,
-    /// The links to nodes, keyed by node and lane (kind of traffic). Each link is stored with the address table version
-    /// at which its address was last confirmed.
+    /// The links to nodes, keyed by node and kind of traffic. Each link is paired with the version of the node address
+    /// table against which its address was last checked.
     links: BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>,
     /// The task that keeps the shard map and the links to nodes up to date, or `None` once the client is closed. The
     /// task never exits on its own, so a finished task means that its Tokio runtime has shut down.
@@ -171,9 +171,10 @@ impl Cluster {
         tokio::spawn(join3(refresh, forget, close_idle_links(self.runtime_state.clone()))).abort_handle()
     }
 
-    /// Records that `node` was unreachable at `address`, so that another known address is tried next. Returns the error
-    /// text `reason`. If the address was advertised by the node and has never worked, a hint to set `--client-address`
-    /// is appended.
+    /// Records that `node` was unreachable at `address`, so that another known address is tried next.
+    ///
+    /// Returns `reason` for use as the error message. If the node advertised this address and it has never worked,
+    /// appends a hint to set `--client-address`.
     pub(crate) fn record_unreachable(&self, node: NodeId, address: &str, reason: Arc<str>) -> Arc<str> {
         self.routing.node_failed_at(node, address);
         if self.endpoints.iter().any(|given| given == address) || self.routing.has_answered_at(node, address) {
@@ -218,11 +219,11 @@ impl Cluster {
         Some(link)
     }
 
-    /// Picks a lane (one of the long-poll streams to `node`) for a new long poll. Returns the first lane with spare
+    /// Picks the stream to `node` on which to send a new long poll. Returns the first long-poll stream with spare
     /// capacity, or `None` if all are full.
     ///
-    /// Long polls are reissued every few seconds, so always picking the first available lane lets unneeded lanes become
-    /// idle.
+    /// Long polls are reissued every few seconds, so always picking the first available stream lets the unneeded ones
+    /// become idle.
     pub(crate) fn lane_for_wait(&self, node: NodeId) -> Option<Lane> {
         let Some(first) = self.link(node, Lane::Waits(0)) else { return Some(Lane::Waits(0)) };
         let waits_max = (first.capacity() * WAITS_PER_1024).div_ceil(1_024);

@@ -146,8 +146,8 @@ pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
     }
 }
 
-/// Returns the number of items in the request's longest list, such as its messages or mutations. The request's size
-/// estimate includes a fixed cost per item, because nodes limit the number of items per message.
+/// Returns the length of the request's longest list, such as its list of messages or mutations. Nodes limit the number
+/// of items per gRPC message, so the estimate of a request's size adds a fixed cost for each item.
 fn items_in(request: &v1::ExecuteRequest) -> usize {
     use v1::topic_command::Action;
     let messages = match request.topic.as_ref().and_then(|command| command.action.as_ref()) {

@@ -128,8 +128,9 @@ impl Forwarder {
     }
 }
 
-/// Keepalive settings for forwarding connections. They match those of the peer connections, so that once the nodes
-/// reconnect after a network partition, calls aren't still being forwarded over a dead connection.
+/// Keepalive settings for the connections that forward calls to other nodes. They are the same as for peer connections,
+/// so that both detect a dead connection equally fast. Otherwise, calls could still be forwarded over a dead connection
+/// after a network partition has healed.
 const KEEPALIVE: Keepalive = Keepalive { interval: PEER_KEEPALIVE_INTERVAL, timeout: PEER_KEEPALIVE_WAIT };
 
 /// The `Host` for links between nodes. It ignores shard maps, because a node gets its map from its peers rather than

@@ -115,8 +115,8 @@ impl Cluster {
     }
 }
 
-/// Appends the last rejection message to a transient error, such as a timeout. The final attempt may have been cut
-/// short by the deadline, in which case its own error explains nothing.
+/// Appends `refusal`, the message with which a node last rejected the operation, to a transient error such as a
+/// timeout. This keeps the error informative when the final attempt merely ran out of time.
 pub(super) fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
     match refusal {
         Some(refusal) if error.is_transient() && !error.message().contains(refusal) => {

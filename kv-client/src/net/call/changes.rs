@@ -16,11 +16,11 @@ use crate::{
     net::{cluster::Cluster, convert},
 };
 
-/// Initial server-side timeout for a request that fetches a shard's changes. The timeout doubles each time a node
-/// exceeds it.
+/// Initial server-side timeout for a request that fetches a shard's changes. The client doubles the timeout each time a
+/// node exceeds it.
 ///
-/// If there are no changes, a replica responds after half of the timeout, rounded down to whole Raft ticks. With the
-/// default tick of 50 ms, this value makes it respond on its next tick.
+/// A replica that has no changes waits for half of the timeout, rounded down to whole Raft ticks, before it responds.
+/// With the default tick of 50 ms, this value keeps that wait to a single tick.
 const INITIAL_SERVER_TIMEOUT: Duration = Duration::from_millis(190);
 
 impl Cluster {

@@ -189,8 +189,8 @@ impl Caller for FirstAttempt {
 /// A future that resolves to the result of a call. Dropping it cancels the call.
 pub(crate) struct CallFuture {
     attempt: Arc<FirstAttempt>,
-    /// A handle to the call's first attempt, which was queued directly on the link to a node. `None` if a spawned task
-    /// makes all attempts, including the first.
+    /// A handle to the call's first attempt in the send queue for a node. `None` if that attempt couldn't be queued
+    /// immediately, in which case a spawned task makes all attempts.
     ticket: Option<Ticket>,
     is_done: bool,
 }

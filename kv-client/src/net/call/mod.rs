@@ -35,8 +35,9 @@ use crate::model::{
 /// Minimum time that a node must be given to respond before a timeout is treated as a failure of that node.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
-/// Extra response time allowed when opening a snapshot, since the node may have to wait for a consistent cut across
-/// shards. Timing out early and retrying would leave the first attempt's snapshot open for a minute.
+/// Extra time allowed for the response when opening a snapshot, because the node may have to wait for the shards to
+/// reach a consistent point in time. If the client timed out early and retried, the first attempt's snapshot would stay
+/// open for a minute.
 const CUT_WAIT: Duration = Duration::from_secs(2);
 
 const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client wait at one node, so messages are \
@@ -80,13 +81,13 @@ struct Execution {
     deadline: Instant,
     attempt: Attempt,
     last: Option<Failure>,
-    /// A retry decision that the router already made but that has not been acted on yet. The next call to `next` uses
-    /// it.
+    /// The router's decision on how to retry, if it was made in advance. The next call to `next` acts on it.
     decided: Option<Box<Decision>>,
-    /// Whether a request is in flight that a healthy node would answer immediately, unlike a long poll.
+    /// Whether the operation is waiting for a response that a healthy node would send immediately. This is `false`
+    /// during a long poll, for example.
     expects_answer: bool,
-    /// The reason why an earlier attempt couldn't reach its node, for use in the final error message. A later failure
-    /// clears it, unless that failure only reports that the shard has no leader.
+    /// The reason why an earlier attempt couldn't reach its node, kept for the final error message. It is cleared when
+    /// a later attempt fails for a different reason, unless that reason is that the shard has no leader.
     unreachable: Option<Arc<str>>,
     /// The error message from the last response, if that response said that the shard has no leader or is led by
     /// another node.
@@ -94,8 +95,9 @@ struct Execution {
     /// The key's current entry, if the last response was a conflict that included it.
     current_entry: Option<Box<Entry>>,
     was_stream_denied: bool,
-    /// The ordinal of the newest stream on which the operation may be sent. A newer stream could lead to a restored
-    /// cluster, so the operation's fencing tokens must be revalidated before using one.
+    /// The newest stream on which the operation may be sent. A stream that was opened later might be connected to a
+    /// restored cluster, in which the operation's fencing tokens could be invalid. The tokens must be revalidated
+    /// before such a stream is used.
     streams_max: StreamOrdinal,
 }
 
@@ -185,8 +187,8 @@ impl Execution {
         decision
     }
 
-    /// Handles a write whose session the client discarded because the cluster was restored. Returns `Next::Renew` to
-    /// continue in a new session, or fails if an earlier attempt may have been applied.
+    /// Decides how a write continues after the client discarded its session because the cluster was restored. Returns
+    /// `Next::Renew` to retry in a new session. Fails if an earlier attempt may already have been applied.
     fn leave_session(&mut self) -> Result<Next> {
         match self.attempt.session_dropped() {
             Decision::GiveUp(error) => Err(error.into()),
@@ -204,8 +206,8 @@ impl Execution {
         self.send_with_server_deadline(planned, operation, self.deadline)
     }
 
-    /// Makes one attempt like [`send`](Self::send), but gives the node `server_deadline` instead of the operation's own
-    /// deadline. The client's wait for the response is unchanged.
+    /// Makes one attempt like [`send`](Self::send), but sends `server_deadline` to the node as the request's deadline.
+    /// The client still waits just as long for the response.
     async fn send_with_server_deadline(
         &mut self,
         planned: &PlannedAttempt,
@@ -239,8 +241,8 @@ impl Execution {
         PendingOp { streams_max: self.streams_max, ..pending }
     }
 
-    /// Marks an attempt as in flight and returns its response timeout. `wait` is how long the node may legitimately
-    /// delay the response.
+    /// Marks an attempt as in flight and returns its response timeout. `wait` is extra time that the node is expected
+    /// to need, for example for a long poll.
     fn begin_wait(&mut self, planned: &PlannedAttempt, wait: Duration, now: Instant) -> ResponseTimeout {
         // Silence is expected while a consumer long-polls for messages or a snapshot waits for its cut.
         self.expects_answer = wait.is_zero();
@@ -249,8 +251,8 @@ impl Execution {
             .extend_during_transfers(self.deadline)
     }
 
-    /// Marks the in-flight attempt as finished. Returns the node's result, or records the failure and returns `None`,
-    /// as [`send`](Self::send) does.
+    /// Marks the in-flight attempt as finished and returns the node's result. If no result was received, records the
+    /// failure and returns `None`.
     fn end_wait(
         &mut self,
         planned: &PlannedAttempt,
@@ -359,9 +361,8 @@ impl Execution {
     }
 }
 
-/// If the caller cancels the operation (with an outer timeout, for example) while an attempt is unanswered, reports
-/// that attempt to the router as timed out. Without this, a client whose callers all cancel early would never fail over
-/// from a frozen node.
+/// Reports an unanswered attempt to the router as timed out when the caller cancels the operation, for example with its
+/// own timeout. Otherwise, a client whose callers always cancel early would never fail over from a frozen node.
 impl Drop for Execution {
     fn drop(&mut self) {
         if self.expects_answer {

@@ -34,7 +34,7 @@ use crate::{
     },
 };
 
-/// How long to wait beyond its deadline for the task that opens a session. If the task still hasn't finished, its Tokio
+/// Grace period for the task that opens a session. If the task is still running this long after its deadline, its Tokio
 /// runtime is assumed to have stalled.
 const SESSION_OPEN_GRACE: Duration = Duration::from_millis(100);
 
@@ -46,7 +46,8 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Creates a call. The deadline is given twice: on Tokio's clock and on the router's clock.
+    /// Creates a call for `operation`. `deadline` and `end` are the same deadline, expressed on Tokio's clock and on
+    /// the request router's clock respectively.
     #[inline]
     pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, deadline: Instant, end: Time) -> Self {
         let (kind, destination) = route(&operation);
@@ -185,9 +186,9 @@ impl Cluster {
 
     /// Returns the client's session on `shard`, opening one if necessary. All concurrent writers share the session.
     ///
-    /// The attempt to open a session keeps running after the caller's deadline expires. Aborting it could leave the
-    /// shard with an orphaned session that displaces another client's session, and the next write would have to open a
-    /// session again.
+    /// If the caller's deadline expires, the session continues to be opened in the background. Aborting could leave an
+    /// unused session on the shard, where it might evict another client's session. The next write would also have to
+    /// open a session all over again.
     async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Arc<Window>> {
         let session = self.sessions.of(shard);
         loop {

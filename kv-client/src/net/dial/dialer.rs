@@ -34,12 +34,14 @@ use crate::{
 /// HTTP/2 flow control window: the number of bytes a node may send before it has to wait for the client to read them.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// Maximum HTTP/2 frame size on connections where the client tracks transfer progress by monitoring socket reads. Large
-/// frames are cheaper, because a node makes one system call per frame. Other connections can only detect progress when
-/// a whole frame arrives, so they keep the default of 16 KiB.
+/// Maximum HTTP/2 frame size, in bytes. Large frames are cheaper, because a node makes one system call per frame.
+///
+/// This size is only used on connections where the client monitors socket reads to detect transfer progress. Other
+/// connections only detect progress when a whole frame arrives, so they keep the default of 16 KiB.
 const FRAME_BYTES_MAX: u32 = 256 * 1024;
 
-/// How long a DNS lookup is expected to take if the host name was resolved before.
+/// How long to wait for a DNS lookup before reporting that the host name is still unresolved. This is enough time for a
+/// name that was resolved before.
 const RESOLVED_WAIT: Duration = Duration::from_millis(10);
 
 /// HTTP/2 keepalive settings for a connection.
@@ -123,8 +125,9 @@ impl Dialer {
         Ok(channel)
     }
 
-    /// Opens a channel that never reconnects, and so can only ever reach a node of this cluster. Backups need this
-    /// guarantee because, during an outage, a replacement cluster may be started at the same addresses.
+    /// Opens a channel to a node of this cluster. The channel never reconnects, so it can't end up connected to a
+    /// different cluster. Backups need this guarantee, because a replacement cluster may be started at the same
+    /// addresses during an outage.
     #[cfg(any(feature = "backup", feature = "cli"))]
     pub(crate) async fn cluster_bound_channel(&self, address: &str) -> Result<Channel, NotConnected> {
         let channel = self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::No).await?;

@@ -46,12 +46,12 @@ pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
 
 /// How long a node may send nothing at all before it is suspected of being frozen.
 const SILENCE_TIMEOUT: Duration = Duration::from_micros(SILENCE_TIMEOUT_MICROS);
-/// While a large message is being transferred slowly, each sign of progress extends the node's response timeout to at
-/// least this far in the future.
+/// Minimum time left on a response timeout after a slow transfer of a large message makes progress. The timeout is
+/// extended if it would expire sooner.
 const RESPONSE_GRACE: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
-/// The error message for operations on a closed link. Callers hold a reference to their link, so they only see this
-/// error if the link's Tokio runtime stops.
+/// The error message for operations on a closed link to a node. A caller's own reference keeps its link open, so
+/// callers only see this error if the link's Tokio runtime stops.
 const CLOSED: &str = "the Tokio runtime of the client's connections has stopped";
 
 /// Determines how long a caller waits for an operation's result.
@@ -59,7 +59,7 @@ const CLOSED: &str = "the Tokio runtime of the client's connections has stopped"
 pub(crate) struct ResponseTimeout {
     began: Instant,
     until: Instant,
-    /// The upper bound for the deadline `until`, which is extended while a large message is being transferred slowly.
+    /// The latest time to which the deadline `until` may be extended while a large message is being transferred slowly.
     until_max: Instant,
     ends_at_silence: bool,
 }
@@ -77,8 +77,8 @@ impl ResponseTimeout {
         Self { until_max, ..self }
     }
 
-    /// Returns the time at which the timeout expires, assuming that nothing more arrives from the node. The flag is
-    /// true if this is an early expiry because the node is unresponsive.
+    /// Returns the time at which the timeout expires, assuming that nothing more arrives from the node. The second
+    /// value is `true` if the timeout expires early because the node is unresponsive.
     fn end(self, last_contact: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
         let mut until = self.until;
         if let Some(progress_at) = progress_at {
@@ -102,8 +102,8 @@ pub(crate) trait Host: Send + Sync + 'static {
     fn on_message(&self, _node: NodeId) {}
     /// Called before the first operation is sent on a stream.
     fn stream_opened(&self, _stream: StreamOrdinal) {}
-    /// Called when a stream closes. `alive_at` indicates when the stream was last known to be alive: it is the highest
-    /// stream ordinal that had been allocated when the stream received its last message.
+    /// Called when a stream to a node closes. `alive_at` is the newest stream that this process had opened when the
+    /// closed stream received its last message. It shows up to when the closed stream was known to be alive.
     fn stream_ended(&self, _stream: StreamOrdinal, _alive_at: StreamOrdinal) {}
 }
 
@@ -146,8 +146,9 @@ pub(crate) struct PendingOp {
     pub(crate) operation: v1::op::Operation,
     /// The deadline that is passed to the node.
     pub(crate) deadline: Instant,
-    /// The ordinal of the newest stream on which the operation may be sent. A newer stream could lead to a restored
-    /// cluster, so the operation's fencing tokens must be revalidated before using one.
+    /// The newest stream on which the operation may be sent. A stream that was opened later might be connected to a
+    /// restored cluster, in which the operation's fencing tokens could be invalid. The tokens must be revalidated
+    /// before such a stream is used.
     pub(crate) streams_max: StreamOrdinal,
 }
 

@@ -87,7 +87,7 @@ mod tests {
 
     type Caller = oneshot::Receiver<LinkResult>;
 
-    /// Puts enough operations in flight that the link starts delaying later ones in order to batch them.
+    /// Sends enough operations, without answering them, that later operations are delayed for batching.
     async fn fill_pipeline(shared: &Shared, outgoing: &mut Outgoing) -> (Vec<Caller>, Vec<v1::Op>) {
         let callers = (0..=OUTSTANDING_HELD_MIN as u64).map(|shard| ask(shared, shard)).collect();
         (callers, ops(outgoing.next().await))

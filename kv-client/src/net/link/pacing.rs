@@ -26,8 +26,8 @@ use tokio::{runtime::RuntimeFlavor, time::Instant};
 pub(super) const HELD_MAX: Duration = Duration::from_millis(1);
 
 /// Minimum number of in-flight operations on a link before outgoing messages are delayed for batching. At lower
-/// concurrency, the delay gains little and only adds latency. With eight concurrent puts over three links, it reduced
-/// throughput by 10%.
+/// concurrency, delaying messages gains little and adds latency. For example, with eight concurrent puts over three
+/// links, it reduced throughput by 10%.
 pub(super) const OUTSTANDING_HELD_MIN: usize = 8;
 
 /// Tracks a link's recent sends and receives to decide whether its next message is held back for batching.
@@ -35,8 +35,8 @@ pub(super) const OUTSTANDING_HELD_MIN: usize = 8;
 pub(super) struct Pacing {
     /// Whether pacing is enabled. If not, messages are never held back.
     is_on: bool,
-    /// Whether the link has received nothing from the node since it last sent a message. The next message can only be
-    /// delayed for batching while this is true.
+    /// Whether the link has sent a message and has received nothing from the node since. Only then may the next message
+    /// be delayed for batching.
     is_ahead: bool,
     /// The time until which the next message is held back, or `None` if no message is being held.
     held_until: Option<Instant>,
@@ -48,9 +48,10 @@ impl Pacing {
         Self { is_on: flavor == RuntimeFlavor::CurrentThread, is_ahead: false, held_until: None }
     }
 
-    /// Returns the time until which the next message is delayed for batching, or `None` if it may be sent now.
-    /// `outstanding` is the number of in-flight operations. Call this only when there is something to send or a message
-    /// is already being delayed.
+    /// Decides whether to delay the next message for batching. Returns the time until which it is delayed, or `None` if
+    /// it may be sent now. `outstanding` is the number of in-flight operations.
+    ///
+    /// Call this only if there is something to send, or if a message is already being delayed.
     pub(super) fn hold(&mut self, now: Instant, outstanding: usize) -> Option<Instant> {
         let until = self.held_until.take().unwrap_or(now + HELD_MAX);
         if self.is_ahead && outstanding >= OUTSTANDING_HELD_MIN && now < until {

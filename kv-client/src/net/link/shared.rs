@@ -28,9 +28,9 @@ use super::{
 };
 use crate::{model::poison::lock, net::convert::estimated_bytes};
 
-/// Limits the CPU usage of the timer task, which scans all of a link's operations for timeouts. After each scan, the
-/// task sleeps for `operations / OPERATIONS_PER_REST_MS` milliseconds. With a full queue, timeouts therefore fire up to
-/// 32 ms late.
+/// Number of pending operations for which the timeout task sleeps 1 ms after each scan. The task scans all of a link's
+/// operations for expired timeouts, and the sleep limits its CPU usage. With a full queue, timeouts fire up to 32 ms
+/// late.
 const OPERATIONS_PER_REST_MS: usize = 2_048;
 
 /// How long a message must have been arriving before it counts as a slow transfer.
@@ -82,8 +82,8 @@ pub(super) struct Shared {
 struct State {
     /// The number of the link's newest stream. Older streams must not take operations from the queue.
     stream: u64,
-    /// The current stream's sequence number among all streams opened by this process. Set when the node completes the
-    /// handshake with `Welcome`.
+    /// The current stream's position in the order in which this process opened its streams. It is set when the node's
+    /// `Welcome` message completes the handshake.
     ordinal: StreamOrdinal,
     /// Maximum number of in-flight operations on the current stream, or `None` until `Welcome` is received.
     outstanding_max: Option<usize>,
@@ -272,8 +272,8 @@ impl Shared {
         wake(state);
     }
 
-    /// Returns the next step for a stream's sending side. Once pacing allows, that is a batch of as many queued
-    /// operations as fit into one message.
+    /// Returns what the sending side of a stream should do next. If operations are queued and needn't be delayed for
+    /// batching, returns as many of them as fit into one message.
     pub(super) fn next(&self, stream: u64, now: Instant, context: &Context<'_>) -> Next {
         let mut state = self.lock();
         if state.closed || stream < state.stream {
@@ -387,8 +387,11 @@ impl State {
         self.slots.len() - self.outstanding
     }
 
-    /// Dequeues the operations for the next outgoing message. Operations whose fencing tokens must be revalidated
-    /// before they can use the current stream are removed instead, and their callers are returned separately.
+    /// Dequeues the operations for the next outgoing message.
+    ///
+    /// An operation can't use the current stream if its fencing tokens were last validated before the stream was
+    /// opened. Such operations are removed without being sent, and their reply handles are returned in the second
+    /// vector.
     fn take_batch(&mut self, now: Instant) -> (Vec<v1::Op>, Vec<Reply>) {
         let capacity = self.outstanding_max.unwrap_or(0).saturating_sub(self.outstanding);
         let mut ops = Vec::with_capacity(self.queued().min(capacity));
@@ -469,8 +472,10 @@ impl State {
         reply
     }
 
-    /// Returns the [expiry](ResponseTimeout::end) of an operation's timeout, or `None` if its caller is no longer
-    /// waiting. Any message from the node shows that the node is responsive, even a response to a different operation.
+    /// Returns when an operation [times out](ResponseTimeout::end), and whether it does so because the node is
+    /// unresponsive. Returns `None` if the caller is no longer waiting.
+    ///
+    /// Any message from the node counts as a sign that it is responsive, even a response to a different operation.
     fn end_of(&self, slot: &Slot) -> Option<(Instant, bool)> {
         slot.reply.as_ref().map(|_| slot.timeout.end(self.last_contact, self.progress_at))
     }

@@ -53,12 +53,12 @@ impl Streams {
         std::mem::take(&mut state.has_gap)
     }
 
-    /// Records that a stream closed. `alive_at` is the highest stream ordinal that had been allocated when that stream
-    /// received its last message.
+    /// Records that a stream closed. `alive_at` is the newest stream that this process had opened when the closed
+    /// stream received its last message.
     ///
-    /// Like [`opened`](Self::opened), returns whether the client has reconnected after a possible period with no live
-    /// stream. This can become apparent only now, because a stream's failure may be detected after the next stream was
-    /// opened.
+    /// Like [`opened`](Self::opened), returns whether the client has reconnected after a period in which it may have
+    /// had no working stream. This happens if the closed stream's failure was only detected after a replacement stream
+    /// had been opened.
     pub(crate) fn ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) -> bool {
         let mut state = self.lock();
         state.open.remove(&stream);

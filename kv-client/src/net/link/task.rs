@@ -54,8 +54,8 @@ impl Drop for OpenStream<'_> {
     }
 }
 
-/// Closes the link. The task may be dropped when its runtime shuts down, while callers on other runtimes are still
-/// waiting.
+/// Closes the link, which fails its pending operations. This is needed because the task is dropped when its runtime
+/// shuts down, and callers on other runtimes may still be waiting for results.
 impl Drop for Task {
     fn drop(&mut self) {
         self.shared.close();
