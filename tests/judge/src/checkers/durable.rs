@@ -61,9 +61,11 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
     (check_lost_suffix(operations, terms, settings), durability_status)
 }
 
-/// A summary of a history's `wait_durable` responses. The map holds the first durable or lost result for each write
-/// token, with the history index of that call. The option holds the indexes of two calls that gave contradictory
-/// results for one token, if there are any.
+/// A summary of a history's `wait_durable` responses, in two parts:
+///
+/// 1. For each write token, the first definite result (durable or lost) and the history index of the call that returned
+///    it.
+/// 2. The history indexes of two calls that returned contradictory results for the same token, if there are any.
 type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
 
 fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
@@ -132,9 +134,10 @@ fn facts_by_term(
     terms
 }
 
-/// Finds the async writes that are known to be durable. Maps the history index of each such write to the index of the
-/// first operation that proved it durable. Evidence that a later log entry of the same leader is durable also counts as
-/// proof.
+/// Finds the async writes that are known to be durable. Returns a map from the history index of each such write to the
+/// history index of the first operation that proved it durable.
+///
+/// A write also counts as durable if a later log entry from the same leader is known to be durable.
 #[must_use]
 pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     let mut kept = HashMap::new();

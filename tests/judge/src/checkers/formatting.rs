@@ -105,7 +105,8 @@ pub fn counted(count: impl ToString, noun: &str) -> String {
 }
 
 /// Returns the sentence that introduces a counterexample in a report, such as "These 3 of 500 operations are enough to
-/// see it". `few` and `all` are the two counts, and `of_key` is an optional suffix that names the key.
+/// see it". In that example, `few` is 3 and `all` is 500. `of_key` is inserted after "operations" to name the key, and
+/// may be empty.
 #[must_use]
 pub fn counterexample_intro(few: usize, all: usize, of_key: &str) -> String {
     let (these, are) = if few == 1 { ("This", "is") } else { ("These", "are") };

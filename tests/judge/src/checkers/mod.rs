@@ -49,7 +49,7 @@ use crate::history::{
 #[derive(Clone, Debug, Default)]
 pub struct CheckResults {
     /// One finding per guarantee, in the order of the `Guarantee` variants. Serializability is only included if the run
-    /// has transactions, and the other guarantees are omitted if it has nothing but transactions.
+    /// has transactions. If the run has nothing but transactions, serializability is the only finding.
     pub findings: Vec<Finding>,
 }
 

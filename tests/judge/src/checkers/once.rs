@@ -12,8 +12,8 @@ use kv_core::{error::Outcome, types::Revision};
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, Previous, Stamp, index::token_of};
 
-/// What the history reveals about one put: its index in the history and, if its value was observed, the value's
-/// revision and the index of the first operation that reported it.
+/// A put, identified by its index in the history. If any response reported the revision of its value, also holds that
+/// revision and the history index of the first operation that reported it.
 struct Put {
     op_index: usize,
     seen: Option<(Revision, usize)>,

@@ -94,8 +94,8 @@ fn is_informative(operation: &Operation) -> bool {
     }
 }
 
-/// Creates a synthetic `wait_durable` operation that reports the async write `operations[op_index]` as durable. `by` is
-/// the real operation that proved the write durable, and supplies the invocation and completion times.
+/// Creates a synthetic `wait_durable` operation that reports the async write `operations[op_index]` as durable. The new
+/// operation takes its invocation and completion times from `by`, the real operation that proved the write durable.
 fn synthetic_wait_durable(op_index: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
     let call = Call::WaitDurable { token: token_of(&operations[op_index])? };
     let (at, _) = by.completed.as_ref()?;

@@ -16,7 +16,8 @@ struct KeyFacts {
     is_delete: bool,
     by: usize,
     may_be_deleted: bool,
-    /// Whether an acknowledged write changed the key, or may have changed it.
+    /// Whether the store acknowledged a write that changed the key. An accepted async write counts too, even though it
+    /// may have been lost.
     is_acknowledged: bool,
     final_read: Option<usize>,
 }
@@ -67,10 +68,11 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 }
 
 impl KeyFacts {
-    /// Records what `operation`, at history index `op_index`, reveals about the key's state before the run's final read
-    /// of that key. `read_from` is the event number at which the final read was invoked.
+    /// Records what `operation` reveals about the key's state before the key is read at the end of the run. `op_index`
+    /// is the operation's index in the history, and `read_from` is the event number at which that final read was
+    /// invoked.
     ///
-    /// A write that was still in flight at that point may have changed the key, but the final read doesn't have to
+    /// A write that was still in flight at `read_from` may have changed the key, but the final read doesn't have to
     /// reflect it.
     fn observe(&mut self, operation: &Operation, op_index: usize, read_from: u64) {
         let is_before = operation.completed.as_ref().is_some_and(|(at, _)| at.event < read_from);

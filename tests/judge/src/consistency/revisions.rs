@@ -139,8 +139,13 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
     Some(RevisionViolation { reason, op_indexes: vec![one, other] })
 }
 
-/// An observation of a key at some revision, as (shard group, revision, key index, contents, index of the observing
-/// operation). A shard group is a set of keys that are known to share a shard.
+/// An observation of a key at some revision. The fields are:
+///
+/// 1. The key's shard group, which is a set of keys that are known to share a shard.
+/// 2. The revision.
+/// 3. The key's index.
+/// 4. The key's contents at that revision.
+/// 5. The history index of the operation that made the observation.
 type Entry<'a> = (usize, Revision, usize, Contents<'a>, usize);
 
 /// The contents of a key at some revision, to the extent that a response reveals them.
@@ -149,12 +154,12 @@ enum Contents<'a> {
     /// The key has no value, because it was deleted at this revision.
     Deleted,
     Value(&'a Name),
-    /// The key has some unknown value: only its revision was revealed, by a conditional write.
+    /// The key has a value, but the value is unknown. A conditional write revealed only the key's revision.
     UnknownValue,
 }
 
-/// A revision that a response reported. Also holds the response's event number, the group of same-shard keys that the
-/// revision applies to, and the operation's index in the history.
+/// A revision that a response reported, together with when it was reported, for which shard, and by which operation.
+/// The shard is represented by `group`, a set of keys that are known to share a shard.
 struct ReportedRevision {
     event: u64,
     group: usize,
@@ -176,11 +181,12 @@ fn reported_in_order(
     all
 }
 
-/// Checks each operation against the highest revision that had been reported for its shard (its `group`) before the
-/// operation was invoked.
+/// Finds the first operation that is inconsistent with a revision that its shard reported earlier. Returns the history
+/// indexes of the earlier operation and the inconsistent one.
 ///
-/// Calls `judge` for each operation in invocation order, with that revision and the earlier operation that reported it.
-/// At the first `false`, returns the indexes of the earlier and the later operation.
+/// Operations are checked in invocation order, and `group` maps each one to its shard. `judge` receives the operation,
+/// the highest revision that the shard reported before its invocation, and the operation that reported that revision.
+/// It returns `false` if they are inconsistent.
 fn find_first_below_floor(
     operations: &[Operation],
     groups: usize,

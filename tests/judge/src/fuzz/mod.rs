@@ -78,17 +78,19 @@ const POOL_SIZE_MAX: usize = 4_096;
 const WRITTEN_MAX: usize = 48;
 /// Maximum number of attempts to minimize a failing input.
 const SHRINK_MAX: usize = 2_000;
-/// A target that averages more than this many microseconds per input is marked as slow in its summary line. Most take
-/// only a few.
+/// The average time per input, in microseconds, above which a fuzz target is marked as slow in its summary line. Most
+/// targets take only a few microseconds.
 const SLOW_MICROS: f64 = 50.0;
 
 impl Target<'_> {
     /// Runs `test` on the corpus and on generated inputs. `test` returns one or more lines that describe how it
     /// interpreted the input.
     ///
-    /// An input is kept for further mutation if it produces a new line, ignoring digits. It is also kept if it is the
-    /// first to reach a coverage point (an instrumented branch in kv-core), or if its hit count for such a point falls
-    /// into a new power-of-two bucket.
+    /// An input is kept for further mutation if it triggers new behaviour, which is any of these:
+    ///
+    /// - `test` returns a line that wasn't seen before, ignoring digits.
+    /// - The input is the first to reach a coverage point (an instrumented branch in kv-core).
+    /// - The input's hit count for a coverage point falls into a new power-of-two bucket.
     ///
     /// # Panics
     /// Panics if `test` panics.
@@ -259,9 +261,11 @@ struct Coverage {
 }
 
 impl Coverage {
-    /// Records the output and the coverage counts of one fuzz input, and returns a label for any new behaviour. The
-    /// label is an output line that is new apart from its digits, or the name of a coverage point whose hit count fell
-    /// into a new power-of-two bucket.
+    /// Records the output and the coverage counts of one fuzz input. Returns a label if the input triggered new
+    /// behaviour, which is either of these:
+    ///
+    /// - An output line that wasn't seen before, ignoring digits. The label is that line.
+    /// - A hit count for a coverage point that falls into a new power-of-two bucket. The label is the point's name.
     fn find_new(&mut self, output: &str, counts: &Counts) -> Option<String> {
         let mut new_behaviour = None;
         for point in Point::ALL {

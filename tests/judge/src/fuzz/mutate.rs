@@ -67,12 +67,13 @@ fn change(input: &mut Vec<u8>, kept: &[Vec<u8>], random: &mut Rng) {
     }
 }
 
-/// Mutates `input` by lengthening what may be a length-prefixed list.
+/// Mutates `input` by guessing where a length-prefixed list starts and adding items to it.
 ///
-/// Picks a random position, usually near the front where formats tend to have an item count, and increases the varint
-/// there. Then duplicates a later chunk of bytes once per added item, or sometimes less often. This finds bugs at a
-/// list's maximum length, and bugs where the count doesn't match the items. Purely random mutations would rarely change
-/// both the count and the items.
+/// First increases the varint at a random position, often near the front, where formats tend to have an item count.
+/// Then inserts copies of a later chunk of bytes: usually one copy per added item, and sometimes fewer.
+///
+/// This finds bugs at a list's maximum length, and bugs where the count doesn't match the items. Purely random
+/// mutations would rarely change both the count and the items.
 fn lengthen(input: &mut Vec<u8>, random: &mut Rng) {
     let start_max = if random.bool() { input.len().min(8) } else { input.len() };
     let start = random.usize(..=start_max);

@@ -93,8 +93,11 @@ impl Graph {
         }
     }
 
-    /// Adds real-time dependencies, given each transaction's invocation and completion time. An edge per pair would
-    /// take quadratic space, so the edges go through a chain of auxiliary nodes for the completion times.
+    /// Adds an ordering from each transaction to all transactions that were invoked after it completed. `spans` yields
+    /// each transaction's invocation and completion time.
+    ///
+    /// A direct edge for every such pair would take quadratic space. Instead, the edges go through a chain of auxiliary
+    /// nodes, one for each completion time.
     pub(super) fn add_real_time(&mut self, spans: impl Iterator<Item = (u64, Option<u64>)> + Clone) {
         let mut times = BTreeMap::new();
         for (node, (_, completed)) in spans.clone().enumerate() {

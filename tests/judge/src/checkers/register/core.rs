@@ -36,8 +36,8 @@ pub struct MinimalHistory {
     pub steps: u64,
 }
 
-/// Returns a small non-linearizable subset of `operations`, or `None` if no such subset is found within the search step
-/// limit. `furthest` holds the operation ids of the partial linearization with which the failed search got furthest.
+/// Returns a small non-linearizable subset of `operations`, or `None` if none is found within the limit on search
+/// steps. `furthest` lists the operation ids of the best partial linearization that the failed search found.
 pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option<MinimalHistory> {
     let all = steps(operations);
     let stuck = stuck_at(&all, furthest)?;
@@ -52,8 +52,10 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
     })
 }
 
-/// Searches for a counterexample that ends with the operation invoked at event number `last`. `before_max` limits how
-/// many of the preceding operations are tried as starting points. `steps` is the number of search steps already spent.
+/// Searches for a counterexample that ends with the operation invoked at event number `last`.
+///
+/// The search tries growing sets of the operations that precede it, and stops growing them at `before_max` operations.
+/// `steps` is the number of search steps already spent.
 fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<MinimalHistory> {
     let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
     let beginning = truncate_at(operations, end);
@@ -76,11 +78,15 @@ struct Shrinker {
 }
 
 impl Shrinker {
-    /// Finds a small non-linearizable subset of the history prefix `beginning`.
+    /// Finds a small non-linearizable subset of `beginning`, which is a prefix of the history.
     ///
-    /// Each candidate consists of the operation that can't be linearized, the most recent earlier operations that match
-    /// `is_candidate`, and all writes that these operations depend on. The number of earlier operations doubles with
-    /// each attempt, until it reaches `before_max`.
+    /// Each subset that is tried consists of:
+    ///
+    /// - the operation that can't be linearized,
+    /// - the last N operations before it that match `is_candidate`, and
+    /// - all writes that these operations depend on.
+    ///
+    /// N starts at 1 and doubles with each attempt, until it reaches `before_max`.
     fn shrink_to_recent(
         &mut self,
         beginning: &[RegisterOperation],
@@ -154,9 +160,10 @@ impl Shrinker {
     }
 }
 
-/// Returns whether the candidate subset `left` contains the operation invoked at event `last`, and every operation in
-/// the history prefix `beginning` that the subset depends on. Operations that were removed in earlier rounds are
-/// checked too, because a later removal can make them necessary again.
+/// Returns whether `left`, a subset of the operations in `beginning`, is self-contained. It must include the operation
+/// invoked at event number `last`, and every write whose value its operations may have observed.
+///
+/// All of `beginning` is checked, because removing one operation can make a previously removed one necessary again.
 fn has_all_dependencies(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
     let needs = NeededValues::of(left);
     let is_left = |event| left.binary_search_by_key(&event, |operation| operation.event).is_ok();
@@ -190,9 +197,9 @@ fn truncate_at(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOp
 /// The register values that a subset of a history's operations observed. The shrinker uses them to decide which writes
 /// it can remove.
 struct NeededValues<'a> {
-    /// Maps each observed value to a cutoff event number. A write of the value that completed before the cutoff was
-    /// overwritten before any read or compare-and-set could observe it. The cutoff is 0 if any write of the value may
-    /// have been observed.
+    /// For each observed value, a cutoff event number that rules out old writes of that value. A write that completed
+    /// before the cutoff was overwritten before any read or compare-and-set could observe it. A cutoff of 0 rules out
+    /// no writes.
     superseded: HashMap<&'a Option<String>, usize>,
 }
 
@@ -222,8 +229,9 @@ impl<'a> NeededValues<'a> {
         Self { superseded }
     }
 
-    /// Returns whether the operation `gone` can be removed from the history without introducing a violation. That is
-    /// the case if it doesn't change the register, or if no remaining operation can have observed the value it wrote.
+    /// Returns whether the operation `gone` can be removed from the history without introducing a violation. It can if
+    /// it doesn't change the register, or if none of the remaining operations could have observed the value that it
+    /// wrote.
     fn is_removable(&self, gone: &RegisterOperation) -> bool {
         let leaves = match &gone.call {
             RegisterCall::Read(_) => return true,
@@ -237,7 +245,7 @@ impl<'a> NeededValues<'a> {
     }
 }
 
-/// Returns the event numbers at which a successful write or compare-and-set completed and was invoked, in that order.
+/// For a successful write or compare-and-set, returns its completion and invocation event numbers, in that order.
 /// Returns `None` for any other operation.
 fn completed_write(operation: &RegisterOperation) -> Option<(usize, usize)> {
     match (&operation.call, operation.end) {

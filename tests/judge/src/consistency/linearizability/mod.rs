@@ -33,8 +33,8 @@ use search::Verdict;
 /// The name under which linearizability violations are reported.
 pub const NAME: &str = "linearizability";
 
-/// Maximum number of steps in the linearizability search for one key, at about 100 ns per step. A search that hits the
-/// limit proved nothing, and is reported as a violation.
+/// Maximum number of steps in the linearizability search for one key. A step takes about 100 ns. A search that hits the
+/// limit is inconclusive, but is reported as a violation.
 pub const STEPS_MAX: u64 = 50_000_000;
 
 /// Checks that every key in a history is linearizable.

@@ -32,8 +32,8 @@ const DESCRIBED_MAX: usize = 12;
 pub enum Verdict {
     /// The operations have a valid order.
     Linearizable,
-    /// The operations have no valid linearization. Holds the operation ids of the partial linearization with which the
-    /// search got furthest.
+    /// The operations have no valid linearization. Holds the operation ids of the best partial linearization that the
+    /// search found, that is, the one that got furthest through the history.
     NotLinearizable(Vec<u64>),
     /// No valid order exists, because of a contradiction that was found without searching. Holds its description.
     Impossible(String),
@@ -76,8 +76,8 @@ pub trait Model: Ord {
     /// unchanged, the search applies it immediately, without trying alternatives.
     fn is_read_only(&self) -> bool;
 
-    /// Returns a sort key, such as a write's revision, if the operation's place in the order is known in advance. The
-    /// search applies such operations in ascending order of this key. Returns `None` for all other operations.
+    /// Returns a sort key, such as a write's revision, for an operation whose relative order is known in advance. The
+    /// search only applies such operations in ascending order of their keys. Returns `None` for all other operations.
     fn rank(&self) -> Option<u64>;
 
     /// Returns whether the step is a blind overwrite: it is possible in every state and always produces the same state.
@@ -118,7 +118,7 @@ impl Model for Effect {
 pub struct Register {
     present: bool,
     /// The operation id of the write that stored the register's current value. `None` if the register is empty, or if
-    /// no operation observed that write's revision.
+    /// that write's revision is unknown.
     writer: Option<u64>,
     /// The revision of the current value, if known.
     revision: Option<Revision>,
@@ -223,8 +223,8 @@ pub fn attempt<E: Model>(steps: &Steps<E>, state: E::State, steps_max: u64) -> A
     Attempt { verdict, furthest, steps }
 }
 
-/// Returns the operation at which a linearizability search got stuck. Among the operations that must take effect but
-/// are missing from the partial linearization `furthest`, this is the one that completed first.
+/// Returns the operation at which a linearizability search got stuck. `furthest` lists the operations that the search
+/// managed to order. Of the remaining operations that must take effect, the result is the one that completed first.
 pub fn stuck_at<'a, E>(steps: &'a Steps<E>, furthest: &[u64]) -> Option<&'a Step<E>> {
     let done: HashSet<_> = furthest.iter().collect();
     steps.must.iter().filter(|step| !done.contains(&step.id)).min_by_key(|step| step.until)
@@ -238,8 +238,8 @@ struct Search<'a, E: Model> {
     /// The writes with an unknown outcome, grouped by their effect on the register. Writes in the same group are
     /// interchangeable.
     classes: Vec<Class<'a, E>>,
-    /// For each operation in `must`, its position in revision order if it is a write with a known revision, or `None`
-    /// if not.
+    /// The position of each write with a known revision when those writes are sorted by revision. Indexed like `must`,
+    /// with `None` for all other operations.
     rank: Vec<Option<usize>>,
     ranks_done: usize,
     register: E::State,
@@ -264,8 +264,8 @@ enum Choice {
 
 struct Frame<S> {
     choice: Choice,
-    /// Whether the search applied this read-only operation without considering alternatives, in which case backtracking
-    /// doesn't need to try any.
+    /// Whether this choice was forced: the operation is read-only, so the search applied it without considering
+    /// alternatives. Backtracking doesn't try alternatives to a forced choice.
     forced: bool,
     before: S,
 }
@@ -351,7 +351,7 @@ impl<'a, E: Model> Search<'a, E> {
     }
 
     /// Finds a pending read-only operation whose result matches the register's current state. The search can apply such
-    /// an operation without trying alternatives, which is what the returned flag (always `true`) records.
+    /// an operation without trying alternatives. The returned flag is always `true`, and marks the choice as forced.
     fn forced(&self) -> Option<(Choice, bool)> {
         let mut at = self.list.first_call(None);
         while let Some(i) = at {
@@ -449,8 +449,8 @@ impl<'a, E: Model> Search<'a, E> {
         }
     }
 
-    /// Returns a pseudorandom 128-bit number that identifies the operation that `choice` would apply. The search
-    /// represents a set of applied operations as the XOR of these numbers.
+    /// Returns a pseudorandom 128-bit id for the operation that `choice` selects. The search hashes a set of applied
+    /// operations by XORing their ids, as in Zobrist hashing.
     fn number(&self, choice: Choice) -> u128 {
         let (kind, a, b) = match choice {
             Choice::Must(i) => (0_u8, i, 0),
@@ -501,16 +501,18 @@ impl List {
         list
     }
 
-    /// Iterates over the operations that may take effect next: returns the index of the operation invoked right after
-    /// operation `i`, or of the first operation if `i` is `None`. Returns `None` on reaching a response, because no
-    /// later operation can take effect yet.
+    /// Returns the next operation that is allowed to take effect, in invocation order. Starts after operation `i`, or
+    /// at the beginning if `i` is `None`.
+    ///
+    /// Returns `None` if the next event in the list is a response. Operations invoked after that response must wait
+    /// until its operation has taken effect.
     fn first_call(&self, i: Option<usize>) -> Option<usize> {
         let node = self.next[i.map_or(0, |i| 2 * i + 1)];
         (node % 2 == 1).then(|| (node - 1) / 2)
     }
 
-    /// Returns the event number of the earliest response among the operations that the search has not applied yet. Only
-    /// operations invoked before that event may take effect next.
+    /// Returns the event number at which the first of the unapplied operations completes. The next operation that the
+    /// linearizability search applies must have been invoked before that event.
     fn first_answer<E>(&self, steps: &[Step<E>]) -> u64 {
         let mut node = self.next[0];
         while node % 2 == 1 {

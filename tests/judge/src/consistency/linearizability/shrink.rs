@@ -20,7 +20,8 @@ const TRIAL_STEPS_MAX: u64 = 20_000;
 /// Maximum number of search steps for all shrinking attempts together. When it is reached, the remaining operations are
 /// reported as they are.
 pub const STEPS_MAX: u64 = 2_000_000;
-/// Number of operations at the end of a history that the shrinker searches for a pair that completes a counterexample.
+/// Maximum number of operations from which the shrinker tries all pairs when it looks for a small counterexample. It
+/// uses the last operations in the history.
 const PAIRS_OPERATIONS_MAX: usize = 600;
 
 /// The note added to a counterexample that may not be minimal because shrinking hit its step limit.
@@ -82,10 +83,10 @@ impl Shrinker {
     }
 
     /// Searches for a very small counterexample. Most violations involve only the operation that completed last, the
-    /// write that it observed, and one or two other operations.
+    /// write whose value it observed, and one or two other operations.
     ///
-    /// The first attempt treats those writes as unconditional. Their conditions rarely matter, but would require
-    /// including the operations that satisfied them.
+    /// The search first tries with the conditions removed from conditional writes. The conditions rarely matter, and
+    /// keeping them would require more operations to satisfy them.
     fn small_core(&mut self, operations: &[Operation]) -> Option<Vec<Operation>> {
         self.core_of_few(operations, |operation| unconditional(without_previous(operation)))
             .or_else(|| self.core_of_few(operations, without_previous))
@@ -210,9 +211,8 @@ fn truncate_at(operations: &[Operation], event: u64) -> Vec<Operation> {
     kept
 }
 
-/// Returns whether the remaining operations, `left`, still prove a violation after the operations in `gone` were
-/// removed. `verdict` must show that `left` is not linearizable, and no operation in `left` may depend on a removed
-/// operation.
+/// Returns whether the operations in `left` still prove a violation without the operations in `gone`. They do if
+/// `verdict` shows that `left` is not linearizable, and nothing in `left` depends on an operation in `gone`.
 fn are_all_removable<'a>(gone: impl IntoIterator<Item = &'a Operation>, left: &[Operation], verdict: &Verdict) -> bool {
     match verdict {
         // A contradiction that is found without searching only depends on which operation wrote which value.
@@ -291,7 +291,8 @@ fn needs_absence(operation: &Operation) -> bool {
     reported || asked
 }
 
-/// Returns whether `operation` is a delete that removed an entry, but whose response doesn't say which entry.
+/// Returns whether `operation` is a delete whose response shows that the key existed, but doesn't report the deleted
+/// entry.
 fn needs_unnamed_presence(operation: &Operation) -> bool {
     match (&operation.call, operation.answer()) {
         (Call::Write { value: None, .. }, Some(Answer::Written { revision, previous, .. })) => {

@@ -65,8 +65,8 @@ pub enum Effect {
 /// A put or delete on a key's register, with everything that is known about it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
-    /// The operation id by which reads identify this write. It is only set for a put with a known revision, so it is
-    /// `None` for a delete and for a put whose revision no operation observed.
+    /// The write's operation id, used to match the write with the reads that observed its value. `None` for a delete,
+    /// and for a put whose revision is unknown.
     pub writer: Option<u64>,
     /// Whether the write is a delete, which empties the register.
     pub delete: bool,
@@ -289,8 +289,7 @@ impl Clock {
         Self { moments }
     }
 
-    /// Returns the number of the earliest event in the history that occurred at most `micros` microseconds before
-    /// `now`.
+    /// Returns the event number of the earliest event within the `micros` microseconds before `now`.
     fn back(&self, now: Moment, micros: u64) -> u64 {
         let earliest = now.micros.saturating_sub(micros);
         let first = self.moments.partition_point(|moment| moment.micros < earliest);

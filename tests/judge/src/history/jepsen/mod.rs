@@ -162,8 +162,9 @@ struct HistoryBuilder<'a> {
     events: usize,
     first_nanos: Option<f64>,
     times: TimeOrderCheck<'a>,
-    /// Detects histories that never use the `:value` field. For writes and for read completions, holds the line number
-    /// of the first such entry without a `:value`, or `None` once any such entry has had one.
+    /// Detects a history in which the reads or the writes never have a `:value` field. Maps `read` and `write` to the
+    /// line number of their first entry that should have had the field. The line number becomes `None` as soon as one
+    /// of their entries does have it.
     without_values: BTreeMap<&'a str, Option<usize>>,
 }
 

@@ -97,8 +97,10 @@ fn extend<'a>(left: &mut Vec<Timed<'a>>, order: &mut Vec<&'a Operation>) -> bool
 }
 
 /// Replays the operations in `order` on an empty register, and returns whether that order is consistent with all their
-/// responses. Revisions that no response reported are left open, and a final check verifies that they can be filled in
-/// so that revisions increase.
+/// responses.
+///
+/// Some writes have no reported revision. The order is only valid if revisions can be chosen for them so that all
+/// revisions increase.
 fn play(order: &[&Operation]) -> bool {
     let mut register = Register::default();
     order.iter().all(|operation| register.try_apply(operation)) && register.has_revisions()
@@ -107,11 +109,11 @@ fn play(order: &[&Operation]) -> bool {
 /// The state of the brute-force checker's register while it replays an order of operations.
 #[derive(Default)]
 struct Register {
-    /// The register's current value, preceded by the index in `reported_revisions` of the write that stored it. `None`
-    /// if the register is empty.
+    /// The register's contents as (write index, value), or `None` if the register is empty. The index is the position
+    /// in `reported_revisions` of the write that stored the value.
     held: Option<(usize, Name)>,
-    /// One item for each write that changed the register so far: the write's revision, or `None` if no response
-    /// reported it.
+    /// The revision of each write that has changed the register so far, in order. An element is `None` if no response
+    /// reported that write's revision.
     reported_revisions: Vec<Option<u64>>,
 }
 
