@@ -167,8 +167,8 @@ impl Run {
     }
 }
 
-/// Runs one random simulation, and returns two counts: how often a node bootstrapped into a second cluster, and how
-/// many nodes were replaced through a join. Fails with the name of the violated rule, if there is one.
+/// Runs one random simulation. Returns the number of times that a node bootstrapped a second cluster, and the number of
+/// nodes that were replaced by a joining node. If an invariant is violated, fails with its description.
 fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> {
     let (hosts, in_flight, cluster_id, second_clusters, replacements) = Default::default();
     let rng = Rng::with_seed(seed);

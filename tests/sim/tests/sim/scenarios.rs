@@ -14,7 +14,8 @@ use kv_sim::{
     sweep,
 };
 
-/// Runs each of the `scenarios` scenarios with two seeds. The small sweep runs only the first few scenarios.
+/// Runs every scenario with two seeds, where `scenarios` is the number of scenarios. Unless `KV_SWEEP=full` is set,
+/// only the first few scenarios are run.
 fn play_twice(scenarios: u64, run: fn(u64, Trace) -> ScenarioOutcome) {
     for seed in 1..=sweep::size(3, 2 * scenarios) {
         let played = run(seed, Trace::new(None));

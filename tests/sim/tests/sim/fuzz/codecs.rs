@@ -120,8 +120,8 @@ fn shard_map() {
     });
 }
 
-/// Fuzzes the decoders of bootstrap records, identity files and bootstrap messages. The low bits of the first input
-/// byte select the decoder, and flag 16 fixes up the hash.
+/// Fuzzes the decoders of bootstrap records, identity files and bootstrap messages. The low two bits of the first input
+/// byte select the decoder. If bit 4 (value 16) is set, the input's trailing hash is corrected before decoding.
 #[test]
 fn bootstrap() {
     let record = record(3, 4);

@@ -93,9 +93,11 @@ fn a_session_of_the_smallest_outcomes() {
     assert!(state.is_ok(), "{:?}", state.map(drop));
 }
 
-/// Tests the memory use of WAL recovery on blocks full of tiny records, with one block for each kind of record. Each
-/// block nearly fills its segment, and has just enough records to force a `Vec` of them to reallocate. Recovery must
-/// not retain records that it doesn't need, no matter how many a block contains.
+/// Tests the memory use of WAL recovery on blocks full of tiny records. Recovery must not retain records that it
+/// doesn't need, no matter how many a block contains.
+///
+/// There is one block for each kind of record. Each block nearly fills its segment, and has just enough records to make
+/// a `Vec` of them reallocate.
 #[test]
 fn a_log_of_the_smallest_records() {
     let shard = ShardId(1);

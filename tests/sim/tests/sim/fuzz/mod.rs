@@ -32,7 +32,7 @@ use kv_judge::fuzz::{mode, with_mode};
 use kv_sim::sweep;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Memory that a decoder may use on top of its multiple of the input size, in bytes.
+/// Fixed part of a decoder's memory limit, in bytes. The rest of the limit is proportional to the input size.
 const SPARE_BYTES: u64 = 64 * 1024;
 
 /// Returns the number of inputs to generate for a fuzz target: `full` in a full sweep, and a fiftieth of that

@@ -22,8 +22,8 @@ use kv_judge::fuzz::Target;
 
 use crate::fuzz::{bounded, codecs::COMMAND_MEMORY_FACTOR, mode, sized, with_mode};
 
-/// The time, revision and feature level at which all of the test's topic commands run. Using one revision for all
-/// records keeps consumer groups from being treated as restored from a backup.
+/// The time, revision and feature level at which all of the test's topic commands run. All records get this same
+/// revision, because a consumer group would interpret a revision mismatch as a restore from a backup.
 const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9), level: Level::NEWEST };
 /// Memory limit for decoding a topic record, as a multiple of the input size. The smallest offset range is encoded in 2
 /// bytes and takes 16 in memory.
@@ -87,9 +87,11 @@ fn plan(command: &TopicCommand, entries: &Entries) -> Plan {
     plan
 }
 
-/// Asserts that a topic command plans a bounded number of writes, and that every written record decodes. The bound
-/// allows three records (the message, its reference count and its timer or retry entry) for each of 128 offsets, once
-/// for the command and once for the cleanup of old messages.
+/// Asserts that a topic command plans a bounded number of writes, and that every written record decodes.
+///
+/// A command handles up to 128 offsets, and so does the cleanup of old messages that accompanies it. Each offset can
+/// need three records: the message, its reference count, and its timer or retry entry. The bound is somewhat above that
+/// total.
 fn check_writes(writes: &[PlannedWrite]) {
     assert!(writes.len() <= 8 * OFFSETS_MAX + 6, "{} writes", writes.len());
     for write in writes {
@@ -115,8 +117,8 @@ fn decode(key: &Key, record: Entry) -> Result<(), CodecError> {
     }
 }
 
-/// Applies planned writes to `entries`. Every record gets the same fixed revision at which the commands run, because a
-/// mismatch would make a consumer group appear to have been restored from a backup.
+/// Applies planned writes to `entries`. Every record gets the fixed revision at which the test runs its commands. With
+/// any other revision, a consumer group would appear to have been restored from a backup.
 fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
     for write in writes {
         match write {

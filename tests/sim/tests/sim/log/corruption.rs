@@ -134,9 +134,9 @@ pub(crate) fn zeros_in_the_midst_of_the_log_are_refused() {
     println!("{states} states");
 }
 
-/// Tests the one known gap in corruption detection. If a disk loses whole sectors of the last blocks after syncing
-/// them, that is indistinguishable from a crash before the sync. Recovery then returns exactly the preceding blocks,
-/// unless something else reveals the loss.
+/// Tests the one known gap in corruption detection: a disk that loses whole sectors of the WAL's last blocks after
+/// syncing them. This looks exactly like a crash before the sync. Recovery therefore returns just the blocks before the
+/// loss, unless it finds other evidence of corruption.
 #[test]
 fn whole_sectors_lost_at_the_very_end_look_torn() {
     let sample = Sample::new();

@@ -56,9 +56,10 @@ impl World {
         self.log.append(&batch)
     }
 
-    /// Shrinks the WAL as a node with a full disk would, by appending empty blocks and truncating the Raft log until
-    /// the WAL stops requesting truncation. Each truncation frees less than a segment, so only the WAL determines when
-    /// shrinking stops.
+    /// Shrinks the WAL as a node with a full disk would. Alternates between appending an empty block and truncating the
+    /// Raft log, until the WAL no longer requests a truncation.
+    ///
+    /// Each truncation frees less than a segment, so the test never truncates much more than the WAL requested.
     fn shrink(&mut self) -> Result<LogReport, LogError> {
         loop {
             let report = self.append(Vec::new(), true)?;

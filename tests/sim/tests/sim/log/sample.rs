@@ -80,8 +80,8 @@ impl Model {
 /// sectors.
 pub(crate) struct Sample {
     pub(crate) disk: SimDisk,
-    /// For each block in the last segment, the sector at which the block ends and the WAL's expected contents up to
-    /// that block.
+    /// One element for each block in the last WAL segment: the sector at which the block ends, and what recovery should
+    /// return if the WAL ends there.
     pub(crate) ends: Vec<(u64, Recovered)>,
     pub(crate) settings: LogSettings,
 }

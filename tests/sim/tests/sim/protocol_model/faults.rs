@@ -29,8 +29,8 @@ struct FaultCase {
 
 faults! {
     // Locks and Prepare.
-    /// Injected bug: locks don't include the transaction's digest, so a second request with the same sequence number
-    /// mistakes the first request's lock for its own.
+    /// Injected bug: a lock doesn't record a digest of the request that acquired it. A different request with the same
+    /// sequence number therefore mistakes the lock for its own.
     LockHasNoDigest in ONE_NUMBER => WrongValue,
     /// Injected bug: a lock for a delete is treated as if it wrote nothing, because a delete has no new value.
     DeleteIsNoAction in ONE_PRIMARY => WrongValue,
@@ -45,11 +45,11 @@ faults! {
     /// Injected bug: a second coordinator of a committed transaction returns the values that its own Prepare requests
     /// read, instead of the values from the time of the commit.
     CoordinatorReportsOwnReads in READ_ONLY => WrongAnswer,
-    /// Injected bug: a coordinator commits its locks because the transaction's outcome is "committed", even though the
-    /// primary shard doesn't list those particular locks as committed.
+    /// Injected bug: a coordinator applies the pending writes of its locks whenever the transaction's outcome is
+    /// "committed". It doesn't check that the primary shard lists those particular locks as committed.
     CommittedMeansCommit in ONE_PRIMARY => WrongValue,
-    /// Injected bug: a coordinator discards its locks because the transaction's outcome is no longer known, even though
-    /// the primary shard lists those locks as committed.
+    /// Injected bug: a coordinator discards the pending writes of its locks whenever the transaction's outcome is no
+    /// longer known. It does so even if the primary shard lists those locks as committed.
     ForgottenMeansDrop in ONE_PRIMARY => WrongValue,
     /// Injected bug: the primary shard's leader reports its commit decision before the log entry reaches a quorum, and
     /// the entry is then lost.
@@ -65,8 +65,9 @@ faults! {
     DecideIgnoresLocks in READ_ONLY => WrongAnswer,
     /// Injected bug: the Decide step responds with "aborted" because a key is locked, but doesn't record that outcome.
     BusyIsNotRemembered in CROSSING => CommittedAndAborted,
-    /// Injected bug: the Decide step checks only that the shard still owns the transaction's primary key. If a split
-    /// moved another of the transaction's keys away, it commits without writing that key.
+    /// Injected bug: before committing a transaction, the primary shard only checks that it still owns the
+    /// transaction's primary key. If a split moved one of the other keys away, the transaction commits without writing
+    /// that key.
     DecideSkipsMovedKey in OWN_KEY_MOVES => WrongValue,
     /// Injected bug: the Decide step records "aborted" because a split moved a key, even though the transaction already
     /// committed.
@@ -99,8 +100,8 @@ faults! {
     /// Injected bug: a leader that hasn't applied a transaction's Prepare yet reports that the transaction's lock was
     /// already released.
     GoneFromMemory in ONE_PRIMARY => WrongValue,
-    /// Injected bug: the primary shard tracks committed locks per shard instead of individually. After a shard splits,
-    /// either resulting shard can then clear the entry that covers the locks of both.
+    /// Injected bug: the primary shard records only which shards hold committed locks, instead of recording each lock.
+    /// If such a shard splits, either half can then clear the record that covers the locks of both halves.
     ListNamesShards in FOREIGN_SHARD_SPLITS => WrongValue,
     /// Injected bug: when the primary shard evicts a transaction's outcome, it also discards its list of that
     /// transaction's committed locks.
@@ -110,7 +111,7 @@ faults! {
     ListStaysBehind in PRIMARY_KEY_MOVES => WrongValue,
 
     // Single writes and reads.
-    /// A single-key write or an expiry modifies a locked key.
+    /// Injected bug: a single-key write or an expiry modifies a locked key.
     WriteIgnoresLock in ONE_PRIMARY => WrongValue,
     /// Injected bug: a leader acknowledges a write before applying it, even though an earlier entry in the log locks
     /// the same key for a transaction.

@@ -28,7 +28,7 @@ pub(super) enum Violation {
     StaleRead,
     /// Transaction recovery can't release a lock.
     LockStays,
-    /// Transaction recovery can't empty a commit list.
+    /// Transaction recovery can't empty a primary shard's list of committed locks.
     ListStays,
 }
 
@@ -48,8 +48,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks the transaction outcome that the primary shard returns to the client. A "committed" outcome is also
-    /// accepted if it belongs to another request with the same sequence number.
+    /// Checks the transaction outcome that the primary shard returns to the client. A "committed" outcome is valid if
+    /// this transaction committed, or if another request with the same sequence number did.
     pub(super) fn judge_answer(&self, state: &mut State, txn: usize, outcome: Outcome) -> CheckResult {
         state.fates[txn].reported_aborted |= outcome == Outcome::Aborted;
         let Outcome::Committed(reads) = outcome else { return Ok(()) };
@@ -79,9 +79,12 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that transaction recovery succeeds if all coordinators crash in this state. Recovery must be able to
-    /// release each lock while the other locks remain, which shows that there is no deadlock and that every read
-    /// terminates. Releasing all locks in sequence must leave correct values, and no lock still listed as committed.
+    /// Checks that transaction recovery would succeed if all coordinators crashed in this state:
+    ///
+    /// - Recovery must be able to release any one lock while the others remain. This shows that there is no deadlock
+    ///   and that every read terminates.
+    /// - After recovery releases all locks, every key must have the correct value, and no lock may still be listed as
+    ///   committed.
     fn judge_recovery(&self, state: &State) -> CheckResult {
         let mut end = *state;
         for key in 0..KEYS {
@@ -95,7 +98,8 @@ impl Model {
         self.judge_values(&end)
     }
 
-    /// Runs recovery for the lock on `key`, if there is one, and checks that one Resolve and one Finish release it.
+    /// Runs transaction recovery for the lock on `key`, if there is one. Checks that a single round releases the lock:
+    /// a `Resolve` request to get the primary shard's decision, and a `Finish` request to apply it.
     fn recover_lock(&self, state: &mut State, key: usize) -> CheckResult {
         let Some(txn) = state.keys[key].holder() else { return Ok(()) };
         let name = LockName { key, revision: state.keys[key].newest };
@@ -112,8 +116,8 @@ impl Model {
     }
 }
 
-/// Tracks whether the waiting read, if any, would be correct to return its key's current value. Updates
-/// `value_was_true` after the model moves from state `before` to state `after`.
+/// Updates the waiting read, if any, after the model moves from state `before` to state `after`. Sets its
+/// `value_was_true` flag to whether the key's current value has been correct at some point since the read began.
 pub(super) fn follow_read(before: &State, after: &mut State) {
     if let Some(read) = &mut after.read {
         let (old, new) = (&before.keys[usize::from(read.key)], &after.keys[usize::from(read.key)]);

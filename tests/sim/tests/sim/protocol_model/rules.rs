@@ -170,8 +170,8 @@ impl Model {
         }
     }
 
-    /// Applies a Finish in the key's shard. If the key still has exactly this lock, releases it, and on a commit also
-    /// writes the new value.
+    /// Applies the `Finish` step of two-phase commit in the locked key's shard. If the key still has exactly this lock,
+    /// releases the lock. If the transaction committed, also writes the key's new value.
     pub(super) fn finish(&self, state: &mut State, name: LockName, verdict: Verdict) {
         let key = &mut state.keys[name.key];
         let txn = key.lock(name.revision).owner();
@@ -188,7 +188,8 @@ impl Model {
         }
     }
 
-    /// Applies a Forget in the primary shard, which removes a released lock from the commit list.
+    /// Applies the `Forget` step of two-phase commit, which removes a released lock from the primary shard's list of
+    /// committed locks.
     pub(super) fn forget(&self, state: &mut State, name: LockName) {
         let lock = state.keys[name.key].lock_mut(name.revision);
         lock.is_listed = false;
@@ -298,7 +299,8 @@ fn verdict_of_list(state: &State, lock: LockName) -> Verdict {
     if state.keys[lock.key].lock(lock.revision).is_listed { Verdict::Commit } else { Verdict::Drop }
 }
 
-/// Removes every lock for which `is_chosen(key, owner)` is true from its commit list. Only injected faults call this.
+/// Removes every lock for which `is_chosen(key, owner)` is true from its primary shard's list of committed locks. Only
+/// injected bugs call this.
 fn unlist(state: &mut State, is_chosen: impl Fn(usize, usize) -> bool) {
     for (at, key) in state.keys.iter_mut().enumerate() {
         for lock in &mut key.locks {

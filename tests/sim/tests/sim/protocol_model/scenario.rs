@@ -34,8 +34,8 @@ pub(super) struct Scenario {
     /// The single-key writes, as (key, value) pairs. Each is applied once. Writing [`ABSENT`] represents a delete or an
     /// expiry.
     pub(super) writes: &'static [(usize, Value)],
-    /// Maximum number of times that a key can be locked. Further Prepare requests for that key are ignored. The model
-    /// has no other limit on how often a message is delivered.
+    /// Maximum number of times that a key can be locked in the scenario. Further requests to lock that key are ignored.
+    /// Apart from this limit, the model may deliver a message any number of times.
     pub(super) locks_per_key: u8,
 }
 

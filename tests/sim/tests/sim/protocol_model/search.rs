@@ -23,7 +23,8 @@ pub(super) struct Coverage {
 /// A violation, with the shortest sequence of steps that leads to it.
 pub(super) struct Trace {
     steps: Vec<(Step, State)>,
-    /// The step that the checker rejected, or `None` if it rejected the last state or the recovery from that state.
+    /// The step at which the checker found the violation. `None` if the violation is in the trace's last state, or in
+    /// transaction recovery from that state.
     refused: Option<Step>,
     violation: Violation,
 }

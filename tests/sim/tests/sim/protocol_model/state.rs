@@ -8,8 +8,9 @@ use super::scenario::{INITIAL, KEYS, LOCKS_MAX, SHARDS_MAX, TRANSACTIONS_MAX, Va
 
 pub(super) const KEY_NAMES: [char; KEYS] = ['a', 'b', 'c'];
 
-/// The revision that a lock got when it was acquired. The key's hash position and this revision together identify the
-/// lock. The model numbers each key's locks from 1, so it assumes that a key never gets two locks with the same
+/// The revision at which a lock was acquired. A lock is identified by this revision and its key's hash ring position.
+///
+/// The model simply numbers each key's locks from 1. It thus assumes that two locks on a key never get the same
 /// revision, even across a split.
 pub(super) type Revision = u8;
 
@@ -40,7 +41,8 @@ impl State {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) value: Value,
-    /// The value that the key would have in an ideal store. Used only by the checker.
+    /// The value that the key would have in a reference store in which every transaction is atomic. Used only by the
+    /// checker.
     pub(super) truth: Value,
     pub(super) is_locked: bool,
     /// The revision of the key's most recent lock, or 0 if the key was never locked.
@@ -71,16 +73,17 @@ impl Key {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct ModelLock {
-    /// The index of the transaction that owns the lock. It represents the transaction's full identity: primary key
-    /// position, session, sequence number and digest.
+    /// The index of the transaction that owns the lock. In the model, this index stands in for the real transaction id,
+    /// which consists of the primary key's hash ring position, the session, the sequence number and a digest of the
+    /// request.
     pub(super) transaction: u8,
     /// The value that the Prepare read when it took the lock, if the transaction reads the key.
     pub(super) read: Option<Value>,
     /// Whether the transaction's primary shard lists this lock as committed. In a split, that list moves with the
     /// transaction's primary key.
     pub(super) is_listed: bool,
-    /// Whether a Finish message that commits this lock is in flight. `may_drop` is the equivalent for a Finish message
-    /// that discards the lock.
+    /// Whether a message is in flight that releases this lock and applies its write. `may_drop` is the equivalent for a
+    /// message that releases the lock and discards its write.
     pub(super) may_commit: bool,
     pub(super) may_drop: bool,
 }
@@ -105,8 +108,8 @@ pub(super) enum Verdict {
     Drop,
 }
 
-/// The outcome that a session records for one sequence number. It doesn't include the request's digest, so a second
-/// request with the same number gets the first request's outcome.
+/// The outcome that a session records for one sequence number. The session doesn't record which request it belongs to,
+/// so a different request with the same number gets the same outcome.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Outcome {
     #[default]
@@ -132,7 +135,8 @@ pub(super) struct WaitingRead {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct TransactionStatus {
-    /// If the transaction committed, the values that its read keys had in the ideal store at the time of the commit.
+    /// The values that the transaction should have read, taken from the checker's reference store at the time of the
+    /// commit. `None` if the transaction hasn't committed.
     pub(super) committed: Option<Reads>,
     /// Whether the client may have received a response saying that the transaction will never commit.
     pub(super) reported_aborted: bool,

@@ -16,8 +16,9 @@ pub(super) struct LockName {
     pub(super) revision: Revision,
 }
 
-/// The locks that a coordinator lists when it asks the primary shard to decide a transaction: a revision for each key
-/// outside that shard. The transaction's remaining keys are treated as belonging to the primary shard.
+/// The locks that a coordinator sends to the primary shard when it asks for a commit decision. Holds the lock's
+/// revision for each key that was locked in another shard. The transaction's other keys are assumed to be in the
+/// primary shard.
 pub(super) type NamedLocks = [Option<Revision>; KEYS];
 
 /// A state transition of the transaction model, in which a shard applies a log entry or serves a read. The sender chose
@@ -120,8 +121,8 @@ impl Model {
         }
     }
 
-    /// Returns whether the model has to track Finish messages, which commit or discard a lock, for this lock. They have
-    /// no effect once the lock is released, and omitting them then eliminates most of the model's states.
+    /// Returns whether the model has to track the `Finish` messages that release this lock. Those messages have no
+    /// effect once the lock is released, and omitting them from then on eliminates most of the model's states.
     pub(super) fn needs_verdicts(&self, key: &Key, revision: Revision) -> bool {
         key.holds(revision) || self.has(Fault::FinishIgnoresRevision)
     }

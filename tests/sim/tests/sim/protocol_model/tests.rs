@@ -50,8 +50,9 @@ pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// A scenario in which the first transaction locks two keys in a shard other than its primary shard, and a split
-/// separates those keys. Until the split, that shard holds all keys of the second transaction.
+/// A scenario in which the first transaction locks two keys in a shard that isn't its primary shard. That shard then
+/// splits between the two keys. The second transaction uses only those two keys, so it is a single-shard transaction
+/// until the split.
 pub(super) const FOREIGN_SHARD_SPLITS: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), put(2), DELETE]),

@@ -48,8 +48,8 @@ pub(super) struct OutstandingRequests {
 }
 
 impl OutstandingRequests {
-    /// Returns whether `message` responds to a pending ReadIndex request that was sent to a node other than `from`. A
-    /// request counts as pending until an input arrives that may have completed it.
+    /// Returns whether `from` is answering a pending ReadIndex request that was sent to a different node. A request
+    /// counts as pending until its sender receives an input that may have completed it.
     fn answers_for_another(&self, from: NodeId, message: &PeerMessage) -> bool {
         let PeerMessage::ReadProbeAnswer { shard, probe, .. } = message else { return false };
         self.probes.get(shard).is_some_and(|(of, asked)| of != &from && asked == probe)

@@ -9,15 +9,15 @@ use kv_core::{
 
 use super::{liar::Script, world::Cluster};
 
-/// Generates the id of a ReadIndex round from the fuzz input. The id is either `asked`, which a node really used, a
-/// similar id, or an arbitrary one.
+/// Generates the id of a ReadIndex round from the fuzz input. The result is `asked` (the id of a real round), a nearby
+/// id, or an arbitrary id.
 fn round(asked: Option<LeadershipRound>, script: &mut Script) -> LeadershipRound {
     let LeadershipRound { run, number } = asked.unwrap_or(LeadershipRound { run: 1, number: 0 });
     let run = if script.byte() < 240 { run } else { script.number(run) };
     LeadershipRound { run, number: script.number(number) }
 }
 
-/// Reads a list length from the script: zero, a few items, or close to the maximum allowed.
+/// Generates a list length from the fuzz input: zero, a few items, or close to the maximum allowed.
 fn count(script: &mut Script) -> usize {
     match script.byte() {
         0..6 => LEADERSHIPS_MAX - 2 + script.below(5),
@@ -26,7 +26,8 @@ fn count(script: &mut Script) -> usize {
     }
 }
 
-/// Generates a list of `count` items from the script. After five items, the last item is repeated.
+/// Generates a list of `count` items from the fuzz input. Only the first five items are generated, and the rest are
+/// copies of the fifth.
 fn list<T: Clone>(count: usize, script: &mut Script, mut item: impl FnMut(&mut Script) -> T) -> Vec<T> {
     let mut list: Vec<T> = (0..count.min(5)).map(|_| item(script)).collect();
     if let Some(last) = list.last().cloned() {
@@ -35,7 +36,7 @@ fn list<T: Clone>(count: usize, script: &mut Script, mut item: impl FnMut(&mut S
     list
 }
 
-/// Reads a shard id from the script, which is usually `near` and sometimes an arbitrary number.
+/// Generates a shard id from the fuzz input. The id is usually `near`, and sometimes an arbitrary number.
 fn some_shard(near: ShardId, script: &mut Script) -> ShardId {
     if script.byte() < 200 { near } else { ShardId(script.number(near.0)) }
 }

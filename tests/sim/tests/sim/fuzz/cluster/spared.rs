@@ -138,9 +138,12 @@ impl SparedShard {
     }
 }
 
-/// Returns whether a forged message is harmless to the shard, regardless of its field values. This is true of requests
-/// that any member may send, and of snapshot transfer messages other than the initial offer. It is also true of
-/// ReadIndex responses, unless the malicious node leads the shard.
+/// Returns whether a forged message is harmless to the shard, regardless of its field values. The harmless messages
+/// are:
+///
+/// - Requests that any member may send.
+/// - Raft snapshot transfer messages, except for the offer that starts a transfer.
+/// - ReadIndex responses, unless the malicious node leads the shard.
 fn asks_only(message: &PeerMessage, shard: ShardId, at: &Cluster) -> bool {
     match message {
         PeerMessage::ReadProbe { .. }

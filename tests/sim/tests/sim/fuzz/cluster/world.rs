@@ -37,8 +37,8 @@ const IN_FLIGHT_MAX: usize = 20_000;
 /// Maximum number of inputs per event loop turn. The server has the same limit.
 const TURN_INPUTS_MAX: usize = 4_096;
 
-/// Approximate maximum size of a node's queued inputs, in bytes, before the lying node or a client may send more. The
-/// server applies backpressure too.
+/// Approximate size limit of a node's input queue, in bytes. Above it, the nodes get to process their inputs before the
+/// malicious node or a client sends more. This mimics the real server's backpressure.
 const UNREAD_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of messages that a delayed link holds before it delivers them.
 const HELD_BACK_MAX: usize = 64;
@@ -297,8 +297,8 @@ impl Cluster {
         self.push_input(to, Input::Peer { from, message });
     }
 
-    /// Lets the nodes process their queued inputs once, if the queue of node `to` exceeds the size limit. Inputs from
-    /// all senders count towards that limit.
+    /// Applies backpressure: if the input queue of node `to` exceeds its size limit, runs one round in which the nodes
+    /// process their inputs. Inputs from all senders count towards the limit.
     fn drain_full_inbox(&mut self, to: NodeId) {
         let bytes = |input: &Input| match input {
             Input::Peer { message, .. } => size_of::<Input>() + message.estimated_bytes(),
@@ -408,9 +408,13 @@ impl Cluster {
         first > last.map(|last| last + 1)
     }
 
-    /// Returns the real values from which plausible forged messages are derived. In order, they are the shard's replica
-    /// id on `node`, its replica id on the malicious node, and the term, last index and commit index on `node`. For a
-    /// missing replica, the id is 0 and the other numbers are 1.
+    /// Returns real values from which to derive plausible forged messages about `shard`. In order, they are:
+    ///
+    /// 1. The id of the replica on `node`.
+    /// 2. The id of the replica on the malicious node.
+    /// 3. The term, last index and commit index of the replica on `node`.
+    ///
+    /// If a replica doesn't exist, its id is 0 and its other values are 1.
     pub(super) fn true_values(&self, node: NodeId, shard: ShardId) -> (ReplicaId, ReplicaId, u64, u64, u64) {
         let replica = |node| self.row(shard).and_then(|row| row.replica_on(node)).unwrap_or(ReplicaId(0));
         let status = self.driver.nodes.get(&node).and_then(|node| node.shard_status(shard));

@@ -10,7 +10,7 @@ use super::{
 pub(super) enum Violation {
     /// The snapshot or backup includes a log entry that its shard hasn't committed.
     Uncommitted,
-    /// The cut includes one of the transaction's two writes, but not the other.
+    /// The snapshot or backup includes one of the transaction's two writes, but not the other.
     Torn,
     /// The history isn't linearizable: no order of the operations is consistent with both real time and all reads.
     Cycle,
@@ -47,7 +47,7 @@ impl Model {
         if predecessors.have_an_order() { Ok(()) } else { Err(Violation::Cycle) }
     }
 
-    /// Returns the bitset of the writes that the cut includes, or `None` if the cut isn't complete yet.
+    /// Returns the bitset of the writes that the snapshot or backup includes, or `None` if it isn't complete yet.
     pub(super) fn writes_in_the_cut(&self, state: &State) -> Option<u8> {
         let written = self.scenario.keys().filter(|&key| self.cut_has(state, key));
         state.is_answered(Operation::FirstCaller).then(|| writers(written))

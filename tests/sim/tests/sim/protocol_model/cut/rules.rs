@@ -7,8 +7,8 @@ use super::{
 };
 
 impl Model {
-    /// Lets a second client share the snapshot or backup cut that the first client requested. The second client must
-    /// arrive before any shard is asked to pause writes with `Hold`.
+    /// Lets a second client share the snapshot or backup that the first client requested. This is only possible before
+    /// any shard has been asked to pause writes for it.
     pub(super) fn join(&self, state: &mut State) -> Option<()> {
         require(!state.is_called(Operation::SecondCaller) && !state.is_answered(Operation::FirstCaller))?;
         require(state.participants().next().is_none() || self.has(Fault::CallerJoinsLate))?;
@@ -39,8 +39,8 @@ impl Model {
         Some(())
     }
 
-    /// Returns whether the shard's leader is at feature level 5 while the meta shard's leader is not. In that case, the
-    /// shard's leader responds to a backup client's `Hold` request immediately.
+    /// Returns whether the shard's leader is at feature level 5 while the meta shard's leader is at an older level. In
+    /// that case, the shard's leader responds immediately when a backup client asks it to pause writes.
     fn waits_for_no_cut(&self, shard: usize) -> bool {
         self.scenario.modes[0].is_direct() && !self.scenario.modes[shard].is_direct()
     }
@@ -49,8 +49,8 @@ impl Model {
         require(std::mem::take(&mut state.shards[shard].leader.is_holding))
     }
 
-    /// Makes a shard abandon the snapshot or backup cut in progress: either its leader discards its state for the cut,
-    /// or the cut's messages go to the new leader from now on. Responses that were already sent remain in flight.
+    /// Makes a shard abandon the snapshot or backup in progress. This models either a leader that discards its state
+    /// for it, or a new leader that starts receiving its messages. Responses that were already sent remain in flight.
     pub(super) fn abandon(state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.ticket == 1)?;
@@ -71,8 +71,8 @@ impl Model {
         Some(())
     }
 
-    /// Ends the first phase of a snapshot or backup cut, once the leader of every shard in the shard map has responded
-    /// to the `Hold` request to pause writes. A shard that was just split off may not be in the map yet.
+    /// Ends the first phase of a snapshot or backup, in which the shards are asked to pause writes. This requires a
+    /// response from every shard in the shard map. A shard that was just split off may not be in the map yet.
     pub(super) fn collect_holds(&self, state: &mut State) -> Option<()> {
         require(!state.is_hold_answered || self.has(Fault::ReleaseLeavesTwice))?;
         for shard in 0..state.shards.len() {
@@ -110,8 +110,9 @@ impl Model {
         Some(())
     }
 
-    /// Returns whether the leader's write pause for a snapshot or backup is still valid. A pause that timed out remains
-    /// valid if nothing was proposed since, unless the node runs an older release.
+    /// Returns whether the leader has effectively kept writes paused for the snapshot or backup. This is still true
+    /// after the pause timed out, as long as nothing was proposed since. On an older release, a timeout always
+    /// invalidates the pause.
     fn has_held(&self, shard: usize, leader: &Leader) -> bool {
         match self.scenario.modes[shard] {
             Mode::OlderBackup => leader.is_holding,
@@ -119,8 +120,9 @@ impl Model {
         }
     }
 
-    /// Makes a leader resume the writes that it paused for a snapshot or backup. The trigger is the `Release` message
-    /// or, if the backup client coordinates the shards itself, that client's `Prove` request.
+    /// Makes a leader resume the writes that it paused for a snapshot or backup. Normally, the meta shard's leader
+    /// requests this with a `Release` message. If the backup client coordinates the shards itself, its request to
+    /// confirm leadership (`Prove`) resumes the writes instead.
     pub(super) fn release(&self, state: &mut State, shard: usize) -> Option<()> {
         require(state.is_hold_answered)?;
         if self.scenario.modes[shard].is_direct() {
@@ -150,7 +152,8 @@ impl Model {
     }
 
     /// Makes a leader report its shard's state as of the log index at which it paused writes. For a snapshot, the
-    /// leader must first confirm its leadership. For a backup, it responds to the `Mark` request without doing so.
+    /// leader must first confirm its leadership. For a backup, it reports immediately and confirms its leadership in a
+    /// later step.
     pub(super) fn report(&self, state: &mut State, shard: usize) -> Option<()> {
         let is_snapshot = self.scenario.modes[shard] == Mode::Snapshot;
         let leader = *state.shards[shard].addressee();
@@ -206,7 +209,8 @@ impl Model {
         shards.filter_map(move |(number, shard)| shard.reported.filter(|&log| self.owns(number, log, key)))
     }
 
-    /// Returns whether the completed cut includes the write to `key`, after resolving the cut's transaction locks.
+    /// Returns whether the completed snapshot or backup includes the write to `key`. A write that is still pending
+    /// under a transaction's lock counts if the captured state shows that the transaction committed.
     pub(super) fn cut_has(&self, state: &State, key: Key) -> bool {
         let is_listed = || match self.fault {
             Some(Fault::NoLockCommits) => false,

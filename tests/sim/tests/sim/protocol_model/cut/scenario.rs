@@ -16,8 +16,8 @@ pub(super) enum Key {
 pub(super) struct Scenario {
     /// The keys that each shard owns initially.
     pub(super) shards: &'static [&'static [Key]],
-    /// The protocol variant that each shard's leader uses for the snapshot or backup. The first element also applies to
-    /// the meta shard's leader.
+    /// For each shard, the variant of the snapshot or backup protocol that its leader follows. The meta shard's leader
+    /// follows the same variant as the first shard.
     pub(super) modes: [Mode; 3],
     /// The keys that each read covers. A read is either a get, or a snapshot of keys that share a hash tag and
     /// therefore a shard.
@@ -27,8 +27,8 @@ pub(super) struct Scenario {
     /// The keys that a split moves to a new shard. Empty if the scenario has no split.
     pub(super) split: &'static [Key],
     pub(super) deposes_a_leader: bool,
-    /// Whether the first shard's leader may abandon the snapshot or backup in progress, and then receive a duplicate of
-    /// the `Hold` request to pause writes.
+    /// Whether the scenario lets the first shard's leader abandon the snapshot or backup, and then receive a duplicate
+    /// of the request to pause writes.
     pub(super) repeats_hold: bool,
     pub(super) has_second_caller: bool,
 }
@@ -38,29 +38,36 @@ pub(super) struct Scenario {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Snapshot,
-    /// A backup at cluster feature level 5. On `Hold`, each leader pauses writes and appends a checkpoint entry, at
-    /// whose index the backup captures the shard. After `Release` is sent to resume writes, the client fetches the
-    /// shard states with `Mark`, and then the result of each leader's checks with `Prove`.
+    /// A backup at cluster feature level 5. It has these steps:
+    ///
+    /// 1. `Hold`: each leader pauses writes and appends a checkpoint entry. The backup captures the shard at that
+    ///    entry's index.
+    /// 2. `Release`: the leaders resume writes.
+    /// 3. `Mark`: the client fetches the captured shard states.
+    /// 4. `Prove`: the client fetches each leader's confirmation that its state is valid.
     Backup,
-    /// A backup below cluster feature level 5, which the client coordinates itself with three requests. `Hold` stops
-    /// all proposals and waits until the log is applied, `Mark` appends only a checkpoint entry, and `Prove` resumes
-    /// writes.
+    /// A backup below cluster feature level 5. The client coordinates the shards itself, with three requests:
+    ///
+    /// 1. `Hold` stops all proposals and waits until the log is applied.
+    /// 2. `Mark` appends a checkpoint entry, while other proposals stay paused.
+    /// 3. `Prove` resumes writes.
     DirectBackup,
-    /// A client-coordinated backup on a node that runs an older release. Its write pause blocks only shard splits and
-    /// the two-phase commit steps `Decide` and `Forget`. If the pause times out, that node's part of the backup fails.
+    /// A client-coordinated backup on a node that runs an older release. Such a node doesn't pause all writes. It only
+    /// pauses shard splits and two steps of two-phase commit: the commit decision (`Decide`) and the final cleanup
+    /// (`Forget`). If the pause times out, that node's part of the backup fails.
     OlderBackup,
 }
 
-/// A deliberately weakened rule in the protocol that gives snapshots and backups a consistent cut across shards. The
-/// checker must detect the resulting violation.
+/// A bug to inject into the protocol that makes snapshots and backups consistent across shards. The checker must detect
+/// the resulting violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     ReadsIgnoreTheCutIndex,
     ReadsIgnoreLocks,
     ReadsIgnoreSplits,
     ReleaseLeavesEarly,
-    /// Injected bug: the meta shard's leader pauses and resumes the shards' writes a second time for the same backup,
-    /// after it already responded to the client's `Hold` request.
+    /// Injected bug: the meta shard's leader pauses and resumes the shards' writes twice for the same backup. The
+    /// second time comes after it has already told the client that writes were paused.
     ReleaseLeavesTwice,
     GrownLogPasses,
     AnyTicketPasses,
@@ -73,8 +80,8 @@ pub(super) enum Fault {
     GapInTheRingPasses,
     NoLockCommits,
     EveryLockCommits,
-    /// Injected bug: a leader responds to the backup client's request for leadership confirmation (`Prove`) before it
-    /// has received the `Release` message that resumes writes.
+    /// Injected bug: a shard's leader confirms its leadership to the backup client too early, before it has received
+    /// the message that resumes writes.
     ConfirmationOvertakesRelease,
 }
 
@@ -94,7 +101,8 @@ impl Scenario {
 }
 
 impl Mode {
-    /// Returns whether the backup client drives the hold directly, instead of the meta shard's leader.
+    /// Returns whether the backup client asks each shard to pause writes directly, instead of leaving that to the meta
+    /// shard's leader.
     pub(super) fn is_direct(self) -> bool {
         matches!(self, Self::DirectBackup | Self::OlderBackup)
     }

@@ -15,8 +15,8 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Coverage {
     pub(super) states: usize,
-    /// Every set of writes, as a bitset, with which a cut completed. Tests check this because a protocol that never
-    /// completes a cut would also pass the checker.
+    /// The distinct results of all completed snapshots or backups, each as a bitset of the writes that it included.
+    /// Tests check this because a protocol that never completes would also pass the checker.
     pub(super) cuts: BTreeSet<u8>,
 }
 

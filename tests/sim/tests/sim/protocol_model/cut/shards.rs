@@ -96,8 +96,9 @@ impl Model {
         Some(())
     }
 
-    /// Completes a waiting read once the shard has applied its read index. A get may be served from any state from that
-    /// index on, and so may a snapshot of keys that share a hash tag.
+    /// Completes a waiting read once the shard has applied the log up to the read's ReadIndex. The read may be served
+    /// from the state at that index or any later one. This holds both for a get and for a snapshot of keys that share a
+    /// hash tag, and therefore a shard.
     pub(super) fn answer_read(&self, state: &mut State, read: usize) -> Option<()> {
         let Read::Waiting { shard, index } = state.reads[read] else { return None };
         let keys = self.scenario.reads[read];

@@ -9,8 +9,9 @@ pub(super) struct State {
     pub(super) shards: [Shard; 3],
     pub(super) reads: [Read; 2],
     pub(super) was_leader_deposed: bool,
-    /// Whether all shards have paused writes and the next phase has begun. That phase begins when `Release` is sent or,
-    /// if the backup client coordinates the shards itself, when it sends `Mark`.
+    /// Whether the first phase of the snapshot or backup has ended, in which all shards pause writes. The next phase
+    /// starts with the message that resumes writes (`Release`). In a client-coordinated backup, it starts with the
+    /// request for a checkpoint (`Mark`) instead.
     pub(super) is_hold_answered: bool,
     /// For each invoked operation, a bitset of the operations that had completed before its invocation.
     pub(super) called_after: [Option<u8>; OPERATIONS],
@@ -21,18 +22,19 @@ pub(super) struct State {
 #[derive(Clone, Copy, Default, Hash)]
 pub(super) struct Shard {
     pub(super) leader: Leader,
-    /// A deposed leader that still considers itself the leader. If there is one, it receives the cut's messages.
+    /// A deposed leader that still considers itself the leader. If there is one, the messages of the snapshot or backup
+    /// protocol go to it instead of the current leader.
     pub(super) deposed: Option<Leader>,
     /// Number of `Hold` requests to pause writes that the shard accepted. The count also serves as the ticket that
     /// identifies the latest pause.
     pub(super) ticket: u8,
-    /// The ticket in the `Release` message for this shard, which identifies the write pause that the message is meant
-    /// to end.
+    /// The id of the write pause that the `Release` message to this shard is meant to end. The shard only resumes
+    /// writes if this matches the id of its latest pause.
     pub(super) echoed_ticket: u8,
     /// The shard state that the coordinator or the backup client received, if any.
     pub(super) reported: Option<Log>,
-    /// Whether the coordinator or the backup client received confirmation that this shard's leader passed its checks,
-    /// including that it is still the leader.
+    /// Whether this shard's leader has confirmed that its part of the snapshot or backup is valid, which includes
+    /// confirming its leadership. Set when the coordinator or the backup client receives that confirmation.
     pub(super) is_confirmed: bool,
 }
 
@@ -84,8 +86,8 @@ pub(super) enum Entry {
     PutZ,
     /// Prepares the transaction by locking key `B`.
     Prepare,
-    /// Commits the transaction: writes key `A`, and records that the lock on key `B` is committed and still has to be
-    /// applied.
+    /// Commits the transaction. Writes key `A`, and records that the pending write to the locked key `B` is committed
+    /// but not yet applied.
     Decide,
     Abort,
     /// Writes and unlocks key `B` after the transaction committed.
@@ -155,8 +157,8 @@ impl State {
 }
 
 impl Shard {
-    /// Returns the leader that receives the cut's messages: the deposed leader if there is one, and otherwise the
-    /// current leader.
+    /// Returns the leader that receives the messages of the snapshot or backup protocol: the deposed leader if there is
+    /// one, and otherwise the current leader.
     pub(super) fn addressee(&mut self) -> &mut Leader {
         self.deposed.as_mut().unwrap_or(&mut self.leader)
     }
