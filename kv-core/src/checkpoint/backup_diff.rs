@@ -117,15 +117,16 @@ impl BackupDiff {
         Ok(Self { prefix: self.prefix.clone(), has_keys, earlier, later: later_entries.seen_locks, ..*self })
     }
 
-    /// Merges in the result of [`Self::compare`] for one shard, including the transaction locks found in that shard.
+    /// Adds one shard's comparison result, as returned by [`Self::compare`], to this diff. The result includes the
+    /// transaction locks found in that shard.
     pub fn absorb(&mut self, other: Self) {
         self.has_keys |= other.has_keys;
         self.earlier.absorb(other.earlier);
         self.later.absorb(other.later);
     }
 
-    /// Returns whether either backup has a committed write in `later_shard`'s hash range that is still held in a
-    /// transaction lock, and has not been applied to its key yet.
+    /// Returns whether either backup has an unapplied committed write in `later_shard`'s hash range. Such a write is
+    /// still stored in its transaction's lock rather than under its key.
     #[must_use]
     pub fn has_committed_locks(&self, later_shard: &BackupShard) -> bool {
         [&self.earlier, &self.later].iter().any(|reader| !reader.committed_locks(later_shard, &self.prefix).is_empty())

@@ -116,9 +116,11 @@ impl BackupReader {
         }
     }
 
-    /// Returns the keys with pending writes from transactions whose commit decision is stored in the shard `primary`.
-    /// The decisions are known only once that shard is verified. Until then, [`Self::entries`] yields the keys' old
-    /// values.
+    /// Returns the keys that have a pending write from a transaction whose commit decision is stored in the shard
+    /// `primary`.
+    ///
+    /// The reader learns those decisions when it verifies `primary`. Until then, [`Self::entries`] yields the old
+    /// values of these keys.
     pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
         let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
         writes.filter(|lock| primary.owns_position(lock.owner.primary)).map(|lock| &lock.key)
@@ -160,10 +162,11 @@ pub(super) struct Entries<'a> {
     prefix: &'a [u8],
     records: Records,
     committed: BTreeMap<&'a Key, &'a KeyLock>,
-    /// The next entry from the checkpoint files. To preserve key order, it is held back until the committed writes in
-    /// transaction locks on smaller keys have been processed.
+    /// The next entry read from the checkpoint files. It is buffered here while committed transaction writes to smaller
+    /// keys are returned first, which keeps the output in key order.
     stored: Option<BackupEntry>,
-    /// The transaction locks found in the records read so far, and the records that say which locks are committed.
+    /// Collects the transaction locks and commit records that the iterator has read so far. A commit record shows that
+    /// a lock's transaction committed.
     pub(super) seen_locks: BackupReader,
 }
 
@@ -236,8 +239,8 @@ impl BackupShard {
         self.arc.is_some_and(|own| own.contains(position))
     }
 
-    /// Strips the key space prefix from a record key. Returns `None` if the prefix is not `space`, or if the key is
-    /// outside this shard's hash range.
+    /// Returns a record key without its first byte, which identifies the kind of record. Returns `None` if that byte is
+    /// not `space`, or if the key is outside this shard's hash range.
     fn own_key(&self, space: u8, key: &Bytes) -> Option<Bytes> {
         (key.first() == Some(&space) && self.owns_position(ring::position(&key[1..]))).then(|| key.slice(1..))
     }

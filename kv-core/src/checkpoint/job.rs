@@ -86,9 +86,9 @@ pub enum CheckpointJob {
         /// The state header: everything in the replica's state other than its records.
         header: StateHeader,
     },
-    /// Records that a quorum of the shard's voters has the same state at this checkpoint's index. The checkpoint can
-    /// then be sent to peers, and compacted with the files that it is based on. Unconfirmed checkpoints never leave the
-    /// node. Completes with `Confirmed` once the confirmation is durable.
+    /// Records that a quorum of the shard's voters computed the same state digest for a checkpoint, which makes the
+    /// checkpoint *confirmed*. Only a confirmed checkpoint may be sent to peers, or compacted together with the older
+    /// files that it builds on. Completes with the `Confirmed` event once this is durable.
     Confirmed {
         /// The shard that the replica belongs to.
         shard: ShardId,
@@ -99,9 +99,9 @@ pub enum CheckpointJob {
         /// The state digest that the quorum agreed on.
         digest: Digest,
     },
-    /// Deallocates a memtable on the checkpoint thread, so that the event loop doesn't spend time on it. Either the
-    /// memtable was already flushed, or the read snapshot that retained it was released. It no longer counts towards
-    /// memtable memory usage. Produces no event.
+    /// Deallocates a memtable on the checkpoint thread, so that the event loop doesn't spend time on it. The memtable
+    /// was either flushed, or retained by a read snapshot that is now closed, so it no longer counts towards memtable
+    /// memory usage. Produces no event.
     Free {
         /// The memtable to free. This is the last reference to it, unless a read snapshot still retains it.
         table: FrozenMemtable,
@@ -174,14 +174,14 @@ pub enum CheckpointJob {
         shard: ShardId,
         /// The replica to scan.
         replica: ReplicaId,
-        /// The parts of the replica's state header that determine which records were left over from shard splits.
+        /// The shard metadata that the scan uses to recognize records that now belong to a split-off child shard.
         header: Box<StateHeader>,
         /// The key at which to resume the scan, as given by the previous `Leftovers` event.
         from: Bytes,
     },
-    /// Rereads the next part of a replica's files to detect corruption. Emits `TreeFailed` if the files are corrupt.
-    /// Also emits `CompactionHeadroom` if the free disk space that compactions need has changed. A scrub job is dropped
-    /// if another one is already queued.
+    /// Rereads the next part of a replica's files to detect corruption, and emits `TreeFailed` if it finds any. Also
+    /// emits `CompactionHeadroom` if the amount of free disk space that compactions need has changed. The job is
+    /// dropped if another scrub job is already queued.
     Scrub {
         /// The shard that the replica belongs to.
         shard: ShardId,
@@ -203,8 +203,9 @@ pub enum CheckpointJob {
         /// The id that the sender assigned to the Raft snapshot transfer.
         stream: u64,
     },
-    /// Like `Offer`, but for a backup. A backup needs all shards at the same time, so the checkpoint worker leaves it
-    /// to the node to limit the number of these offers.
+    /// Lists and retains the files of a replica's checkpoint, so that a backup can read them. Unlike with `Offer`, the
+    /// checkpoint worker doesn't limit the number of concurrent offers, because a backup needs all shards at the same
+    /// time. The node enforces a limit instead.
     OfferForBackup {
         /// The shard being backed up.
         shard: ShardId,
@@ -309,8 +310,9 @@ pub enum CheckpointEvent {
         /// A human-readable description of why the load failed.
         reason: String,
     },
-    /// The load must be retried later, because the key index is currently unusable or the disk is full. The checkpoints
-    /// may be intact, and fetching one from a peer wouldn't help, since that also needs the key index and disk space.
+    /// Loading the replica's checkpoint must be retried later, because the key index is currently unusable or the disk
+    /// is full. The checkpoint may well be intact. Fetching one from a peer wouldn't help, since that also needs the
+    /// key index and disk space.
     LoadDeferred {
         /// The shard that the replica belongs to.
         shard: ShardId,
@@ -389,7 +391,7 @@ pub enum CheckpointEvent {
         /// The offered checkpoint's state header: everything in the state other than its records.
         header: StateHeader,
     },
-    /// No checkpoint could be offered for the stream.
+    /// The replica could not provide a checkpoint for a Raft snapshot transfer or a backup.
     OfferFailed {
         /// The id of the Raft snapshot or backup transfer that requested a checkpoint.
         stream: u64,
@@ -460,12 +462,12 @@ pub enum CheckpointEvent {
         /// The replica that was deleted.
         replica: ReplicaId,
     },
-    /// The advance copy for a planned split is done, so the child replica can be created quickly when the split
-    /// happens.
+    /// The records that a planned shard split will move were copied from the parent shard ahead of time. The child
+    /// replica can now be created quickly when the split happens.
     Prepared {
         /// The child shard of the planned split.
         shard: ShardId,
-        /// The child replica that was prepared.
+        /// The future child replica whose records were copied ahead of the split.
         replica: ReplicaId,
     },
     /// The first checkpoint of a split child's replica is durable, and its key index is up to date. The replica can now
@@ -478,7 +480,8 @@ pub enum CheckpointEvent {
         /// The footer of the child's first checkpoint.
         footer: Footer,
     },
-    /// Copying a parent shard's records to the child replica of a split failed for now. Any partial copy was removed.
+    /// A shard split could not copy the parent's records to the child replica, and may retry later. Any partial copy
+    /// was removed.
     SplitCopyFailed {
         /// The child shard of the split.
         shard: ShardId,
@@ -515,14 +518,13 @@ pub enum CheckpointEvent {
     },
     /// An `Unpin` job finished freeing the shard states that were retained for a read snapshot.
     Unpinned {
-        /// Identifies the `Unpin` job that finished. It is the id under which the job's first pinned state was
-        /// registered in the key index.
+        /// The key index id of the first shard state that the `Unpin` job freed. It identifies the job that finished.
         first: ReplicaId,
     },
     /// The amount of free disk space that compactions need has changed.
     CompactionHeadroom {
-        /// The free disk space that compactions need, in bytes: the size of the largest replica's files, minus what the
-        /// running compaction has already written.
+        /// The free disk space that compactions need, in bytes. This is the size of the largest replica's files, minus
+        /// the output that the running compaction has already written.
         bytes: u64,
     },
     /// The disk failed, and the process must exit.

@@ -97,8 +97,8 @@ pub fn verify_checkpoints(
     Ok(CheckpointVerification { newest_intact, corrupt, is_log_truncated, skipped })
 }
 
-/// Returns an error message for each checkpoint that is newer than log index `reached` and can't be used because one of
-/// its files is missing.
+/// Returns an error message for each checkpoint that is unusable because one of its files is missing. Checkpoints up to
+/// log index `reached` are ignored.
 fn describe_gaps(
     files: &mut dyn FileDisk,
     place: &str,
@@ -145,8 +145,9 @@ pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskE
     Ok(replicas)
 }
 
-/// Returns the names of three files whose presence shows that a checkpoint was taken: its newest file as a base, the
-/// same file as a delta, and its confirmation marker. None of them is written before the checkpoint is taken.
+/// Returns the names of the files that may have been written for a checkpoint: a base file, a delta file, and the
+/// marker file that records its confirmation by a quorum. None of these files can be older than the checkpoint, so
+/// their timestamps indicate when it was taken.
 #[must_use]
 pub fn names_of(footer: &Footer) -> [String; 3] {
     let index = footer.header.index;
@@ -178,8 +179,8 @@ pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Foote
     Ok(read_confirmed(files, &set_directory(replica, set))?.contains(&(footer.header.index, footer.digest)))
 }
 
-/// Durably marks a checkpoint as confirmed, for use when the replica's new Raft log starts right after that checkpoint.
-/// Only a confirmed checkpoint can be sent to other replicas.
+/// Durably marks a checkpoint as confirmed, which allows it to be sent to other replicas. A cluster recovery uses this
+/// when it starts the replica's new Raft log right after that checkpoint.
 ///
 /// # Errors
 /// Fails on a disk error, or if the disk is full.

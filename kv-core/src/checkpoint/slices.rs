@@ -34,8 +34,8 @@ impl SliceSizes {
         self.bytes.iter().sum()
     }
 
-    /// Returns whether the shard's hash range can be split at a boundary between its measured subranges, leaving at
-    /// least `bytes` of data on each side.
+    /// Returns whether the shard can be split so that each side holds at least `bytes` of data. Only the boundaries
+    /// between the measured subranges of its hash range are considered as split points.
     pub(crate) fn can_be_split(&self, bytes: u64) -> bool {
         let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
         (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))

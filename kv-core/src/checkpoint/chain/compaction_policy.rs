@@ -56,29 +56,33 @@ const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// its own value from this range, so that evenly loaded shards don't all compact at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
-/// Under sustained writes, a compressed base file tolerates this many times more obsolete data before a major
-/// compaction. A base counts as compressed only if it takes at most half its uncompressed size, so the replica's files
-/// still use less disk space than they would without compression.
+/// Factor by which a compressed base file raises the amount of obsolete data that triggers a major compaction. It only
+/// applies under sustained writes.
+///
+/// A base counts as compressed if it takes at most half its uncompressed size. So even with the extra obsolete data,
+/// the replica's files use less disk space than they would without compression.
 const COMPRESSED_DEFERRAL_FACTOR: u64 = 2;
 /// Upper limit of [`busy_deferral_factor`]. At this factor, a major compaction waits until about half of the chain is
 /// obsolete.
 const BUSY_DEFERRAL_FACTOR_MAX: u64 = 4;
 /// Approximate limit on the obsolete bytes that deferring major compactions may accumulate on a node.
 const BUSY_OBSOLETE_BYTES_MAX: u64 = 1_024 * MIB;
-/// Minimum total size of a replica's delta files for which a node without sustained writes compacts them to save disk
-/// space, as a percentage of the replica's live data. Without this minimum, a trickle of writes would often rewrite a
-/// base file that compresses well.
+/// Minimum total size of a replica's delta files before a mostly idle node compacts them to save disk space, as a
+/// percentage of the live data. Without this minimum, a trickle of writes would cause frequent rewrites of a
+/// well-compressed base file.
 const AT_REST_DELTAS_PERCENT: u64 = 10;
 /// The amount of obsolete data that triggers a major compaction while the disk is too full to accept puts, as a
 /// percentage of the state's size.
 const FULL_DISK_PERCENT: u64 = 5;
-/// The amount of obsolete data that forces a major compaction even while files are pinned, for example by a replica
-/// move, as a percentage of the replica's live data. If writes arrive at a quarter of a move's transfer rate, about
-/// half of this amount accumulates before the move finishes.
+/// The amount of obsolete data that forces a major compaction even though the files are pinned, as a percentage of the
+/// replica's live data.
+///
+/// For example, a replica move pins the files that it sends. If writes arrive at a quarter of the move's transfer rate,
+/// about half of this amount accumulates during the move.
 const PINNED_PERCENT: u64 = 200;
-/// Controls how quickly an overdue major compaction gains priority over checkpoint writes. For every this many
-/// percentage points of obsolete data beyond [`OBSOLETE_PERCENT`], a checkpoint write yields the thread one more time
-/// between its steps.
+/// Controls how quickly an overdue major compaction gains priority over checkpoint writes, with which it shares a
+/// thread. Each time the obsolete data grows by this many percentage points beyond [`OBSOLETE_PERCENT`], the compaction
+/// gets one more step of work for each step of a checkpoint write.
 ///
 /// Slower checkpoints let the memtables fill up, which gradually throttles clients. Giving the compaction full priority
 /// immediately would nearly stall a shard whose compaction is only slightly late.
@@ -134,8 +138,8 @@ pub(crate) struct CompactionDeferral {
 /// [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct DueCompactions {
-    /// The input files of the long-running compaction that is due, if any. That is either a major compaction, or a
-    /// compaction of very large delta files, during which minor compactions must keep running.
+    /// The input files of the long-running compaction that is due, if any. This is either a major compaction or a
+    /// compaction of very large delta files. Minor compactions must be able to run concurrently with it.
     pub(crate) long: Option<Range<usize>>,
     pub(crate) minor: Option<Range<usize>>,
     /// The priority of the major compaction: how many times a checkpoint write yields the thread to it between steps,
@@ -272,20 +276,21 @@ impl CompactionThresholds {
         }
     }
 
-    /// Returns the priority of compactions for a replica with `files` checkpoint files: how many times a checkpoint
-    /// write yields the thread to them between steps.
+    /// Returns the priority of compactions for a replica that has `files` checkpoint files. The priority is the number
+    /// of times that a checkpoint write yields the thread to compactions between two of its own steps.
     ///
-    /// A shard that only grows has no obsolete data, so [`DueCompactions::urgency`] stays 0, yet compactions rewrite
-    /// each of its bytes several times. If compactions got only every other step, they would fall behind until the
-    /// replica reached its file limit and writes stalled.
+    /// This priority grows with the file count, whereas [`DueCompactions::urgency`] grows with the obsolete data. A
+    /// shard that only receives new keys has no obsolete data, yet compactions rewrite each of its bytes several times.
+    /// Without extra priority, they would fall behind until the replica reached its file limit and writes stalled.
     pub(crate) fn chain_urgency(self, files: usize) -> u32 {
         let usual_files = self.deltas + 1;
         let excess = files.clamp(usual_files, self.files_max) - usual_files;
         (URGENCY_MAX as usize * excess / (self.files_max - usual_files)) as u32
     }
 
-    /// Returns the input files of a minor compaction, if one is due among the deltas up to log index `passed`, which a
-    /// shard split has already copied. The checkpoint at `passed` still exists after the compaction.
+    /// Returns the input files of a minor compaction that can run during a shard split, if one is due. Only considers
+    /// the delta files that the split has already copied, which are those up to log index `passed`. The compaction
+    /// preserves the checkpoint at `passed`.
     pub(crate) fn due_up_to(self, replica_files: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
         let files = replica_files.confirmed_files();
         let end = files.partition_point(|file| file.index <= passed);
@@ -334,9 +339,9 @@ impl CompactionThresholds {
     }
 }
 
-/// Returns how many times more obsolete data than usual may accumulate before a major compaction, under sustained
-/// writes of large values. The factor decreases in steps as the node's data grows or its disk fills, and reaches 1
-/// before the data outgrows memory.
+/// Returns the factor by which sustained writes of large values raise the amount of obsolete data that triggers a major
+/// compaction. The factor shrinks as the node's data grows or its disk fills up, and drops to 1 before the data
+/// outgrows memory.
 pub(crate) fn busy_deferral_factor(live_bytes: u64, memory_bytes: u64, free_bytes: u64) -> u64 {
     let obsolete_bytes_max = BUSY_OBSOLETE_BYTES_MAX.min(memory_bytes / 4).min(free_bytes / 8);
     let usual_bytes = (live_bytes / 4).max(1);
@@ -349,11 +354,12 @@ fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
 }
 
-/// Returns whether a major compaction is worthwhile just to save disk space. The files must take at least `percent`
-/// percent more space than the new base file would, assuming that the deltas compress as well as the old base.
+/// Returns whether a major compaction is worthwhile just to save disk space. That is the case if the current files are
+/// at least `percent` percent larger than the compacted file would be. The estimate assumes that the deltas compress as
+/// well as the current base file.
 ///
-/// Such a compaction is optional, so it must also leave half of the free space unused, even if the deltas don't
-/// compress at all.
+/// This compaction is optional, so it is skipped if it could use more than half of the free disk space. That check
+/// assumes that the deltas don't compress at all.
 fn frees_enough_disk_space(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
     let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));

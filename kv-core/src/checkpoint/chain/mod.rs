@@ -42,8 +42,8 @@ pub(crate) struct ChainFile {
     pub(crate) digest: Digest,
     /// The size of the state at this file's checkpoint. Always known for the newest file of a loaded replica.
     pub(crate) size: Option<StateSize>,
-    /// Number of split-off child shards whose records this replica had dropped as of this checkpoint. The field
-    /// `dropped_bytes` is the space that those records took in a base file.
+    /// Number of shard splits whose moved records this replica had dropped as of this checkpoint. `dropped_bytes` is
+    /// the space that those records took in a base file.
     pub(crate) dropped_children: usize,
     pub(crate) dropped_bytes: u64,
 }
@@ -80,8 +80,10 @@ pub(crate) fn names(files: &[ChainFile]) -> Vec<String> {
     files.iter().map(|file| file.description.name.clone()).collect()
 }
 
-/// Returns the footer of the newest checkpoint of every replica that has one. Only file footers are read, so the Raft
-/// log must not be truncated until the checkpoint has been loaded.
+/// Returns the footer of each replica's newest checkpoint. Replicas without a checkpoint are omitted.
+///
+/// This only reads the footers, so the rest of a checkpoint may still be corrupt. Don't truncate the Raft log until the
+/// checkpoint has been loaded.
 ///
 /// # Errors
 /// Fails if a directory can't be read. Files that are unreadable or have a corrupt footer are ignored.

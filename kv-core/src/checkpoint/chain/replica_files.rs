@@ -19,8 +19,8 @@ pub(crate) struct ReplicaFiles {
     pub(crate) footer: Footer,
     /// The log index of the newest checkpoint known to be confirmed by a quorum, or 0 if there is none.
     pub(crate) confirmed: LogIndex,
-    /// The log index of the loaded checkpoint, if the load reused key indexes saved on disk instead of reading the
-    /// checkpoint's files. Cleared once the files have been read and match the checkpoint's digest.
+    /// The log index of the loaded checkpoint, as long as its files have not been verified against its digest. A load
+    /// skips that verification if it can reuse the key indexes saved on disk.
     pub(crate) unverified: Option<LogIndex>,
     /// Whether the key index is serving reads from these files, with no known corruption.
     pub(crate) is_loaded: bool,

@@ -61,8 +61,9 @@ impl ClosingFile {
         matches!(self.steps.front(), Some(CloseStep::Rename))
     }
 
-    /// Saves the file's key index if the file has just been read back and verified. This precedes the rename, so that
-    /// on startup every file with a final name has an index. Must be called before each call to [`Self::step`].
+    /// Saves the new file's key index to disk, if the file has just been read back and verified. Call this before every
+    /// call to [`Self::step`]. The index is then saved before the file is renamed, so every file with a final name has
+    /// an index on startup.
     pub(crate) fn store_index(&mut self, store: &dyn FileTrees, tree: ReplicaId, size: Option<StateSize>) {
         if let Some(index) = self.reader.as_mut().and_then(|reader| reader.take_index(size)) {
             index.store(store, tree);
@@ -70,8 +71,8 @@ impl ClosingFile {
         }
     }
 
-    /// Attaches the file to the replica's tree (its part of the key index), which then serves reads from it. The file
-    /// must already be durable.
+    /// Adds the new file to the replica's key index, so that reads can be served from it. The file must already be
+    /// durable.
     pub(crate) fn attach(&mut self, store: &dyn FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
         assert!(self.steps.is_empty(), "a tree reads only durable files");
         store.attach(tree, &self.writer.path(), self.index.take().expect("it was stored before the rename").index)

@@ -81,8 +81,8 @@ pub(crate) struct FileReader {
     block: Reader,
     head: Option<(Bytes, Option<Bytes>)>,
     records: u64,
-    /// The compression savings that the footer declares ([`FileFooter::saved_bytes`]), minus the savings of the blocks
-    /// read so far. Always 0 in file format 1, which therefore can't contain compressed blocks.
+    /// Number of bytes that compression should have saved in the blocks not yet read, according to
+    /// [`FileFooter::saved_bytes`]. Always 0 in file format 1, which has no compressed blocks.
     saved_bytes_left: u64,
     is_verified: bool,
     index: Option<Box<IndexBuilder>>,

@@ -49,7 +49,8 @@ impl MergedReader {
         Ok(merged)
     }
 
-    /// Takes the key indexes of all files, oldest first. The reader must cover a whole chain and have reached its end.
+    /// Takes the key indexes that were built while reading the files, oldest file first. The reader must have been
+    /// opened on a base file and all its deltas, and read to the end.
     pub(crate) fn take_indexes(&mut self) -> Vec<StoredIndex> {
         let count = self.readers.len();
         let size = self.size;

@@ -34,13 +34,14 @@ const RECORD_OVERHEAD_BYTES: usize = 4;
 pub(crate) struct StateSize {
     /// Total size of the users' keys and values in bytes, excluding internal records.
     pub(crate) data_bytes: u64,
-    /// The size in bytes that the replica's live records would have as one uncompressed base file. Anything that the
-    /// files hold beyond this is obsolete, and a major compaction frees it.
+    /// The size in bytes that the replica's live records would take in a single uncompressed file. Any space that the
+    /// actual files use beyond this is obsolete data, which a major compaction frees.
     pub(crate) live_bytes: u64,
 }
 
 impl StateSize {
-    /// Returns the total size of the records dropped for the given split children.
+    /// Returns the total size of the records that a parent shard dropped after splits moved them to the given child
+    /// shards.
     pub(crate) fn of_dropped(children: &[DroppedChild]) -> Self {
         children.iter().fold(Self::default(), |size, child| {
             let overhead = child.records.saturating_mul(RECORD_OVERHEAD_BYTES as u64);

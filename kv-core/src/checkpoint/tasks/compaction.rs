@@ -85,8 +85,8 @@ impl CompactionTask {
         }
     }
 
-    /// Returns whether the replica dropped the records of a split-off child shard between the compaction's oldest and
-    /// newest input files.
+    /// Returns whether the compaction's input files span the point at which the replica dropped the records that a
+    /// shard split moved to a child shard.
     pub(crate) fn follows_a_drop(&self) -> bool {
         self.inputs[0].dropped_children < self.inputs[self.inputs.len() - 1].dropped_children
     }

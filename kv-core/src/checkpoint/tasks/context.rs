@@ -34,9 +34,9 @@ const SCRUBS_BEFORE_REST: u32 = 90;
 pub(crate) struct CopiedState {
     /// The parent replica that the state was copied from.
     pub(crate) from: ReplicaId,
-    /// The log index and digest of the parent shard's checkpoint from which the child's records were copied.
+    /// The log index and digest of the parent shard's checkpoint that the split copied the child's records from.
     pub(crate) source: (LogIndex, Digest),
-    /// Number of times the copy was brought up to date with a newer parent checkpoint.
+    /// Number of times that the child shard's copied records were updated from a newer checkpoint of the parent shard.
     pub(crate) catch_ups: u32,
     pub(crate) footer: Footer,
     pub(crate) size: StateSize,
@@ -68,15 +68,16 @@ pub(crate) struct WorkerContext {
     pub(crate) offers: Offers,
     pub(crate) stagings: Stagings,
     pub(crate) scrubs: BTreeMap<ReplicaId, Scrub>,
-    /// The advance copies made for planned splits, keyed by child replica.
+    /// For each child replica of a planned shard split, the state that was copied from the parent ahead of the split.
     pub(crate) prepared: BTreeMap<ReplicaId, CopiedState>,
-    /// The finished first checkpoints of split children that have not been loaded yet, keyed by child replica.
+    /// For each child replica of a shard split, the state that was copied from the parent into its first checkpoint. An
+    /// entry is kept until the replica is loaded, so that the load doesn't have to verify the files again.
     pub(crate) copied: BTreeMap<ReplicaId, CopiedState>,
 }
 
 impl WorkerContext {
-    /// Returns the log index of the replica's newest checkpoint that is protected from compaction because a Raft
-    /// snapshot transfer or a shard split depends on its files.
+    /// Returns the log index of the replica's newest pinned checkpoint, if any. A checkpoint is pinned while a Raft
+    /// snapshot transfer or a shard split needs its files, which protects them from compaction.
     pub(crate) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let copied = self.prepared.values().filter(|base| base.from == replica).map(|base| base.source.0);
         self.offers.pins(replica).chain(copied).max()
@@ -120,9 +121,9 @@ impl WorkerContext {
         }
     }
 
-    /// Returns whether there is enough memory to cache record hashes, which is the case if the node's data is smaller
-    /// than its memory budget. The caches then take at most about a sixth of the budget, and with so little data the
-    /// key indexes don't need that memory.
+    /// Returns whether there is enough memory to cache the hashes of large records. This is the case if the node's data
+    /// is smaller than its memory budget. The caches then use at most about a sixth of the budget, which the key
+    /// indexes don't need for so little data.
     pub(crate) fn has_memory_for_hashes(&self) -> bool {
         self.live_bytes < self.memory_bytes
     }

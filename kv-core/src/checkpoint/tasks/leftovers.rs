@@ -13,8 +13,8 @@ use crate::{
     storage::disk::{Span, StoreError},
 };
 
-/// Maximum number of keys in one `Leftovers` event, which reports records that a shard split left behind. A single Raft
-/// log entry deletes all the keys of an event.
+/// Maximum number of keys in one `Leftovers` event. The event reports records that remain in a parent shard after a
+/// split, and a single Raft log entry deletes all of them.
 const LEFTOVERS_MAX: usize = 1_024;
 
 /// Limit on the total size of the keys in one `Leftovers` event, which reports records that a shard split left behind.
@@ -25,7 +25,7 @@ const LEFTOVERS_BYTES_MAX: usize = 64 * 1024;
 pub(crate) struct LeftoverTask {
     shard: ShardId,
     replica: ReplicaId,
-    /// The parts of the replica's state header that determine which records were left over from shard splits.
+    /// The shard metadata that the scan uses to recognize records that now belong to a split-off child shard.
     header: Box<StateHeader>,
     from: Bytes,
     keys: Vec<Bytes>,

@@ -375,8 +375,9 @@ impl LoadTask {
         Ok(())
     }
 
-    /// Reads the next batch of the records that a replica keeps in memory, such as locks and sessions. They are read
-    /// from the checkpoint files rather than saved with the key indexes, whose store could silently lose a record.
+    /// Reads the next batch of the records that a replica keeps in memory, such as locks and sessions. They are always
+    /// read from the checkpoint files. Caching them alongside the saved key indexes would be unsafe, because that
+    /// database could silently lose a record.
     fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let mut budget = cx.step_budget();
 
@@ -484,8 +485,10 @@ impl LoadTask {
     }
 }
 
-/// Returns whether the files of a snapshot install are staged, fsynced and verified. It isn't enough that the directory
-/// exists: its name is a hash of the manifest, so it may hold a new, incomplete transfer of the same files.
+/// Returns whether the files of a received Raft snapshot are in their staging directory, and were fsynced and verified.
+///
+/// It isn't enough that the directory exists. Its name is a hash of the snapshot's file list, so a later, incomplete
+/// transfer of the same files would use the same directory.
 fn is_staging_verified(
     cx: &mut WorkerContext,
     replica: ReplicaId,
