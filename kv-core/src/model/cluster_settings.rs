@@ -9,8 +9,8 @@ use super::{
     level::Level,
 };
 
-/// Minimum non-zero value of two settings: the replica transfer rate in bytes per second, and the shard size in bytes
-/// that triggers a split. At a lower rate, a transfer would time out between two chunks.
+/// Minimum non-zero value for both the replica transfer rate (in bytes per second) and the shard split threshold (in
+/// bytes). At a lower rate, a transfer would time out between two chunks.
 pub const MOVED_BYTES_MIN: u64 = 65_536;
 /// The default value of [`Setting::RepairMinutes`].
 pub const REPAIR_MINUTES_DEFAULT: u32 = 10;
@@ -21,8 +21,8 @@ pub const SLOW_MS_DEFAULT: u64 = 10;
 /// The names of the leader placement modes. The value of [`Setting::Leaders`] is an index into this array.
 pub const LEADER_MODES: [&str; 2] = ["spread", "gathered"];
 
-/// Number of settings that exist at cluster feature level 3. These are always encoded. Settings that were added later
-/// are encoded only up to the last one that has a value.
+/// Number of settings that exist at cluster feature level 3. The encoding always includes these settings. Newer
+/// settings follow them, but trailing ones without a value are omitted.
 const SETTINGS_OF_LEVEL_3: usize = 7;
 
 /// Hashes a zone name to the number that represents it in [`Setting::LeaderZone`].
@@ -185,11 +185,10 @@ impl ClusterSettings {
         out
     }
 
-    /// Decodes settings written by [`Self::encode`]. The settings must have been changed at least once, and must be the
-    /// last item in the input.
+    /// Decodes settings written by [`Self::encode`], which must be the last item in the input.
     ///
     /// # Errors
-    /// Fails if the bytes are corrupt, or a value is invalid.
+    /// Fails if the bytes are corrupt, if a value is invalid, or if the settings' version is 0 (never changed).
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let mut settings = Self { version: reader.varint()?, ..Self::default() };
         for setting in Setting::ALL {

@@ -201,11 +201,11 @@ pub fn check_identity(
     }
 }
 
-/// Checks the handshake of an unbootstrapped peer whose id is its position in the `--peers` list. Call this before
-/// [`check_handshake`].
+/// Checks the handshake of a peer that is not bootstrapped, and that derived its node id from its position in the
+/// `--peers` list. Call this before [`check_handshake`].
 ///
-/// Once nodes have been replaced, list positions no longer match member ids. With this check, any member that the peer
-/// reaches can reply that the peer must join the cluster instead of bootstrapping it.
+/// Once nodes have been replaced, such a derived id may not match any member's id. This check lets whichever member the
+/// peer reaches reply that the peer must join the cluster instead of bootstrapping it.
 ///
 /// # Errors
 /// Fails if the local node is bootstrapped and the peer is not, unless the peer is an initial member that is still

@@ -190,8 +190,9 @@ impl Refusal {
 }
 
 impl RefusalKind {
-    /// Adjusts the rejection kind for a node that joined after bootstrap. `Banned` becomes transient if the rejecting
-    /// peer's shard map predates the join, since that peer doesn't know the new node yet.
+    /// Returns how a newly joined node should treat a handshake rejection. A permanent rejection (`Banned`) is
+    /// downgraded to a transient one if the rejecting peer's shard map predates the join, since that peer doesn't know
+    /// the new node yet.
     ///
     /// `admitted` is the version of the map that admitted the new node, and `theirs` is the rejecting peer's map
     /// version.

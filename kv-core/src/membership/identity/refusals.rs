@@ -9,9 +9,9 @@ use crate::model::types::{NodeId, Time};
 /// directory is a copy, in microseconds. This is well above the three seconds that peers need to notice that a process
 /// was killed, even if its machine is gone.
 pub const STILL_RUNS_MICROS: u64 = 10_000_000;
-/// Maximum gap between two `StillRuns` (duplicate process) rejections for them to count as one unbroken series, in
-/// microseconds. A longer gap may mean that the rejecting peer was paused, and has not yet noticed that the duplicate
-/// process exited.
+/// Maximum gap between two "duplicate process" handshake rejections from a peer, in microseconds. After a longer gap,
+/// the node restarts the timer that decides when it must shut down. The peer may have been paused, and may not have
+/// noticed yet that the duplicate process exited.
 const REFUSAL_GAP_MICROS_MAX: u64 = 3_000_000;
 
 /// The decision that a node must shut down because its peers reject it.

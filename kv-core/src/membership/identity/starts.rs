@@ -112,16 +112,16 @@ impl Starts {
         &self.own
     }
 
-    /// Returns the peer that rejected this data directory as a copy, if any. A rejected directory must not be used
-    /// again.
+    /// Returns the peer that rejected this node for running on a copy of its data directory, if any. A rejected
+    /// directory must not be used again.
     #[must_use]
     pub fn refused_by(&self) -> Option<NodeId> {
         self.refused_by
     }
 
-    /// Marks this data directory as a copy, after peer `by` rejected it as one. The flag is stored in the existing
-    /// startup history file, so it needs no extra disk space. It disappears when an operator overwrites this directory
-    /// with the correct one.
+    /// Marks this data directory as a copy that must not be used, after peer `by` detected that it is one. The flag is
+    /// stored in the existing startup history file, so it needs no extra disk space. Replacing the directory with the
+    /// correct one removes the flag.
     pub fn mark_as_copy(&mut self, by: NodeId) {
         self.refused_by = Some(by);
     }
@@ -150,9 +150,10 @@ impl Starts {
         self.is_recovering
     }
 
-    /// Marks the beginning of a recovery from quorum loss, which gives the cluster a new incarnation. Node startups are
-    /// only compared within one cluster incarnation, so this also clears the peers' last known startups, and the flag
-    /// that marks this data directory as a copy.
+    /// Records that a recovery from quorum loss has started, and sets the cluster's new incarnation id.
+    ///
+    /// Startup histories are only comparable within one incarnation. This therefore also clears the recorded startups
+    /// of all peers, and the flag that marks this data directory as a stale copy.
     pub fn begin_recovery(&mut self, cluster_incarnation: ClusterIncarnation) {
         *self =
             Self { own: std::mem::take(&mut self.own), cluster_incarnation, is_recovering: true, ..Self::default() };
@@ -232,16 +233,16 @@ impl Starts {
         Ok(true)
     }
 
-    /// Drops the recorded startups of peers that are no longer members. Does nothing unless recording one more peer
-    /// would make the `starts` file grow.
+    /// Frees space in the startup history file by dropping the entries of peers that are no longer members. Does
+    /// nothing while the file still has space for another peer.
     pub fn make_room(&mut self, is_member: impl Fn(NodeId) -> bool) {
         if self.peers.len() >= RELEASED_PEERS_MAX {
             self.peers.retain(|peer, _| is_member(*peer));
         }
     }
 
-    /// Returns whether the peer has restarted since the startup `start`. Messages from the superseded process must be
-    /// ignored.
+    /// Returns whether `peer` has restarted since the process identified by `start` was launched. If so, messages from
+    /// that old process must be ignored.
     #[must_use]
     pub fn is_over(&self, peer: NodeId, start: Start) -> bool {
         start.number > 0 && self.known(peer).is_some_and(|known| known.run != start.run)

@@ -27,7 +27,7 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
-/// The path of the start history file, relative to the data directory.
+/// The path of the file that stores the node's startup history, relative to the data directory.
 pub const STARTS_PATH: &str = "starts";
 /// The temporary path at which a new `starts` file is written before it is renamed into place.
 const TEMP_PATH: &str = "starts.new";
@@ -42,12 +42,14 @@ const HALF_BYTES: usize = 4096;
 const LARGE_HALF_BYTES: usize = 32 << 10;
 
 impl Starts {
-    /// Adds a new startup with the random id `run` to the data directory's startup history, and persists the history.
-    /// It may then be sent to peers.
+    /// Records a new startup with the random id `run` in the data directory's startup history. Persists and returns the
+    /// history, which may then be sent to peers.
     ///
-    /// If the directory has no history yet and the disk is full, the node starts anyway and stores the history later,
-    /// since the node may be needed to free up space. `is_used` is whether the directory has an identity file. Without
-    /// one, any stored history belongs to a cluster that no longer exists, and is ignored.
+    /// `is_used` is whether the directory has an identity file. If it doesn't, any stored history belongs to a cluster
+    /// that no longer exists, and is ignored.
+    ///
+    /// If the directory has no history yet and the disk is full, the node starts anyway and stores the history later.
+    /// The node may be needed to free up space.
     ///
     /// # Errors
     /// Fails if the history can't be read or stored.
@@ -63,10 +65,10 @@ impl Starts {
         }
     }
 
-    /// Loads the start history from disk. Returns `None` if there is no `starts` file.
+    /// Loads the node's startup history from the `starts` file. Returns `None` if the file doesn't exist.
     ///
     /// # Errors
-    /// Fails on a disk error, or if neither half of the file is intact.
+    /// Fails on a disk error, or if both of the file's redundant copies of the history are corrupt.
     pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
         let Some(half_bytes) = stored_half_bytes(disk)? else { return Ok(None) };
         let first = disk.read(STARTS_PATH, 0, half_bytes)?;
@@ -85,7 +87,7 @@ impl Starts {
         Ok(Some(starts))
     }
 
-    /// Writes and syncs the start history, replacing the previous version.
+    /// Writes and syncs the node's startup history, replacing the previous version.
     ///
     /// # Errors
     /// Returns `Full` only if the file doesn't exist yet or has to grow, and in that case nothing was changed. After

@@ -222,11 +222,11 @@ impl<'a> NodeRing<'a> {
     }
 }
 
-/// Returns how many of the next shard's replicas must go to *wide* nodes, meaning nodes with enough spare capacity for
-/// a replica of every remaining shard.
+/// Returns how many of the next shard's replicas must be placed on *wide* nodes. A node is wide if it has enough spare
+/// capacity to hold a replica of every shard that remains to be placed.
 ///
-/// A node holds at most one replica per shard, so each time a wide node is skipped, some of its capacity becomes
-/// unusable. If that happened too often, too few nodes with spare capacity would be left for the last shards.
+/// A node holds at most one replica per shard, so skipping a wide node wastes some of its capacity. If too much is
+/// wasted, there won't be enough nodes with spare capacity for the last shards.
 fn wide_nodes_needed(capacities: &[usize], shards_left: usize, replication: usize) -> usize {
     let wide = capacities.iter().filter(|capacity| **capacity >= shards_left).count();
     let total: usize = capacities.iter().map(|capacity| capacity.min(&shards_left)).sum();
@@ -253,12 +253,12 @@ fn choose(
     walk.iter().copied().filter(|node| chosen.contains(node)).collect()
 }
 
-/// Chooses each shard's preferred leader and moves it to the front of the shard's node list. The choice is the first
-/// node that leads fewer shards than its limit in `preferred_max`.
+/// Chooses each shard's preferred leader, and moves it to the front of the shard's node list. It picks the first node
+/// that is still below its limit on led shards, as given by `preferred_max`.
 ///
-/// If all of a shard's nodes are at their limit, one of them frees up capacity by passing another shard's leadership to
-/// a different node, which may have to do the same in turn. With unequal weights this can fail, and the node that
-/// exceeds its limit the least is then chosen.
+/// If all of a shard's nodes are at their limit, one of them makes space by giving another shard's leadership to a
+/// different node, recursively if necessary. With unequal weights this can fail, in which case the node that is least
+/// over its limit is chosen.
 fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize]) {
     let mut preferred = vec![0; preferred_max.len()];
     for shard in 0..placed.len() {

@@ -86,21 +86,21 @@ impl Zones {
         2 * self.crowding(voters) < voters.len()
     }
 
-    /// Returns the maximum number of replicas that the meta shard should have when placed on `nodes`, which must
-    /// contain one node per host. This is normally `META_REPLICAS_MAX`. It is three if three replicas would survive the
-    /// loss of any zone, but more would not.
+    /// Returns the maximum number of replicas for the meta shard, given the candidate `nodes` (one per host).
+    ///
+    /// This is normally `META_REPLICAS_MAX`. However, with few zones, three replicas may survive the loss of any zone
+    /// while a larger group would lose its quorum. The result is then three.
     #[must_use]
     pub fn meta_replicas_max(&self, nodes: &[NodeId]) -> usize {
         let survive = |replicas: usize| replicas <= nodes.len() && 2 * self.crowding_min(nodes, replicas) < replicas;
         if survive(3) && !survive(META_REPLICAS_MAX.min(nodes.len())) { 3 } else { META_REPLICAS_MAX }
     }
 
-    /// Computes the next improvement in zone diversity for a shard whose replicas are on `voters`. Returns the
-    /// resulting replica count, and the resulting number of replicas in the most crowded zone. `nodes` are the
-    /// candidates, one per host.
+    /// Checks whether a shard whose replicas are on `voters` could be spread better across zones, using the candidate
+    /// `nodes` (one per host). If so, returns the next target: the total number of replicas, and the maximum number in
+    /// any one zone.
     ///
-    /// Returns `None` if the shard can't be spread any better on `nodes`, or if there are too few candidates for its
-    /// current replica count.
+    /// Returns `None` if no improvement is possible, or if there are fewer candidates than replicas.
     #[must_use]
     pub fn next_improvement(&self, shard: ShardId, voters: &[NodeId], nodes: &[NodeId]) -> Option<(usize, usize)> {
         let crowding = self.crowding(voters);

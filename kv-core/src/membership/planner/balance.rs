@@ -11,9 +11,9 @@ use crate::model::{
 
 /// The score of a candidate replica move, where greater is better. The criteria, in order of priority:
 ///
-/// 1. The shard is in the part of the hash ring that the target node prefers.
+/// 1. The shard lies in the part of the hash ring that is assigned to the target node within its server process.
 /// 2. The source node has a high load.
-/// 3. The move creates few new pairs of nodes that share a shard.
+/// 3. The target node already shares other shards with the shard's other nodes.
 /// 4. The shard's preferred leader ends up on the desired node.
 /// 5. The shard id is low.
 type Rank = ((bool, usize), Reverse<usize>, bool, Reverse<ShardId>);
@@ -162,9 +162,11 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         (is_in_slice || !(self.splits_are_due() || map.shards.iter().any(is_awaited))).then_some((row, nodes))
     }
 
-    /// Returns the nodes that should give `receiver` a replica, with each node's load. A host (server process) that
-    /// runs few nodes may have to hold more than its share of the replicas. The nodes on that host then balance those
-    /// replicas among themselves.
+    /// Returns the nodes from which a replica should be moved to `receiver`, each with its load.
+    ///
+    /// A node in the same server process qualifies only if `receiver` has less than its share within that process. Any
+    /// other node qualifies only if `receiver` has less than its share within the cluster. The distinction matters
+    /// because a process that runs few nodes may have to hold more than its share of the replicas.
     fn donors(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
         let map = self.context.map;
         let own = self.loads[&receiver.node].replicas;

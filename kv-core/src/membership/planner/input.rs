@@ -13,9 +13,9 @@ use crate::model::{
 pub struct ShardSize {
     /// Total size of the shard's user data in bytes.
     pub bytes: u64,
-    /// The hash range that contains all the measured data. `None` means that the shard must not be split because of
-    /// this size. Either the size may still include data of a shard that was split off, or it isn't known whether a
-    /// split would divide the data.
+    /// The hash range that the size was measured for, or `None` if the size must not trigger a split. It is `None` if
+    /// the size may still include data that an earlier split moved away, or if it isn't known whether a split would
+    /// divide the data.
     pub arc: Option<Arc>,
 }
 

@@ -103,9 +103,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         })
     }
 
-    /// Finds a change of preferred leader that spreads the leaders more evenly, and returns the shard with its new
-    /// leader. The new leader must lead at least two fewer shards than the current leader, adjusted for weight.
-    /// Leaderships are taken first from the node that has the most.
+    /// Finds a shard whose preferred leader should change to spread leaders more evenly, and returns it with its new
+    /// leader. Shards of the node that leads the most are considered first. The new leader must lead at least two fewer
+    /// shards than the current one, adjusted for weight.
     fn next_spread(&self) -> Option<(&'a ShardRow, NodeId)> {
         let map = self.context.map;
         let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;

@@ -53,8 +53,8 @@ use crate::{
 
 /// Maximum number of new replicas being transferred to one node concurrently.
 const INCOMING_MAX: usize = 2;
-/// Maximum number of replica placement plans started in one planning round. It also limits the plans in progress,
-/// except that a larger cluster may run one plan per active node.
+/// Maximum number of shards for which the planner starts a replica change in one run. This also limits the number of
+/// changes in progress, although a cluster with more active nodes than this may have one per node.
 const PLANS_MAX: usize = 8;
 
 /// All the inputs from which the planner derives its commands.
@@ -206,12 +206,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         free_space.is_none_or(|free_space| *free_space > incoming.fold(bytes, u64::saturating_add))
     }
 
-    /// Returns a shard's node list without the unreachable nodes that are dead or leaving, if dropping them improves
-    /// fault tolerance. For example, three live replicas out of five tolerate no further failure, while three out of
-    /// three tolerate one.
+    /// Returns a shard's node list without its lost nodes, or `None` unless dropping them improves fault tolerance. A
+    /// node is lost if it is unreachable, and is either dead or leaving the cluster. For example, three live replicas
+    /// out of five tolerate no further failure, while three out of three tolerate one.
     ///
-    /// The meta shard drops a long-unreachable node without waiting for it to be declared dead, since every repair
-    /// depends on the meta shard.
+    /// For the meta shard, a node is also lost once it has been unreachable for a long time, even if it hasn't been
+    /// declared dead. Every repair depends on the meta shard.
     fn without_lost_nodes(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let PlannerContext { map, is_reachable, planner_input, .. } = self.context;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
@@ -313,11 +313,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
     }
 
-    /// Returns how many replicas a shard should have after the nodes in `departing` give up theirs, and how many failures
-    /// the shard must still tolerate. The second number doesn't apply if an operator is removing those nodes.
+    /// Returns the targets for a shard that is losing its replicas on the nodes in `departing`: the number of replicas
+    /// that it should have, and the number of failures that it must still tolerate. The caller ignores the second
+    /// number if an operator is removing those nodes.
     ///
-    /// `before` is the shard's current or planned replica count, whichever is higher. For a data shard, the caller caps
-    /// `before` at the replication factor if an administrator set that explicitly.
+    /// `before` is the higher of the shard's current and planned replica counts. For a data shard, the caller caps it
+    /// at the replication factor, if an administrator set that explicitly.
     fn replica_target(&self, shard: ShardId, before: usize, departing: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than the replication factor keeps those that add to its fault tolerance.
@@ -340,8 +341,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         row.shard != META_SHARD && row.replicas.len() == 1 && self.context.replication > 1
     }
 
-    /// Returns the nodes whose replicas the shard's current placement plan removes, and which may still hold those
-    /// replicas.
+    /// Returns the nodes that may still hold a replica of the shard, although its current placement plan removes them.
     fn leftovers(&self, shard: ShardId) -> Vec<NodeId> {
         let plan = self.context.map.members.plans.get(&shard);
         plan.into_iter().flat_map(|plan| &plan.others).map(|place| place.node).collect()
@@ -361,9 +361,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (possible - usize::from(is_even_between && possible > 0)).max(present.min(most))
     }
 
-    /// Chooses the node for an additional replica of a shard that already has replicas on `nodes`. The first priority
-    /// is to spread the replicas across zones. Ties go to a node that prefers the shard's part of the hash ring, and
-    /// then to the least loaded node.
+    /// Chooses a node for an additional replica of a shard that already has replicas on `nodes`. The first priority is
+    /// to spread the replicas across zones. Ties go to a node whose assigned part of the hash ring contains the shard,
+    /// and then to the least loaded node.
     ///
     /// Returns `None` if there is no candidate, or if the best candidate is already receiving the maximum number of
     /// replicas.

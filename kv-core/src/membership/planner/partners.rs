@@ -20,8 +20,9 @@ use crate::model::{
 
 pub(super) struct Partners<'a> {
     map: &'a ShardMap,
-    /// For each host (server process), its nodes that accept replicas. The nodes divide the hash ring among themselves
-    /// in this order. They are sorted by port, so that a replacement node inherits its predecessor's part of the ring.
+    /// For each server process, the nodes in it that accept replicas. Each of these nodes is assigned an equal part of
+    /// the hash ring, in list order. The list is sorted by port, so that a replacement node inherits its predecessor's
+    /// part.
     members: BTreeMap<NodeId, Vec<NodeId>>,
     /// All pairs of nodes that will share a shard once the pending placement plans are carried out. Each pair is stored
     /// in both orders. Computed lazily, since a cluster in a steady state never needs it.
@@ -43,9 +44,11 @@ impl<'a> Partners<'a> {
         self.members.get(&self.map.members.hosts.of(node)).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether a shard lies in the part of the hash ring that `node` prefers. The nodes on one host divide the
-    /// ring into equal slices, and a shard belongs to the slice that contains the midpoint of its hash range. The meta
-    /// shard belongs to the first slice.
+    /// Returns whether a shard lies in the slice of the hash ring that is assigned to `node`.
+    ///
+    /// The nodes in one server process divide the ring into equal slices, and each is the preferred location for the
+    /// shards in its slice. A shard belongs to the slice that contains the midpoint of its hash range. The meta shard
+    /// belongs to the first slice.
     pub(super) fn is_in_slice(&self, row: &ShardRow, node: NodeId) -> bool {
         let members = self.on_host_of(node);
         let middle = row.arc.map_or(0, |arc| arc.first.0.midpoint(arc.last.0));

@@ -15,9 +15,11 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use super::{PLANS_MAX, Planner};
 use crate::model::{command::ClusterCommand, shard_map::ShardRow, types::NodeId};
 
-/// A shard is no longer split once the widest hash range in the cluster is about this many times as wide as the shard's
-/// own. Hashing spreads keys evenly, so such a narrow shard can only be large because many keys share a hash tag, and
-/// no split can separate those.
+/// Limits how narrow splits can make a shard's hash range. A shard is no longer split once the cluster's widest range
+/// is about this many times as wide as its own.
+///
+/// Hashing spreads keys evenly, so such a narrow shard can only be large because many keys share a hash tag. No split
+/// can separate those keys.
 const WIDTH_RATIO_MAX: u64 = 16;
 
 fn width(row: &ShardRow) -> u64 {
@@ -85,8 +87,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         self.is_stable_data_shard(row) && row.replicas.iter().all(|place| is_eligible(place.node))
     }
 
-    /// Returns the current load on the nodes that would hold the new shard if `row` were split: their total replica
-    /// count, and the number of shards that the new shard's preferred leader already leads.
+    /// Returns the load on the nodes that would hold the new shard if the shard `row` were split. The first value is
+    /// their total number of replicas. The second is the number of shards already led by the node that would lead the
+    /// new shard.
     fn child_node_load(&self, row: &ShardRow) -> (usize, usize) {
         let replicas = row.replicas.iter().map(|place| self.loads[&place.node].replicas).sum();
         (replicas, row.replicas.get(1).map_or(0, |place| self.loads[&place.node].preferred))

@@ -54,7 +54,7 @@ pub struct CutId(pub u64);
 /// A backup or restore request to a single shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupRequest {
-    /// Runs one step of the backup with the given cut id.
+    /// Runs one step of the backup attempt with the given id.
     Step(CutId, BackupStep),
     /// Updates the shard's record of the last backup and restore.
     Note(NotesUpdate),
@@ -76,19 +76,19 @@ pub enum BackupStep {
     },
     /// Proposes the Raft log entry (a *mark*) at which the shard's replicas take the backup's checkpoint.
     Mark,
-    /// Resumes writes after the backup's write pause, and confirms that the pause did not expire early.
+    /// Ends the write pause that a backup requested with `Hold`, and confirms that the pause did not expire early.
     Prove,
     /// Retains the files of the checkpoint at the given log index, so that the backup can read them.
     Offer(LogIndex),
-    /// Reads a chunk of a retained checkpoint file.
+    /// Reads a chunk of one of the checkpoint files that the replica retained for the backup.
     Read {
         /// The file's index in the response to `Offer`.
         file: u32,
         /// The byte offset of the chunk within the file.
         offset: u64,
     },
-    /// Keeps a backup alive: retains its checkpoint files for another [`KEEP_MICROS`], and keeps a leader's regular
-    /// checkpoints suspended. This step never extends a write pause.
+    /// Keeps a backup from timing out. The node retains the backup's checkpoint files for another [`KEEP_MICROS`], and
+    /// a leader continues to postpone its regular checkpoints. This step never extends a write pause.
     Renew,
     /// Finishes the backup attempt, and releases the checkpoint files that were retained for it.
     Release,
@@ -99,7 +99,7 @@ pub enum BackupStep {
 pub enum BackupAnswer {
     /// The leader's applied state, in response to `Prepare` or `Mark`.
     Applied(AppliedState),
-    /// The retained checkpoint files, in response to `Offer`.
+    /// The list of checkpoint files that the backup can now read, in response to `Offer`.
     Offered(OfferedFiles),
     /// A chunk of a checkpoint file, in response to `Read`. Never empty.
     Piece(Bytes),

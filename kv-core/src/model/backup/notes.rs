@@ -62,8 +62,8 @@ impl Restore {
     pub const CHECKING: u64 = 0;
     /// The `progress` value with which a restore enters its writing phase, after verifying that the cluster is empty.
     pub const WRITING: u64 = 1;
-    /// The `progress` value of a cancelled restore. It writes no more data, but still has to reopen some shards to
-    /// clients.
+    /// The `progress` value of a cancelled restore. The restore writes no more data, but still has to reopen the shards
+    /// that it closed to clients.
     pub const CANCELLED: u64 = u64::MAX - 1;
     /// The `progress` value of a restore that has finished.
     pub const ENDED: u64 = u64::MAX;

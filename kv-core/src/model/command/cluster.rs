@@ -29,21 +29,23 @@ pub enum ClusterCommand {
         /// in its replicated state.
         map: ShardMap,
     },
-    /// The meta shard's first command after a recovery from quorum loss. The shard map lists the surviving nodes and
-    /// replicas, and provides the values from which cluster-wide counters resume.
+    /// Initializes the meta shard after a recovery from quorum loss, as its first command. The given shard map lists
+    /// the surviving nodes and replicas, and holds the starting values for the cluster-wide counters.
     Recover(ShardMap),
     /// Admits a new node and assigns it an id. A retry with the same incarnation gets the same id.
     Join(JoiningNode),
-    /// Records an operator's approval for a cluster that was upgraded from feature level 1 to replace nodes and split
-    /// shards automatically.
+    /// Enables automatic node replacement and shard splits. A cluster that was upgraded from feature level 1 does
+    /// neither until an operator approves them with this command.
     Accept,
     /// Modifies the user store, or records an audit event.
     UserStore(Box<UserStoreCommand>),
     /// Changes the cluster policy: whether the feature level may rise, which hosts may join, or a cluster-wide setting.
     Policy(PolicyChange),
-    /// Changes a node's member state. A node that is activated first passes through `Filling`, in which it receives its
-    /// share of the replicas. If a server process runs several nodes, a change to its first node applies to all of
-    /// them, unless the new state is `Dead` or `Removed`.
+    /// Changes a node's member state, for example to drain or remove it. A node that is made active first enters the
+    /// `Filling` state, until it has received its share of the replicas.
+    ///
+    /// If a server process runs several nodes, changing the state of its first node changes all of them, unless the new
+    /// state is `Dead` or `Removed`.
     SetMemberState {
         /// The node whose member state changes.
         node: NodeId,
@@ -119,10 +121,10 @@ pub enum ClusterCommand {
     ReportReplicas {
         /// The shard whose replicas are reported.
         shard: ShardId,
-        /// The Raft log index as of which the group's membership is reported.
+        /// The Raft log index at which the shard had the reported replicas.
         index: LogIndex,
-        /// The number of the latest placement plan that the Raft group has recorded. If that plan is outdated, the
-        /// report neither completes a plan nor removes any replica.
+        /// The id of the latest replica placement plan that the Raft group has recorded. If the meta shard has a newer
+        /// plan, it doesn't use this report to complete that plan or to remove replicas.
         plan: MapVersion,
         /// The voting replicas of the Raft group.
         voters: Vec<ReplicaPlace>,
