@@ -17,8 +17,8 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// described in [`crate::model::leap`].
 pub const RECOVERY_BUMP: u64 = 1 << 32;
 
-/// A random, non-zero 40-bit id for a period of a shard's history. If a shard is restarted from a copy of its disks,
-/// these ids distinguish its new history from the one that originally followed the copy.
+/// A random, non-zero 40-bit id that identifies one period of a shard's history. A shard that is restored from an old
+/// copy of its disks generates new ids, so its new history can be told apart from the history that was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
@@ -152,7 +152,8 @@ impl RequestId {
     /// core) only assigns ids below it.
     pub const FIRST_OF_NODE: Self = Self(1 << 63);
 
-    /// Returns the id of the node's internal request number `count`.
+    /// Returns the request id for a request that a node sends to one of its own replicas. `count` is the request's
+    /// sequence number.
     #[must_use]
     pub const fn of_node(count: u64) -> Self {
         Self(Self::FIRST_OF_NODE.0 | count)

@@ -87,8 +87,8 @@ impl Node {
         }
     }
 
-    /// Handles a report of free disk space. If space is low, drops the state pinned for snapshots to free its files,
-    /// before the node has to reject writes or runs out of compaction headroom.
+    /// Handles a report of the free disk space. If space is low, releases the files that open snapshots retain. This
+    /// happens before the node would have to reject writes or run out of space for compactions.
     fn handle_free_space(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
         let missing_bytes =
             self.environment.pressure.disk_bytes_wanted(&self.environment.settings).saturating_sub(bytes);
@@ -290,9 +290,9 @@ impl Node {
         replicas.work_on(shard, cx, |replica, cx| replica.peer_message(from, message, cx));
     }
 
-    /// Checks that this node and the sender `from` share the shard `about`, which an incoming message refers to.
-    /// Returns the shard if this node has a replica of it and the sender may have one too. If the result is `None`, the
-    /// message must be dropped.
+    /// Checks whether to accept a message from the node `from` that refers to the shard `about`. Returns the shard if
+    /// this node has a replica of it, and the sender may have one too. Otherwise returns `None`, and the message must
+    /// be dropped.
     #[inline]
     fn shard_shared_with(
         &mut self,

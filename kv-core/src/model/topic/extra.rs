@@ -17,8 +17,8 @@ use crate::model::{
 const EXTRA_FORMAT: u32 = u32::from_le_bytes(*b"\xffTX1");
 /// Maximum deduplication window, in milliseconds. Longer windows are rejected.
 const DEDUP_MILLIS_MAX: u64 = 24 * 3_600 * 1_000;
-/// Maximum number of return queues (queues of due retries) left over from removed consumer groups. Every topic command
-/// drains the newest leftover queue, and does so faster than groups can fill other queues.
+/// Maximum number of retry queues that removed consumer groups can leave behind in a partition. Every topic command
+/// deletes entries from the newest such queue, faster than the remaining groups can fill their own.
 const RETIRED_MAX: usize = 1_024;
 
 /// The retry backoff and deduplication options of a topic. Like the topic's limits, they can be changed after creation.
@@ -98,7 +98,7 @@ impl MessageTotals {
     }
 }
 
-/// A consumer group's queue of retries that are due, and are waiting for a free slot among the group's pending
+/// A consumer group's queue of retries that are due. Retries wait here until the group has capacity for more pending
 /// deliveries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReturnQueue {
@@ -167,12 +167,12 @@ pub struct Extra {
     pub counter: u64,
     /// Count and total size of the delayed messages that are not due yet.
     pub delayed: MessageTotals,
-    /// Totals for the stored messages that the partition's head record doesn't list. These are either listed in
-    /// [overflow pages](super::Page) or *parked*: feature level 4 stopped listing a message while its retry was
-    /// waiting.
+    /// Totals for the stored messages whose offsets are not listed in the partition's head record. There are two kinds:
     ///
-    /// `count` covers both kinds. `bytes` covers only parked messages, because the head already counts the size of
-    /// those in overflow pages.
+    /// - Messages that are listed in [overflow pages](super::Page) instead. These are included in `count` but not in
+    ///   `bytes`, because the head record already counts their size.
+    /// - *Parked* messages, which are not listed anywhere. At feature level 4, a message is removed from the list while
+    ///   it waits for a retry. These are included in both `count` and `bytes`.
     pub parked: MessageTotals,
     /// Total number of retries in timers and return queues, including those of removed groups.
     pub retries: u64,
@@ -223,8 +223,8 @@ impl Extra {
         self.counter.saturating_sub(self.groups.len() as u64)
     }
 
-    /// Returns the count and size of the messages that count towards the partition's limits but that its head record
-    /// doesn't list, such as delayed messages.
+    /// Returns the count and size of the messages that are not listed in the partition's head record, such as delayed
+    /// messages. These messages still count towards the partition's limits.
     #[must_use]
     pub fn outside_head(&self) -> MessageTotals {
         self.delayed.plus(self.parked)

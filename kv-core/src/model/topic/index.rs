@@ -11,22 +11,26 @@ use crate::model::{
     types::Entry,
 };
 
-/// Number of consecutive offsets covered by one page.
+/// Number of consecutive message offsets that one overflow page covers. A partition uses overflow pages for the offsets
+/// that don't fit in its head record.
 const PAGE_OFFSETS: u64 = 8_192;
 /// Maximum number of overflow pages of message offsets per partition. The limit exists because every topic command
 /// reads the index of all pages. Offsets that would need more pages stay in the partition's head record.
 pub(crate) const PAGES_MAX: usize = 8_192;
 
-/// The index of a topic partition's overflow pages, which list the message offsets that don't fit in its head record.
-/// The index also tracks cleanup work that spans several commands. Most partitions have no index.
+/// The index of a topic partition's overflow pages. These pages list the offsets of stored messages that don't fit in
+/// the partition's head record.
+///
+/// The index also tracks the progress of cleanups that take several commands. Most partitions have no index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Index {
     /// One `(page number, offset count)` pair per page, sorted by page number. Pages are never empty.
     pub pages: Vec<(u64, u64)>,
     /// The offset at which the next command resumes the sweep that deletes fully consumed messages.
     pub swept: u64,
-    /// How far the downward search for parked messages (stored, but unlisted while a retry waits) has got, or `None` if
-    /// no search is running. No parked messages remain at or above this offset.
+    /// The lowest offset reached by the backward scan for parked messages, or `None` if no scan is running. A parked
+    /// message is one that was removed from the partition's offset list while it waits for a retry. None remain at or
+    /// above this offset.
     pub searched: Option<u64>,
 }
 

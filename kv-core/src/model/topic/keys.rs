@@ -76,18 +76,20 @@ pub enum KeyKind {
     Extra,
     /// A timer or a return queue entry, which holds a delayed message or a retry.
     Slot(Slot),
-    /// The pin that keeps the message at the given offset stored while retries are waiting.
+    /// The reference count that keeps the message at the given offset from being deleted while retries of it are
+    /// waiting.
     Pin(u64),
     /// The result of the first publish with a given deduplication id, which is returned for duplicates.
     Id,
     /// The failure reasons of a consumer group's dead-lettered messages.
     Reasons,
-    /// A key with an empty value and a TTL. Its pending expiry makes the replicas preserve the shard's clock, on which
-    /// delivery deadlines are measured.
+    /// A placeholder key with an empty value and a TTL. Replicas preserve a shard's clock as long as some key is due to
+    /// expire, and the topic needs that clock for its delivery deadlines.
     Clock,
-    /// The index of the partition's offset pages.
+    /// The index of the partition's overflow pages, which list the message offsets that don't fit in its head record.
     Index,
-    /// The page of stored offsets with the given page number.
+    /// The overflow page with the given number, which lists message offsets that don't fit in the partition's head
+    /// record.
     Page(u64),
 }
 
@@ -99,8 +101,8 @@ pub enum Slot {
     Timer {
         /// The timer's sequence number. Timers with the same deadline fire in this order.
         number: u64,
-        /// The size of the delayed message in bytes, or 0 for a retry. The size is encoded in the timer's key, so that
-        /// the leader can limit the size of an expiry batch without reading values.
+        /// The size of the delayed message in bytes, or 0 for a retry. The size is part of the timer's key, so that the
+        /// leader can limit how much data it expires in one batch without reading any values.
         bytes: u64,
     },
     /// An entry in a consumer group's return queue, which holds the retries that are due.
@@ -227,13 +229,15 @@ impl Partition {
         self.key(b"f/", &group.0)
     }
 
-    /// Returns the key of the index of the partition's offset pages.
+    /// Returns the key of the record that indexes the partition's overflow pages. These pages list the message offsets
+    /// that don't fit in the head record.
     #[must_use]
     pub fn index(&self) -> Key {
         self.key(b"index", b"")
     }
 
-    /// Returns the key of the page of stored offsets with the given page number.
+    /// Returns the key of the overflow page with the given number. The page lists message offsets that don't fit in the
+    /// partition's head record.
     #[must_use]
     pub fn page(&self, number: u64) -> Key {
         self.key(b"s/", &digits(number))

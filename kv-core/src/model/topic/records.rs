@@ -87,8 +87,9 @@ pub struct Head {
     /// Whether the partition may still store messages that every consumer group is done with, and that can be deleted.
     /// This can happen after a group is removed, for example.
     pub needs_sweep: bool,
-    /// The offsets of the stored messages. Messages that are listed in overflow pages, or unlisted while a retry waits,
-    /// are omitted here and counted in [`Extra::parked`](super::Extra::parked).
+    /// The offsets of the partition's stored messages. This omits offsets that were moved to overflow pages, and those
+    /// that were removed while their message waits for a retry. [`Extra::parked`](super::Extra::parked) counts both
+    /// kinds.
     pub stored: Offsets,
     /// The names of the partition's consumer groups.
     pub groups: Vec<Name>,
@@ -161,9 +162,11 @@ impl PendingDelivery {
         self.token != 0 && self.due > now
     }
 
-    /// Checks whether this entry is a placeholder rather than a real delivery. When a consumer group is rewound while a
-    /// delivery is in flight, a placeholder keeps an ordered partition blocked. It carries the claim token and due time
-    /// of that delivery.
+    /// Checks whether this is a placeholder rather than a real delivery.
+    ///
+    /// If a consumer group on an ordered partition is rewound while a message is being processed, a placeholder takes
+    /// over that delivery's claim token and deadline. It keeps the group from receiving another message in the
+    /// meantime.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.token != 0 && self.attempts == 0
     }

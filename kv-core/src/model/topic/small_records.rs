@@ -109,8 +109,8 @@ impl Record for Timer {
 pub struct Pin {
     /// Number of scheduled redeliveries of the message that are still waiting.
     pub retries: u64,
-    /// The size of the message in bytes if it is *parked*, or `None` if it isn't. A parked message still exists, but
-    /// was removed from the partition's list of offsets while the cluster ran at feature level 4.
+    /// The size of the message in bytes if it is parked, and otherwise `None`. At cluster feature level 4, a message
+    /// that waits for a retry is *parked*: it stays stored, but is removed from the partition's list of offsets.
     pub parked_bytes: Option<u64>,
 }
 

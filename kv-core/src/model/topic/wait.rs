@@ -24,8 +24,8 @@ pub struct Wait {
     pub count: u32,
     /// The timeout in milliseconds, after which the wait completes without messages.
     pub millis: u64,
-    /// The hash of the last message that the subscriber read, taken from its [`Cursor`](super::Cursor). `None` if the
-    /// subscriber doesn't accept messages inline in the response.
+    /// The hash of the last message that the subscriber read, taken from its [`Cursor`](super::Cursor). If set, the
+    /// response may include the next messages. If `None`, the response only signals that messages may be available.
     pub last_hash: Option<u64>,
 }
 

@@ -27,8 +27,8 @@ pub const TRANSACTION_KEYS_MAX: usize = 128;
 /// transactions are rejected as invalid.
 pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// A marker that starts the encoding of a transaction with increments or a topic command. Other transactions start with
-/// their number of requirements, which is always smaller.
+/// The first varint in the encoding of a transaction that has increments or a topic command. Any other transaction
+/// starts with its number of preconditions, which is always smaller than this marker.
 const COMPUTED_WRITES_MARKER: u64 = 255;
 
 /// An atomic multi-key transaction. If all requirements hold, the reads and then the writes are executed at a single
@@ -43,8 +43,8 @@ pub struct Transaction {
     pub mutations: Vec<Mutation>,
     /// The counters to increment, each with the amount to add. An increment preserves the key's expiry deadline.
     pub increments: Vec<(Key, i64)>,
-    /// An optional command on a topic partition. The partition's shard then becomes the primary shard, which decides
-    /// the commit. As a result, the keys that the command writes never have to be locked in advance.
+    /// An optional command on a topic partition, such as a publish. If present, the partition's shard is the one that
+    /// decides whether the transaction commits, so the keys that the command writes never have to be locked in advance.
     pub topic: Option<Box<TopicCommand>>,
     /// The transaction's idempotency key, if it is sent in a client session.
     pub session: Option<SessionStamp>,
@@ -119,9 +119,11 @@ impl Transaction {
         self.written_keys().chain(required).chain(&self.reads)
     }
 
-    /// Iterates over the keys that the transaction writes: the head key of its topic partition, then the incremented
-    /// counters, then the puts and deletes. The first key determines the primary shard, so counters come early: a
-    /// counter in the primary shard needs no lock.
+    /// Iterates over the keys that the transaction writes: first its topic partition's head key, then its counters,
+    /// then its puts and deletes.
+    ///
+    /// The order matters, because the shard of the first key decides the commit, and keys in that shard need no locks.
+    /// Listing counters early can therefore avoid locking them.
     pub fn written_keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let heads = usize::from(self.topic.is_some());
         let counters = self.increments.len();
@@ -171,9 +173,11 @@ impl Transaction {
         }
     }
 
-    /// Returns the ring position of the transaction's *primary key*. That is the head key of its topic partition, or
-    /// otherwise the key of its first increment, write, requirement or read, in that order of precedence. The shard
-    /// that owns this key receives the transaction and holds its session.
+    /// Returns the hash ring position of the transaction's *primary key*. The shard that owns this key receives the
+    /// transaction and holds its session.
+    ///
+    /// If the transaction has a topic command, the primary key is the partition's head key. Otherwise it is the first
+    /// key among the increments, writes, preconditions and reads, in that order.
     #[must_use]
     pub fn position(&self) -> Position {
         self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()

@@ -24,8 +24,8 @@ pub enum UserChange {
     /// Enables authentication with the given administrator. All existing users are removed except those named in the
     /// list.
     Enable(User, Vec<String>),
-    /// Adds or replaces an administrator, and enables authentication. This change is requested by someone who owns a
-    /// node's data directory.
+    /// Adds or replaces an administrator, and enables authentication. This change is authorized by access to a node's
+    /// data directory.
     NewAdministrator(User),
 }
 
@@ -137,9 +137,10 @@ impl fmt::Display for UserChange {
 }
 
 impl User {
-    /// Returns this user with `token` as the current token. Older tokens stay valid for at most `overlap` seconds after
-    /// the Unix time `seconds`. This includes tokens replaced by earlier rotations, because the client may never have
-    /// received the result of the previous rotation.
+    /// Returns this user with `token` as the current token. `seconds` is the current Unix time.
+    ///
+    /// Older tokens stay valid for at most `overlap` more seconds. This includes tokens that earlier rotations
+    /// replaced, because the client may never have received the token from the previous rotation.
     fn rotated(mut self, token: TokenHash, seconds: u64, overlap: u64) -> Result<Self, UserChangeError> {
         // The overlap also caps the validity of older tokens, so an overlap of 0 invalidates all of them.
         self.former.push((self.token, u64::MAX));

@@ -47,7 +47,8 @@ pub enum UserStoreCommand {
     Read(Credential, u64),
     /// Records an audit event, and applies the accompanying user change, if any.
     Record(Credential, AuditEvent, Option<UserChange>),
-    /// Replaces the user table with the nodes' copy, if that is newer. This only happens after a cluster recovery.
+    /// Replaces the meta shard's user table with a copy that a node had stored, if the copy is newer. This is only
+    /// needed after a cluster recovery, which can leave the meta shard with an older table.
     Restore(Arc<Users>),
     /// Records an audit event that no user request caused, unless the audit log already has an event with the same
     /// description. Requires the feature level [`Level::CLUSTER_EVENTS`].

@@ -24,8 +24,8 @@ pub(super) struct CommitAttempt {
     stamp: SessionStamp,
     owner: TransactionId,
     granted: Vec<GrantedLock>,
-    /// Number of keys whose `Prepare` request is still in flight. This counts keys rather than requests, because a
-    /// shard split may divide one request into several.
+    /// Number of keys whose lock request (the `Prepare` step) is still in flight. This counts keys rather than
+    /// requests, because a shard split may divide one request into several.
     unanswered: usize,
     /// Total size of the values returned by the `Prepare` steps, in bytes.
     read_bytes: usize,
@@ -33,10 +33,10 @@ pub(super) struct CommitAttempt {
     abort_reason: Option<AbortReason>,
     /// The error that caused the abort, if it is more informative for the client than the abort itself.
     cause: Option<Error>,
-    /// Whether a `Decide` was sent, which means that the transaction may have committed.
+    /// Whether the commit request (the `Decide` step) was sent, in which case the transaction may have committed.
     may_commit: bool,
-    /// The keys that this read-only transaction has taken from the node's [reader queues](super::readers), and for
-    /// which other readers must wait. Empty for other transactions.
+    /// The keys that this read-only transaction holds in the node's [reader queues](super::readers). Other read-only
+    /// transactions on this node wait until it releases them. Empty if the transaction has writes.
     turns: BTreeSet<Key>,
 }
 
@@ -117,9 +117,11 @@ impl CommitAttempt {
         0
     }
 
-    /// Records the locks that a `Prepare` step acquired, and returns the size in bytes of the values read with them. If
-    /// the values exceed the transaction size limit or `budget_bytes`, they are dropped, the attempt aborts and the
-    /// result is 0. The locks are always recorded, because they must be released later.
+    /// Records the locks that a shard granted in the prepare phase, and returns the total size of the values that it
+    /// read, in bytes.
+    ///
+    /// If the values would exceed the transaction size limit or `budget_bytes`, this discards them, aborts the attempt
+    /// and returns 0. The locks are recorded in any case, because they must be released later.
     fn record_locks(&mut self, whole: &Transaction, mut granted: Vec<GrantedLock>, budget_bytes: usize) -> usize {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
@@ -133,8 +135,9 @@ impl CommitAttempt {
         read
     }
 
-    /// Returns the second-phase step, `Decide` or `Resolve`, or `None` while a `Prepare` is in flight. Even a failed
-    /// attempt waits for all responses, because it needs the lock ids to release the locks.
+    /// Returns the step for the second phase of the commit: `Decide` to commit, or `Resolve` to abort. Returns `None`
+    /// while any `Prepare` step is still in flight. Even a failed attempt waits for all responses, because it needs the
+    /// lock ids to release the locks.
     pub(super) fn second_phase(&mut self, whole: &Transaction) -> Option<Step> {
         if self.unanswered > 0 {
             return None;
@@ -163,8 +166,8 @@ impl CommitAttempt {
         }))
     }
 
-    /// Returns the `Resolve` step for this commit attempt. That step aborts the transaction if it is still undecided,
-    /// and fetches the final decision.
+    /// Builds the request that aborts this commit attempt (a `Resolve` step). If the transaction is already decided,
+    /// the request leaves it unchanged. In both cases, the response holds the final decision.
     pub(super) fn resolve(&self) -> Step {
         assert_eq!(self.unanswered, 0, "a Resolve names all locks that were granted");
         debug_assert!(self.abort_reason.is_some(), "a coordinator resolves only an attempt that it has given up");
@@ -172,7 +175,7 @@ impl CommitAttempt {
         Step::Resolve(Resolve { owner: self.owner, floor: self.stamp.floor, reason, locks: self.locks() })
     }
 
-    /// Marks the attempt as aborted, so that it won't send a `Decide`. If there are several reasons, the most
+    /// Marks the attempt as aborted, so that it won't send a commit request. If there are several reasons, the most
     /// informative one is kept for the client.
     pub(super) fn mark_aborted(&mut self, reason: AbortReason) {
         self.abort_reason = Some(self.abort_reason.map_or(reason, |known| known.min(reason)));
@@ -195,8 +198,8 @@ impl CommitAttempt {
         });
     }
 
-    /// Returns the outcome to report to the client if no decision is available: unknown once a `Decide` was sent, and
-    /// otherwise not applied.
+    /// Returns the outcome to report to the client if the transaction's decision can't be fetched. It is `Unknown` if
+    /// the commit request was already sent, and otherwise `NotApplied`.
     pub(super) fn outcome(&self) -> Outcome {
         if self.may_commit { Outcome::Unknown } else { Outcome::NotApplied }
     }

@@ -28,8 +28,8 @@ use crate::{
 
 /// The interval between scans for abandoned locks, in microseconds.
 const SCAN_MICROS: u64 = 1_000_000;
-/// Number of in-flight two-phase commit steps at which the scan for abandoned locks stops sending `Resolve` and
-/// `Finish` steps. The next scan retries the locks that were skipped.
+/// Limit on in-flight two-phase commit steps, at which the periodic scan stops sending requests to release abandoned
+/// locks. The next scan picks up the locks that were skipped.
 const PENDING_STEPS_MAX: usize = 16_384;
 
 /// Detects and releases the locks that a transaction coordinator abandoned. Also removes released locks from the
@@ -43,8 +43,8 @@ pub(super) struct LockRecovery {
     /// The locks that the previous scan found on a commit list, which is a primary shard's list of committed locks
     /// whose writes may not be applied yet.
     seen_listed: BTreeSet<LockId>,
-    /// Committed locks whose writes have been applied, and that the next tick removes from their primary shards' commit
-    /// lists. Each is paired with the hash ring position of its transaction's primary key.
+    /// The locks whose committed writes have been applied, each with the hash ring position of its transaction's
+    /// primary key. The next tick removes them from their primary shards' lists of committed locks.
     finished: Vec<(Position, LockId)>,
 }
 
@@ -54,14 +54,14 @@ pub(super) struct LockRecovery {
 struct AbandonedLocks {
     /// The locks that are still held in their shards, grouped by transaction.
     locks: BTreeMap<TransactionId, Vec<LockId>>,
-    /// The locks of committed transactions that are still on a primary shard's commit list, grouped by the hash ring
-    /// position of the transaction's primary key.
+    /// The locks that a primary shard still lists as committed, meaning that their writes may not be applied yet.
+    /// Grouped by the hash ring position of each transaction's primary key.
     listed: BTreeMap<Position, Vec<(LockId, Resolution)>>,
 }
 
 impl LockRecovery {
     /// Schedules `locks` for removal from the primary shard's list of committed locks, now that their writes have been
-    /// applied. The next tick removes the locks of all transactions in batched `Forget` steps.
+    /// applied. The next tick sends the removals for all transactions in batches.
     pub(super) fn schedule_forget(&mut self, primary: Position, locks: impl Iterator<Item = LockId>) {
         self.finished.extend(locks.map(|lock| (primary, lock)));
     }

@@ -20,8 +20,8 @@ use crate::{
     state::ShardState,
 };
 
-/// Maximum time for which a shard leader can reserve a key for writers and keep read-only transactions from locking it,
-/// in microseconds.
+/// Maximum time for which a key stays reserved for writers, in microseconds. A shard leader makes such a reservation to
+/// keep read-only transactions from locking the key.
 const RESERVED_MICROS_MAX: u64 = 1_000_000;
 
 /// Wait queues for the keys that read-only transactions are using or waiting for. All times are from the node's steady
@@ -48,11 +48,11 @@ impl KeyQueue {
 }
 
 impl ReaderQueues {
-    /// Returns the keys for which `transaction` must queue behind other read-only transactions. These are the keys that
-    /// it must lock, or none if it has writes.
+    /// Returns the keys for which `transaction` must queue behind other read-only transactions on this node. For a
+    /// read-only transaction, these are the keys that it has to lock. A transaction with writes never queues.
     ///
-    /// Nothing is queued below feature level 3. Leaders at those levels never make readers yield to writers, so a queue
-    /// of readers could hold a key indefinitely.
+    /// Below feature level 3, the result is always empty. At those levels, leaders don't make readers yield to writers,
+    /// so a queue of readers could keep a key locked indefinitely.
     pub(super) fn keys_to_queue_on(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
         let takes_turns =
             |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::READ_ONLY_PREPARES;

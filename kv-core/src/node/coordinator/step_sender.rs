@@ -22,8 +22,8 @@ use crate::{
     turn::{Context, PeerHealth, io::Operation, message::PeerMessage},
 };
 
-/// The timeout for a `Prepare` step, in microseconds. It is short because the transaction holds other locks in the
-/// meantime.
+/// The timeout for the first phase of a two-phase commit (the `Prepare` step), in microseconds. It is short because the
+/// transaction holds locks on other shards in the meantime.
 const PREPARE_TIMEOUT_MICROS: u64 = 2_000_000;
 /// The timeout for all two-phase commit steps other than `Prepare`, in microseconds.
 const STEP_TIMEOUT_MICROS: u64 = 10_000_000;
@@ -33,8 +33,8 @@ const STEP_TIMEOUT_MICROS: u64 = 10_000_000;
 #[derive(Default)]
 pub(super) struct StepSender {
     pending: BTreeMap<u64, PendingStep>,
-    /// The node to try first for each shard that has no local replica. This is the node that responded most recently
-    /// or, if a node was unresponsive, the next one in the shard's replica list.
+    /// For each shard without a local replica, the node to try first. This is normally the node that responded most
+    /// recently. After a node fails to respond, it is the next node in the shard's replica list.
     leaders: BTreeMap<ShardId, NodeId>,
     pub(super) own_requests: OwnRequests,
     pub(super) relayed_steps: RelayedSteps,
@@ -51,7 +51,8 @@ struct PendingStep {
     sent_to: Option<(NodeId, ShardId)>,
     /// The time at which the response times out, or at which the retry backoff ends.
     due: Time,
-    /// Whether the step's current receiver was asked to relay it to the shard's leader. Each retry resets this flag.
+    /// Whether the node that this two-phase commit step was sent to should relay it to the shard's leader. Each retry
+    /// resets this flag.
     is_relayed: bool,
 }
 
@@ -60,9 +61,11 @@ struct PendingStep {
 pub(super) enum StepPurpose {
     /// The step belongs to the transaction with the given number, which this node is coordinating.
     Transaction(u64),
-    /// The step releases the locks of transactions whose primary key is at the given hash ring position.
+    /// The two-phase commit step releases a transaction's locks. The value is the hash ring position of the
+    /// transaction's primary key.
     Unlock(Position),
-    /// The step removes released locks from the primary shards' lists of committed locks.
+    /// The two-phase commit step is a cleanup: it removes locks that were already released from their primary shards'
+    /// lists of committed locks.
     Forget,
 }
 
@@ -109,12 +112,12 @@ impl StepSender {
         self.send_parts(None, PendingStep::new(step, purpose, deadline, None, deadline), shards, cx);
     }
 
-    /// Sends a `Finish` step that releases `locks`. Those that appear in `listed`, the primary shard's list of
-    /// committed locks, are committed. The rest are aborted.
+    /// Sends a `Finish` step that releases `locks`. A lock's pending write is applied if the lock is in `listed`, the
+    /// primary shard's list of committed locks. Otherwise the write is discarded.
     ///
-    /// That list alone determines whether a lock commits, regardless of the transaction's decision. A committed
-    /// transaction can have an unlisted lock, if a delayed `Prepare` locked the key again after it was released.
-    /// Conversely, a lock can still be listed after its transaction's outcome was discarded.
+    /// The transaction's decision can't be used in place of that list. A committed transaction can have a lock that is
+    /// not listed, if a delayed `Prepare` step locked the key again after its release. And a lock can still be listed
+    /// after the primary shard has discarded the decision.
     pub(super) fn finish(
         &mut self,
         primary: Position,
@@ -339,8 +342,7 @@ impl StepSender {
             .any(|pending| matches!(pending.purpose, StepPurpose::Transaction(of) if of == transaction))
     }
 
-    /// Returns the transaction locks that are already being cleaned up by an in-flight `Resolve`, `Finish` or `Forget`
-    /// step.
+    /// Returns the transaction locks that an in-flight request from this node is already releasing or cleaning up.
     pub(super) fn locks_being_freed(&self) -> BTreeSet<LockId> {
         let mut freed = BTreeSet::new();
         for pending in self.pending.values() {
@@ -355,10 +357,11 @@ impl StepSender {
     }
 }
 
-/// Returns the node after the unresponsive node `unresponsive` in the shard's replica list, wrapping around.
+/// Returns the node that follows `unresponsive` in the shard's replica list, wrapping around at the end.
 ///
-/// Both the retry and the next two-phase commit step for the shard go to that node. A `Prepare` times out after trying
-/// two unresponsive nodes, so it would never get past them if it always started from the beginning of the list.
+/// The retry goes to that node, and so does the next two-phase commit step for the shard. Always starting at the front
+/// of the list would not work: a `Prepare` step times out after two unresponsive nodes, so it might never reach the
+/// third.
 fn next_node_after(unresponsive: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
     let replicas = &map.row(shard)?.replicas;
     let at = replicas.iter().position(|place| place.node == unresponsive)?;

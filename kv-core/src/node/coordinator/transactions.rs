@@ -41,16 +41,16 @@ const TRANSACTIONS_MAX: usize = 4_096;
 /// Upper bound on the memory budget for the transactions that a node coordinates, in bytes. Nodes with little memory
 /// use a smaller budget.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The memory overhead charged for each key in a transaction, in bytes. It accounts for the copies of the key in steps
-/// and locks.
+/// The memory overhead charged for each key in a transaction, in bytes. It accounts for the copies of the key in
+/// two-phase commit messages and locks.
 const KEY_OVERHEAD_BYTES: usize = 512;
 /// Maximum backoff before an aborted transaction is retried, in ticks.
 const BACKOFF_TICKS_MAX: u64 = 4;
-/// Minimum number of repeatedly aborted transactions that must be in backoff on one primary shard before they all back
-/// off as a group.
+/// Once this many repeatedly aborted transactions with the same primary shard are waiting to retry, the node delays all
+/// of their retries together.
 const SHARD_BACKOFF_THRESHOLD: usize = 3;
-/// When a shard's aborted transactions back off as a group, the odds that they may proceed on a given tick are one in
-/// this number.
+/// Average number of ticks for which the node delays the retries of a shard's repeatedly aborted transactions. On each
+/// tick, they may proceed with a probability of one in this number.
 const SHARD_BACKOFF_TICKS: u64 = 3;
 /// The timeout for opening the node's own session in a shard, in microseconds.
 const OPEN_SESSION_TIMEOUT_MICROS: u64 = 5_000_000;
@@ -63,8 +63,8 @@ pub(super) struct Transactions {
     bytes: usize,
     sessions: OwnSessions,
     readers: ReaderQueues,
-    /// The primary shards in which a previously aborted transaction has completed since the last tick. These shards are
-    /// exempt from the per-shard backoff.
+    /// The primary shards in which a retried transaction has succeeded since the last tick. These shards are making
+    /// progress, so their other retries are not delayed any further.
     progressing: BTreeSet<ShardId>,
 }
 
@@ -126,8 +126,9 @@ impl Transactions {
         bytes_max.saturating_sub(self.bytes)
     }
 
-    /// Starts a new two-phase commit attempt for the transaction `number`, and sends the first step. No attempt starts
-    /// if the transaction has timed out, fails validation, or must first wait for its keys or for a session.
+    /// Starts a new two-phase commit attempt for the transaction identified by `number`, and sends the first step. No
+    /// attempt starts if the transaction has timed out or fails validation, or if it must first wait for its keys or
+    /// for a session.
     pub(super) fn begin_attempt(
         &mut self,
         number: u64,
@@ -184,8 +185,8 @@ impl Transactions {
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
     }
 
-    /// Starts the queued read-only transactions whose keys have become free. Their `Prepare` steps are sent after the
-    /// `Finish` step that releases the previous transaction's locks.
+    /// Starts the queued read-only transactions whose keys have become free. Their lock requests are sent after the
+    /// request that releases the previous transaction's locks.
     pub(super) fn begin_readers(
         &mut self,
         sender: &mut StepSender,
@@ -238,7 +239,7 @@ impl Transactions {
         attempt.second_phase(transaction)
     }
 
-    /// Handles the result of a transaction's second phase, which is a `Decide` or `Resolve` step.
+    /// Handles the primary shard's response to a transaction's commit request (`Decide`) or abort request (`Resolve`).
     pub(super) fn handle_decision(
         &mut self,
         number: u64,
@@ -315,13 +316,13 @@ impl Transactions {
         self.set_phase(number, Phase::BackingOff(ticks));
     }
 
-    /// Returns the primary shards whose repeatedly aborted transactions should all back off for this tick.
+    /// Chooses at random the primary shards whose repeatedly aborted transactions must not retry on this tick. A shard
+    /// whose retries are succeeding is never chosen.
     ///
-    /// If concurrent retries share a primary shard, the first of them acquires its locks. Retries with different
-    /// primary shards can all abort each other. Per-transaction backoff can't prevent that: it has so few possible
-    /// lengths that, with many clients, every tick would start retries on several shards. Whole shards therefore back
-    /// off at random too, which needs no agreement between coordinators. A shard whose retries are succeeding does not
-    /// back off.
+    /// Concurrent retries with different primary shards can all abort each other. With the same primary shard, the
+    /// first retry wins. Per-transaction backoff has only a few possible lengths, so with many clients, every tick
+    /// would start retries on several shards. Pausing whole shards at random avoids this, and needs no agreement
+    /// between coordinators.
     fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
         let progressing = std::mem::take(&mut self.progressing);
         let mut backoff_counts = BTreeMap::new();
@@ -332,8 +333,8 @@ impl Transactions {
         backoff_counts.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
-    /// Sets a transaction's phase. If this ends a commit attempt, releases the attempt's memory, its session sequence
-    /// number, and the keys for which other read-only transactions are queued.
+    /// Sets a transaction's phase. If this ends a commit attempt, releases the attempt's memory and session sequence
+    /// number, and unblocks any read-only transactions that were waiting for its keys.
     fn set_phase(&mut self, number: u64, phase: Phase) {
         let Some(open) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(ended) = std::mem::replace(&mut open.phase, phase) else { return };

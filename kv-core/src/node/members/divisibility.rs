@@ -17,8 +17,8 @@ use crate::{
     turn::io::Output,
 };
 
-/// A shard is only worth splitting if each side would hold at least the split threshold (`split_bytes`) divided by this
-/// value. A shard that fails this test is measured again once it has grown by the same fraction of its own size.
+/// A shard is only worth splitting if each side would hold at least `1 / SPLIT_BYTES_DIVISOR` of the split threshold. A
+/// shard that fails this test is measured again once its size has grown by the same fraction.
 const SPLIT_BYTES_DIVISOR: u64 = 4;
 
 /// Tracks whether each oversized shard that this node leads is worth splitting, based on how its data is distributed
@@ -36,11 +36,11 @@ struct Measurement {
 }
 
 impl Divisibility {
-    /// Returns the size to report to the split planner for a shard that this node leads. Starts measuring the shard's
-    /// data distribution if necessary.
+    /// Returns the size to report to the split planner for a shard that this node leads. Starts measuring how the
+    /// shard's data is distributed, if necessary.
     ///
-    /// If the shard is oversized but a split isn't known to divide its data, the result omits the shard's hash range
-    /// (`arc`). This keeps the planner from splitting it.
+    /// An oversized shard should only be split once a measurement shows that a split would divide its data. Until then,
+    /// the result omits the shard's hash range (`arc`), which keeps the planner from splitting it.
     pub(super) fn size_to_report(
         &mut self,
         leader: &Replica,
