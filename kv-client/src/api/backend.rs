@@ -139,8 +139,8 @@ impl Drop for ConnectedCluster {
 #[derive(Clone)]
 pub(crate) struct Backend {
     shared: Arc<Shared>,
-    /// The distributed locks that this backend's operations rely on. An operation fails if a cluster restore has
-    /// invalidated the fencing token of any of them. Empty for the backend of a [`Client`](crate::Client).
+    /// The distributed locks that guard this backend's operations. If a cluster restore invalidates the fencing token
+    /// of one of these locks, the operations fail. Empty for the backend of a [`Client`](crate::Client).
     claims: Vec<Arc<Claim>>,
 }
 
@@ -149,7 +149,8 @@ pub(crate) struct Backend {
 impl UnwindSafe for Backend {}
 impl RefUnwindSafe for Backend {}
 
-/// Omits in-flight calls and stored data, because every handle's `Debug` output includes its backend.
+/// Formats the backend briefly, without in-flight calls or stored data, because the `Debug` output of every client and
+/// operation includes it.
 impl Debug for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.shared.store {
@@ -187,8 +188,8 @@ enum Store {
 #[derive(Clone)]
 struct LazyCluster {
     found: Arc<OnceLock<ConnectedCluster>>,
-    /// Locks that allow one discovery at a time per Tokio runtime. A runtime never waits for another runtime's
-    /// discovery, because that runtime may have stopped running.
+    /// One lock per Tokio runtime, held while a task on that runtime discovers the cluster's nodes. The lock isn't
+    /// shared between runtimes, because the runtime that holds it may have stopped running.
     discovery_locks: Arc<Mutex<HashMap<runtime::Id, DiscoveryLock>>>,
 }
 
@@ -209,7 +210,8 @@ impl LazyCluster {
         locks.entry(Handle::current().id()).or_default().clone()
     }
 
-    /// Discovers the cluster, unless a discovery started by an earlier caller succeeds first.
+    /// Discovers the cluster's nodes and connects to them. If another caller is already doing so, waits for it, and
+    /// only makes its own attempt if that one fails.
     ///
     /// Discovery runs in a separate task, so that it can finish even if the caller gives up. This matters when a node
     /// is hung: discovery then takes half a second, which may be longer than every caller's deadline.

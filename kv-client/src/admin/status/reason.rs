@@ -50,8 +50,8 @@ pub enum Reason {
     Sending {
         /// The node that holds the new replica.
         node: NodeId,
-        /// Percentage of the shard's Raft log that the new replica has received. `None` if the replica needs a Raft
-        /// snapshot instead, and the snapshot's files are not known yet.
+        /// Percentage of the shard's Raft log that the new replica has received. `None` if the replica has to catch up
+        /// from a Raft snapshot, and the list of its files is not known yet.
         percent: Option<u8>,
     },
     /// The files of a Raft snapshot are being sent to a new replica.

@@ -36,8 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Changed {
-    /// Nodes that didn't confirm the user change within 10 s. Each keeps enforcing the old permissions until it is in
-    /// contact with another node.
+    /// Nodes that didn't confirm the user change within 10 s. Such a node keeps enforcing the old permissions until it
+    /// can reach another node.
     pub unconfirmed: Vec<NodeId>,
     /// Whether authentication is enabled on the cluster.
     pub is_enabled: bool,
@@ -263,8 +263,10 @@ impl Admin {
     }
 }
 
-/// Converts the gRPC status of a failed call to an error. `Unimplemented` is reported as a server release that predates
-/// TLS and users, so only use this for RPCs that such a release doesn't have.
+/// Converts the gRPC status of a failed user management call to an error.
+///
+/// An `Unimplemented` status is taken to mean that the node runs a release without TLS and users. Only use this
+/// function for RPCs that such a release does not have.
 pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
     match status.code() {
         Code::Unimplemented => {

@@ -62,12 +62,14 @@ impl Client {
         Count::whole(self.backend.clone(), keys.into())
     }
 
-    /// [Counts](Client::count) the keys under `prefix` in groups. A key's group is the start of the key, up to and
-    /// including the first `separator` after `prefix`. Keys without such a separator are counted under `prefix` itself.
+    /// [Counts](Client::count) the keys under `prefix`, grouped like the entries of a directory. Each key is counted
+    /// under its leading part, up to and including the first `separator` after `prefix`. Keys without such a separator
+    /// are counted under `prefix` itself.
     ///
     /// # Errors
-    /// Fails with `Invalid` if the separator is not 1 to 16 bytes long, or if the result would exceed 64 MiB, counting
-    /// each group as the length of its prefix plus 128 bytes. Otherwise, same as [`Client::count`].
+    /// Fails with `Invalid` if the separator is not 1 to 16 bytes long, or if the result would exceed 64 MiB. Each
+    /// group counts towards that limit as the length of its prefix plus 128 bytes. Otherwise, same as
+    /// [`Client::count`].
     pub fn count_by<'a>(
         &self,
         prefix: impl AsRef<[u8]>,

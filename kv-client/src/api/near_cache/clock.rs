@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kv_core::types::Time;
 
-/// Tolerance for detecting that the machine was suspended. If the wall clock advances by more than the monotonic clock
-/// plus this amount between two readings, the difference is treated as a suspend.
+/// Tolerance for detecting that the machine was suspended. A suspend is assumed if, between two readings, the wall
+/// clock gains more than this amount on the monotonic clock.
 const JITTER: Duration = Duration::from_millis(1);
 
 pub(super) struct Clock {

@@ -49,8 +49,8 @@ use crate::{
     net::{claim::Claim, cluster::Cluster},
 };
 
-/// Minimum staleness bound for a read to use the client-side cache. The cache confirms its freshness by polling, and a
-/// poll of a busy shard waits for the leader's next Raft tick, which is too slow for a tighter bound.
+/// Minimum staleness bound for a read to use the client-side cache. The cache stays fresh by polling the shards. A busy
+/// shard only responds to a poll at its leader's next Raft tick, which is too slow for a tighter bound.
 const BOUND_MIN: Duration = Duration::from_millis(100);
 
 /// The configuration of one near-cache: its key prefix and size limit.
@@ -90,9 +90,9 @@ struct Inner {
     clock: Clock,
     /// The polling tasks, at most one per arc of the hash ring.
     tasks: JoinSet<()>,
-    /// The value of the client's [gap counter](crate::net::topology::routing::Routing::gaps) when the cache was last
-    /// validated. That counter increases whenever the cluster may have been restored from older data, so the cache is
-    /// cleared if the two values differ.
+    /// The value of the client's [counter of possible cluster restores](crate::net::topology::routing::Routing::gaps)
+    /// when the cache last checked it. If the counter has changed since, the cluster may have gone back to older data,
+    /// so the cache is cleared.
     gaps: u64,
 }
 
@@ -158,8 +158,9 @@ impl NearCache {
         state.read(key, bound_micros, now)
     }
 
-    /// Invalidates the cached entry for a key that this client wrote. Bounded staleness doesn't require this, but
-    /// without it a client would fail to see its own writes far more often than when it reads from a replica.
+    /// Invalidates the cached entry for a key that this client wrote. Bounded staleness doesn't require this. Without
+    /// it, however, reads from the cache would miss the client's own writes far more often than reads from a replica
+    /// do.
     fn invalidate_after_write(&self, key: &Key) {
         if self.range.contains(key.as_bytes()) {
             self.lock().state.invalidate(key.as_bytes());

@@ -41,8 +41,8 @@ const LINGER_ROUNDS: u64 = 30;
 /// Backoff before the cache polls a shard again after an error, in microseconds. The first value applies after an
 /// ordinary failure. The second applies if permission was denied, since that is likely to recur.
 const BACKOFF_MICROS: (u64, u64) = (200_000, 5_000_000);
-/// Maximum number of revisions by which the cache can lag behind a shard. Beyond that, the arc's entries are discarded,
-/// because fetching the changes would take too long.
+/// Maximum number of revisions by which the cache can lag behind a shard. Beyond that, the cache discards its entries
+/// for that hash range, because fetching the changes would take too long.
 const REVISION_LAG_MAX: u64 = 1 << 20;
 
 /// The counters of a [near-cache](crate::ClientBuilder::near_cache) since its client was created, and its current size.
@@ -66,7 +66,7 @@ pub struct NearCacheStatistics {
     /// after some shard splits, for example, or after the client loses all its connections. Discarded entries may still
     /// count towards `entries` until they are read again or evicted.
     pub resets: u64,
-    /// Number of failed queries to confirm the cache's freshness. The client logs the cause of each failure with
+    /// Number of times that polling a shard for changes failed. The client logs the cause of each failure with
     /// `tracing`.
     pub failures: u64,
 }
@@ -107,19 +107,18 @@ struct CachedEntry {
 #[derive(Clone, Default)]
 struct ArcState {
     last: Position,
-    /// The revision from which the cache tracks changes in this hash range. Every later change, up to
-    /// `synced_revision`, has already invalidated its key's cache entry. Entries that were read at an earlier revision
-    /// than `start` are invalid.
+    /// The revision at which the cache started tracking changes in this hash range. Entries that were read at an
+    /// earlier revision are invalid. The cache has processed all changes between this revision and `synced_revision`.
     start: Revision,
     synced_revision: Option<Revision>,
-    /// The revision of the latest change that the cache processed in this hash range, or `start` if there is none. A
-    /// read result from an earlier revision may already be out of date.
+    /// The revision of the latest change that the cache processed in this hash range, or `start` if there is none. The
+    /// result of a read at an earlier revision is not cached, because it may already be out of date.
     last_change: Revision,
-    /// The time as of which the cached entries in this hash range are known to be fresh. Every change made before this
-    /// time has a revision of at most `synced_revision`.
+    /// The time at which the cached entries in this hash range were last known to be fresh. The cache has processed
+    /// every change that was made before this time.
     fresh_as_of: Option<Time>,
-    /// The cache's poll that is in progress, if any: when it started, and the shard revision that `synced_revision`
-    /// must reach for it to complete.
+    /// The start time and target revision of the poll in progress, if any. The poll completes once the cache has
+    /// processed the shard's changes up to that revision.
     round: Option<(Time, Revision)>,
     last_round: Option<Time>,
     paused_until: Time,
@@ -131,7 +130,7 @@ struct ArcState {
     has_task: bool,
 }
 
-/// The next action for the task that polls an arc of the hash ring.
+/// The next action for a background task that keeps the cache fresh by polling one hash range.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// The polling task should send this query to the shard, and pass the result to [`State::handle_reply`].
@@ -142,7 +141,8 @@ pub(super) enum Step {
     End,
 }
 
-/// A polling query for the shard that owns the start of a hash ring arc.
+/// A request with which the cache polls a hash range for changes. It is sent to the shard that owns the start of the
+/// range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Query {
     pub(super) arc: Arc,
@@ -155,8 +155,8 @@ pub(super) struct Query {
 /// The result of a polling query to a shard.
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// The changes that the shard returned. They cover the start of the queried hash range, but not necessarily all of
-    /// it, and are current as of a revision no lower than the query's `after`.
+    /// The shard returned its changes since the queried revision. They may cover only the first part of the queried
+    /// hash range. They are current as of the queried revision or a later one.
     Changes(Changes),
     /// The replica no longer has the requested changes.
     HistoryLost,
@@ -333,8 +333,8 @@ impl State {
         }
     }
 
-    /// Gives up on fetching a hash range's outstanding changes, and skips ahead to the revision reported by the current
-    /// poll. This invalidates all cached entries in the range that were read before that revision.
+    /// Stops fetching a hash range's backlog of changes, and skips ahead to the shard revision that the current poll
+    /// reported. This invalidates all cached entries in the range that were read before that revision.
     fn reset_arc(&mut self, arc: &mut ArcState) {
         let Some((_, revision)) = arc.round else { return };
         self.statistics.resets += u64::from(arc.synced_revision.is_some());

@@ -22,9 +22,9 @@ const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// An operation that counts keys, created by [`Client::count`](crate::Client::count) or
 /// [`Client::count_by`](crate::Client::count_by).
 ///
-/// Each shard counts its keys in pages of up to 4,096 keys or 512 KiB, and up to 16 page requests are in flight. Each
-/// page counts as one operation against the user's rate limits. Each key prefix in a page's response counts against the
-/// byte limit, as the prefix's length plus 128 bytes.
+/// The keys are counted in pages of up to 4,096 keys or 512 KiB, with up to 16 page requests in flight. For the user's
+/// rate limits, each page counts as one operation. Each key prefix in its response counts as the prefix's length plus
+/// 128 bytes.
 #[derive(Debug)]
 #[must_use = "nothing is counted until it is awaited"]
 pub struct Count<'a, T = Totals> {

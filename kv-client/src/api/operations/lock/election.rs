@@ -75,8 +75,8 @@ pub struct Leaders {
     watching: Watching,
     /// The last item that the stream yielded, used to suppress duplicates.
     last_item: Option<Option<Entry>>,
-    /// Whether the watch has reported the state of the lock's key since the watch started, or since the last
-    /// `HistoryLost` event.
+    /// Whether the watch has reported the current state of the election's key. Reset when the watch reports
+    /// `HistoryLost`.
     has_seen_key: bool,
 }
 

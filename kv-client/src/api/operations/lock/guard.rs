@@ -24,7 +24,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// [`Client::close`](crate::Client::close), or the lock stays held until its time to live expires.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
-    /// A backend tied to `claim`. Its operations fail if a cluster restore invalidates the lock's fencing token.
+    /// The backend that renews and releases the lock. Its operations fail if a cluster restore invalidates the lock's
+    /// fencing token.
     backend: Backend,
     claim: Arc<Claim>,
     runtime: Handle,

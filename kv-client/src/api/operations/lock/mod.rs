@@ -108,9 +108,10 @@ impl Lock {
 
     /// Sets the value stored at the lock's key, such as the holder's name.
     ///
-    /// The default is a random string. If an attempt to acquire the lock ends with an unknown outcome, that string lets
-    /// the client check whether it holds the lock. With a custom value the client can't check, so if the attempt did
-    /// succeed, the client has to wait for the lock to expire.
+    /// The default is a unique random string. If an attempt to acquire the lock has an unknown outcome, the client
+    /// reads the key and compares the value to find out whether it holds the lock. A custom value may not be unique, so
+    /// the client skips this check. If such an attempt did succeed, the client then has to wait for its own lock to
+    /// expire.
     pub fn value(mut self, value: impl IntoValue) -> Self {
         self.value = value.into();
         self.is_unique = false;
