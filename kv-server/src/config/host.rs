@@ -103,8 +103,8 @@ fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
     })
 }
 
-/// Returns the address to advertise if the `listen` address has port 0 (any free port): `address` with the port that
-/// the OS assigned to `listener`. Returns `None` for any other port.
+/// Returns `address` with its port replaced by the one that the OS assigned to `listener`. Returns `None` unless the
+/// `listen` address has port 0 (any free port).
 fn advertised_address(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
     let chosen = listen?.ends_with(":0").then(|| listener.local_addr().ok())??;
     Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))

@@ -64,9 +64,9 @@ pub struct Config {
     pub peers: Vec<String>,
     /// The id of the only cluster that this node may belong to. If set, the node never bootstraps a new cluster.
     pub cluster_id: Option<ClusterId>,
-    /// Whether a node configured with `members` checks for an existing cluster before it bootstraps one from an empty
-    /// data directory. The node then waits up to 1.5 s, and fails if members of an existing cluster connect to it. Set
-    /// this if other nodes may join the cluster.
+    /// Whether to check for an existing cluster before bootstrapping a new one. If set, a node that has `members` and
+    /// an empty data directory first waits up to 1.5 s, and fails if a member of an existing cluster connects to it.
+    /// Set this if other nodes may join the cluster later.
     pub listens_before_founding: bool,
     /// Whether to keep the cluster's feature level from rising until an administrator finishes the upgrade.
     pub hold_level: bool,
@@ -105,14 +105,15 @@ pub struct Config {
     pub zone: String,
     /// This node's share of the cluster's load, relative to the weights of the other nodes.
     pub weight: u32,
-    /// Whether `weight` was set explicitly. This only matters if `weight` is 1, the default: unless this flag is set,
-    /// the node then keeps the weight that the cluster has on record for it.
+    /// Whether `weight` was set explicitly. If this is false and `weight` has its default value of 1, the node keeps
+    /// the weight that the cluster has on record for it.
     pub sets_weight: bool,
-    /// Whether puts must leave enough free disk space to compact the largest replica, on top of
-    /// `settings.disk_reserve_bytes`. If `None`, this is enabled unless that reserve is set below its default.
+    /// Whether to reserve enough disk space to compact the largest replica, in addition to
+    /// `settings.disk_reserve_bytes`. Puts can't use the reserved space. If `None`, this is enabled unless
+    /// `settings.disk_reserve_bytes` is below its default.
     pub merge_room: Option<bool>,
-    /// If `merge_room` is `None`, setting this stops the node from reserving disk space for compactions. Prefer setting
-    /// `merge_room` directly.
+    /// Whether to reserve no disk space for compactions when `merge_room` is `None`. Prefer setting `merge_room`
+    /// directly.
     pub sets_disk_reserve: bool,
     /// Whether `settings.watch_history_bytes` was set explicitly, and so must be used as is. Without this flag, a value
     /// equal to the default is scaled down to fit a small memory budget.

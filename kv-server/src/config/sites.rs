@@ -9,8 +9,8 @@ use super::Config;
 /// comparison with the headers that browsers send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sites {
-    /// Whether the HTTP port serves the key-value API (`--http-data`). The next two fields likewise reflect `--ui`
-    /// (`has_page`) and `--ui-write` (`has_editor`).
+    /// Whether the HTTP port serves the key-value API, as enabled by `--http-data`. Similarly, `has_page` reflects
+    /// `--ui`, and `has_editor` reflects `--ui-write`.
     pub(crate) has_keys: bool,
     pub(crate) has_page: bool,
     pub(crate) has_editor: bool,

@@ -17,8 +17,8 @@ use kv_proto::{
 };
 use tonic::{Code, Status};
 
-/// Maximum size of a key's current value, in bytes, that is included in the gRPC status of a failed conditional write.
-/// Larger values are omitted. The status is base64-encoded, which makes the value a third larger.
+/// When a conditional write fails, the gRPC status includes the key's current value if it is at most this many bytes.
+/// The status is base64-encoded, which makes the value a third larger.
 const STATUS_VALUE_BYTES_MAX: usize = 2 * 1024;
 /// Maximum length of a gRPC status message, in bytes. The limit is low because the message is sent in two headers, and
 /// the encoding of one of them can triple its size.

@@ -170,8 +170,9 @@ impl DataDirectory {
     /// Opens and locks the data directory for a node that is about to run. `joins` is true if the node joins an
     /// existing cluster, and false if it bootstraps one.
     ///
-    /// If a node starts with an empty disk and its peers reject it, it still leaves an identity file behind. Such a
-    /// directory is treated as empty if the node is now started with another id, or as a joining node.
+    /// A failed first start can leave an identity file behind, for example if the node's peers rejected it. If the node
+    /// is then started with another id or as a joining node, that file is ignored and the directory is treated as
+    /// empty.
     pub(crate) fn open_to_serve(path: &Path, node: NodeId, joins: bool) -> Result<Self, DirectoryError> {
         Self::open_as(path, node, |file| (joins || file.node != node) && is_uncommitted_to_bootstrap(file))
     }
@@ -336,17 +337,17 @@ impl DataDirectory {
     }
 }
 
-/// Returns `true` if this identity can't be part of any cluster's bootstrap record (its list of initial members).
+/// Returns whether it is certain that no cluster lists this identity among its initial members.
 ///
-/// The member with the lowest id creates that record, includes only nodes that have bound themselves to it, and
-/// persists the record before sending it. So a node without a stored record is uncommitted if it is unbound, or is that
-/// member itself.
+/// During bootstrap, each node first commits to the member with the lowest id. That member then writes the list of the
+/// committed nodes (the bootstrap record) to its own disk, and only afterwards sends it out. So a node without a stored
+/// record is in no list if it never committed, or if it is itself the member with the lowest id.
 fn is_uncommitted_to_bootstrap(file: &IdentityFile) -> bool {
     file.record.is_none() && file.lowest.is_none_or(|lowest| lowest == file.incarnation)
 }
 
-/// Converts a joining node's identity to the `IdentityFile` form that a cluster's initial members use, keeping only the
-/// fields that both have.
+/// Converts a joining node's identity to an `IdentityFile`, the type that a cluster's initial members use. Fields that
+/// only joining nodes have are dropped.
 fn identity_of(joiner: &JoinerFile) -> IdentityFile {
     let admittance = joiner.admittance.as_ref();
     IdentityFile {

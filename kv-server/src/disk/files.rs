@@ -120,8 +120,9 @@ pub(super) fn read_at(file: &File, offset: u64, bytes_max: usize) -> io::Result<
     Ok(bytes.into())
 }
 
-/// Returns the offset and length of the aligned `CACHE_WINDOW_BYTES` blocks of a file that begin within the given byte
-/// range, or `None` if there are none. These are the blocks that a sequential reader touches for the first time.
+/// Rounds both ends of a byte range up to a multiple of `CACHE_WINDOW_BYTES`, and returns the resulting offset and
+/// length, or `None` if the result is empty. For a sequential reader, this covers the page cache windows that the read
+/// touches for the first time.
 pub(super) fn cache_windows(offset: u64, bytes: u64) -> Option<(u64, NonZeroU64)> {
     let [from, to] = [offset, offset + bytes].map(|at| at.next_multiple_of(CACHE_WINDOW_BYTES));
     Some((from, NonZeroU64::new(to - from)?))

@@ -54,15 +54,14 @@ pub(crate) const MEMORY_BYTES_MIN: usize = 128 * MIB;
 const BASE_BYTES: usize = 64 * MIB;
 /// The memory budget at which all default limits fit. A larger budget raises the memtable and Raft log limits.
 const FULL_BUDGET_BYTES: usize = 2_048 * MIB;
-/// The key indexes' share of memory when the budget is too small for the default limits. It is a percentage of the
-/// budget that remains after subtracting [`BASE_BYTES`].
+/// Percentage of the memory budget that goes to the key indexes, if the budget is too small for the default limits.
+/// [`BASE_BYTES`] is subtracted from the budget first.
 const INDEX_PERCENT: usize = 30;
 /// Controls how a large memory budget raises the memtable and Raft log limits. Each limit grows by
 /// `(budget - FULL_BUDGET_BYTES) / GROWTH_DIVISOR`.
 const GROWTH_DIVISOR: usize = 16;
-/// Maximum number of bytes that a large memory budget adds to the memtable limit, and likewise to the Raft log limit.
-/// Checkpoints are triggered when the memtables reach half of their limit, and in any case when the log reaches 512
-/// MiB.
+/// Maximum number of bytes by which a large memory budget raises each of the memtable and Raft log limits. Checkpoints
+/// are triggered when the memtables reach half of their limit, and in any case when the log reaches 512 MiB.
 const GROWTH_BYTES_MAX: usize = 768 * MIB;
 /// With a large memory budget, one shard's memtable limit is the node-wide limit divided by this number.
 const SHARD_DIVISOR: usize = 16;
@@ -70,8 +69,8 @@ const SHARD_DIVISOR: usize = 16;
 /// just before the WAL's size would force a checkpoint anyway.
 const MEMTABLE_BYTES_MAX: usize = 48 * MIB;
 
-/// The default memory limits in bytes. Each is paired with an overhead factor: the memory actually used at that limit,
-/// as a percentage of the limit.
+/// The default memory limits in bytes, each paired with its actual memory use as a percentage. For example, 150 means
+/// that a component at its limit uses 1.5 times that much memory.
 const PARTS: [(usize, usize); 8] = [
     (256 * MIB, 150), // memtables
     (256 * MIB, 120), // Raft log entries kept for followers

@@ -29,8 +29,8 @@ use kv_proto::{
 
 use super::{read::consistency_from_wire, snapshot::snapshot_request_from_wire};
 
-/// A phrase that appears in the error message for an unknown operation, in every release. It lets a node recognize that
-/// a peer runs a release too old for the operation.
+/// A phrase that every release includes in its error message for an unknown operation. A node looks for it to detect
+/// that a peer's release is too old for the operation.
 pub(crate) const UNKNOWN_OPERATION: &str = "this version knows";
 
 /// Decodes an operation received on a batch stream.
@@ -104,8 +104,9 @@ fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, E
     }
 }
 
-/// Decodes a request's TTL. If the request sets a flag that replaces the TTL, such as `keep_ttl`, then `millis` must be
-/// 0 and the result is `None`. `flag` is that flag's name, for error messages, and `is_set` is its value.
+/// Decodes a request's TTL from `millis`, or returns `None` if the request sets a flag such as `keep_ttl` instead.
+/// `is_set` is that flag's value, and `flag` is its name for error messages. Fails if the request has both the flag and
+/// a non-zero TTL.
 fn ttl_unless(flag: &str, is_set: bool, millis: u64) -> Result<Option<Ttl>, Error> {
     match (is_set, millis) {
         (false, _) => Ttl::from_millis(millis).map(Some),
@@ -163,7 +164,7 @@ fn condition_on(revision: u64) -> Condition {
     if revision == 0 { Condition::Absent } else { Condition::RevisionIs(Revision(revision)) }
 }
 
-/// Returns the API method that an operation is counted under.
+/// Returns the API method under which the metrics count an operation.
 pub(crate) fn method_of(operation: &Operation) -> Method {
     match operation {
         Operation::Get { .. } => Method::Get,

@@ -37,17 +37,17 @@ use crate::{
 };
 
 const SPARE_BYTES: u64 = 64 * 1024;
-/// Maximum bytes of memory that decoding a peer frame may use per input byte.
+/// Maximum memory that decoding a peer frame may use, in bytes per input byte.
 ///
-/// A message takes at least 2 bytes in the frame and about 220 in memory, or three times that while the vector of
-/// messages is growing. The generated protobuf code makes these allocations, so the messages and entries are counted
-/// before it runs. That way, no frame can create more than 16,385 messages and 262,144 entries.
+/// A message can be as small as 2 bytes on the wire, but takes about 220 bytes in memory, or three times that while the
+/// vector of messages is being resized. To bound these allocations, the node counts a frame's contents before decoding
+/// it. No frame can create more than 16,385 messages and 262,144 entries.
 const PEER_MEMORY_FACTOR: u64 = 340;
-/// Maximum bytes of memory that decoding a client request may use per input byte.
+/// Maximum memory that decoding a client request may use, in bytes per input byte.
 ///
-/// An operation takes at least 2 bytes in the frame and about 300 in memory, or three times that while the vector of
-/// operations is growing. Operations are counted before decoding, so a frame creates at most 16,384 of them, which take
-/// about 16 MiB.
+/// An operation can be as small as 2 bytes on the wire, but takes about 300 bytes in memory, or three times that while
+/// the vector of operations is being resized. The node counts the operations before decoding them, so a frame creates
+/// at most 16,384, which take about 16 MiB.
 pub(super) const REQUEST_MEMORY_FACTOR: u64 = 480;
 
 /// Runs `decode` and asserts that its peak memory use is at most `times` bytes per input byte, plus 64 KiB.

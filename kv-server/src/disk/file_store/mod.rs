@@ -43,8 +43,8 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The process's open file limit is divided by this number to get the number of checkpoint files that the key index may
-/// keep open. Network connections use up to three quarters of the open file limit.
+/// The key index may use `1 / FILES_DIVISOR` of the open file limit of the process for checkpoint files. Network
+/// connections use up to three quarters of that limit.
 const FILES_DIVISOR: u64 = 8;
 /// The node logs a warning if it has less index memory than this per MiB of checkpoint files. Below this ratio, files
 /// that contain small records get poor Bloom filters or none.
@@ -53,8 +53,8 @@ const LOW_MEMORY_BYTES_PER_MIB: u64 = 10 * 1024;
 /// A node's key index, with one tree of checkpoint files per replica. Clones share the same trees.
 #[derive(Clone)]
 pub(crate) struct KeyIndex {
-    /// The file tree of each replica. The lock is never held during a disk read, so that the event loop doesn't block
-    /// on the checkpoint thread.
+    /// The checkpoint files of each replica, with their indexes. The lock is never held during a disk read, so that the
+    /// event loop never has to wait for the checkpoint thread's IO.
     trees: Arc<Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>>,
     pins: Arc<Pins>,
     shared: Arc<SharedIndexState>,
@@ -72,8 +72,8 @@ struct FileLimits {
 
 struct SharedIndexState {
     limits: FileLimits,
-    /// Total size of the checkpoint files that existed when the key index was opened, minus the size of all files that
-    /// were removed from the index since.
+    /// An estimate of how many bytes of the checkpoint files found at startup are still in use. It starts as their
+    /// total size, and decreases whenever a file is removed from the key index.
     file_bytes_at_start: Mutex<u64>,
     /// Hash seed for the Bloom filters and the row cache. It is randomized at each start, so that nobody can craft keys
     /// that cause false positives.
@@ -81,16 +81,16 @@ struct SharedIndexState {
     usage: Mutex<IndexUsage>,
     stored: StoredIndexes,
     stored_indexes_fit: bool,
-    /// The inventory of the node's checkpoint files. This field must be dropped after `stored`, whose sled database is
-    /// accessed through a directory handle that the inventory owns.
+    /// The inventory of the node's checkpoint files. This field must be dropped after `stored`, because the inventory
+    /// owns the directory handle through which `stored` accesses its sled database.
     files: Inventory,
-    /// LRU cache of open file handles, keyed by [`TreeFile`] number.
+    /// LRU cache of open checkpoint file handles, keyed by the unique number of each [`TreeFile`].
     open: Mutex<LruCache<u64, Arc<File>>>,
     /// The number to assign to the next file. Numbers are never reused, so the caches can't confuse a file with an
     /// earlier one at the same path.
     next_number: AtomicU64,
-    /// Number of [replaced](pins) checkpoint files that a snapshot or a reader still references. A file is replaced
-    /// once its replica no longer uses it, for example after a compaction.
+    /// Number of [obsolete](pins) checkpoint files that a snapshot or a reader still references. A file becomes
+    /// obsolete when its replica stops using it, for example after a compaction.
     replaced_files: AtomicU64,
     readers: ReaderPool,
     sections: SectionCache,
@@ -109,7 +109,7 @@ struct IndexUsage {
     memory_bytes: u64,
     file_bytes: u64,
     logical_bytes: u64,
-    /// Total uncompressed size of the file sections (blocks of records) that are stored compressed. Sections that are
+    /// Total size of the compressed sections (blocks of records) after decompression, in bytes. Sections that are
     /// stored uncompressed are not included.
     decompressed_bytes: u64,
     filter_bytes: u64,
@@ -121,7 +121,7 @@ struct TreeFile {
     /// An open handle that keeps the file readable after its path is deleted or reused for another file. It is always
     /// set before the path is deleted or reused.
     retained_handle: OnceLock<Arc<File>>,
-    /// Whether the file was removed from its replica's tree, for example by a compaction.
+    /// Whether the file is obsolete, because its replica stopped using it, for example after a compaction.
     is_replaced: AtomicBool,
     /// Offset of the section that the event loop read most recently from this file.
     last_read: AtomicU64,
@@ -218,7 +218,8 @@ impl Drop for TreeFile {
 }
 
 impl KeyIndex {
-    /// Opens the key index for the given checkpoint files. It starts without any trees.
+    /// Opens the key index for the given checkpoint files. The index starts out empty, and each replica's files are
+    /// added when the replica is loaded.
     pub(crate) fn open(files: Inventory, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
         let limits = FileLimits { memory_bytes_max, open_max: files_max / FILES_DIVISOR };
         let meters = IndexMetrics::new(
@@ -312,9 +313,10 @@ impl KeyIndex {
 impl FileTrees for KeyIndex {
     /// Decides how much memory the index of a new checkpoint file of `file_bytes` bytes may use.
     ///
-    /// When memory is tight, the files present at startup share 8/9 of the index memory limit in proportion to their
-    /// size. Later files get a share of the free memory, chosen so that total usage converges on 8/9 again. The last
-    /// ninth is headroom for new files, which are indexed before the files that they replace are dropped.
+    /// When memory is tight, the goal is to use 8/9 of the index memory limit. The files present at startup share that
+    /// amount in proportion to their size. Each later file gets a share of the free memory, such that the total
+    /// converges on 8/9 again. The last ninth is headroom, because a compaction's output is indexed before its inputs
+    /// are dropped.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
         let used = *lock(&self.shared.usage);
         let limits = &self.shared.limits;
@@ -463,9 +465,9 @@ impl StateStore for KeyIndex {
         if has_any { self.pins.replaced(pins) } else { Replaced::default() }
     }
 
-    /// Returns the maximum number of obsolete checkpoint files that snapshots may keep open, which is half of the key
-    /// index's file descriptors. The other half is for reads, and for compactions that make more files obsolete before
-    /// a snapshot is released.
+    /// Returns the maximum number of obsolete checkpoint files that snapshots may keep open. This is half of the key
+    /// index's file descriptors. The other half is left for reads, and for files that become obsolete before a snapshot
+    /// can be released.
     fn replaced_files_max(&self) -> u64 {
         self.shared.limits.open_max / 2
     }

@@ -43,9 +43,10 @@ impl Pins {
         let _dropped_without_the_lock = lock(&self.0).remove(&pin);
     }
 
-    /// Returns the number and size of the obsolete checkpoint files that the given snapshot pins keep alive. This
-    /// doesn't clone the `Arc` of a pinned file set, because dropping the clone could then close the files on this
-    /// thread.
+    /// Returns the number and size of the obsolete checkpoint files that the given snapshot pins keep open.
+    ///
+    /// The files are inspected under the lock, without cloning their `Arc`. A clone could end up as the last reference,
+    /// and dropping it would then close the files on this thread.
     pub(super) fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
         let trees = lock(&self.0);
         let files = pins.iter().filter_map(|pin| trees.get(pin)).flat_map(|tree| tree.files());

@@ -46,8 +46,8 @@ impl KeyIndex {
         });
     }
 
-    /// Resets the per-iteration accounting of the section (file block) cache and of the limiter on slow reads. Call
-    /// this at the start of each event loop iteration, after collecting the completed background reads.
+    /// Starts a new event loop iteration for the block cache and for the limiter on slow disk reads, both of which keep
+    /// per-iteration state. Call this at the start of each iteration, after collecting the completed background reads.
     pub(crate) fn begin_turn(&self) {
         self.shared.sections.begin_turn();
         lock(&self.shared.stalls).begin_turn();

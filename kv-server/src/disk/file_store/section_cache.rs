@@ -16,8 +16,8 @@ use crate::support::locks::lock;
 /// Minimum capacity of the cache of checkpoint file sections (blocks of records), in bytes. The node's memory budget
 /// counts this as part of its fixed overhead.
 const BASE_BYTES: usize = 8 * 1024 * 1024;
-/// The section (file block) cache must be able to hold everything that is fetched during this many event loop
-/// iterations. A fetched section has to stay cached for two iterations.
+/// Background reads may fill at most `1 / TURNS_KEPT` of the block cache during one event loop iteration. This keeps
+/// each block cached for the two iterations that the event loop may need to use it.
 const TURNS_KEPT: usize = 3;
 /// Maximum number of bytes to evict before releasing the cache's lock, when shrinking the cache to a lower capacity.
 const EVICTION_BYTES_MAX: usize = 1024 * 1024;
@@ -44,8 +44,8 @@ struct State {
 }
 
 impl State {
-    /// Returns whether the data added during the current event loop iteration fills that iteration's share of the
-    /// cache. If so, new background reads wait for the next iteration.
+    /// Returns whether the blocks cached during the current event loop iteration have reached the per-iteration limit.
+    /// If so, new background reads wait for the next iteration.
     fn is_turn_full(&self) -> bool {
         self.turn_bytes >= self.bytes_max / TURNS_KEPT
     }
@@ -134,8 +134,8 @@ mod tests {
 
     use super::*;
 
-    /// The size that the cache charges for one [`WatchedSection`]. It is half of what the cache evicts per lock
-    /// acquisition.
+    /// The size of each test cache entry ([`WatchedSection`]), including its overhead. The cache evicts two such
+    /// entries each time it takes its lock.
     const HALF_STEP_BYTES: usize = EVICTION_BYTES_MAX / 2;
 
     /// A cache entry for tests that reports on a channel when it is freed. The report is the number of bytes still in
@@ -160,8 +160,8 @@ mod tests {
         }
     }
 
-    /// Returns a full cache whose capacity is `3 * EVICTION_BYTES_MAX` above its minimum, and a channel on which each
-    /// cached section reports when it is freed.
+    /// Returns a full cache, and a channel that receives a message whenever one of its entries is freed. The cache's
+    /// capacity is `3 * EVICTION_BYTES_MAX` above the minimum.
     fn watched_cache() -> (Arc<SectionCache>, mpsc::Receiver<Option<usize>>) {
         let cache = Arc::new(SectionCache::new());
         let extra_bytes = 3 * EVICTION_BYTES_MAX;

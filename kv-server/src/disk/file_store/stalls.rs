@@ -18,7 +18,7 @@ const STALL_TIME_DIVISOR: u32 = 8;
 /// Maximum time that the event loop may spend in consecutive slow disk reads before it leaves reads to the reader
 /// threads. The last read may overshoot this limit.
 const BURST: Duration = Duration::from_millis(20);
-/// Maximum duration that a single slow disk read counts for when the event loop's reads are throttled. The cap is
+/// Maximum time that a single slow disk read is charged against the event loop's budget for blocking reads. The cap is
 /// needed because the process may have been paused during the read.
 const COUNTED_MAX: Duration = Duration::from_millis(500);
 /// Base threshold, in microseconds, above which a read is too slow to have come from the page cache. The threshold
@@ -28,8 +28,8 @@ const CACHED_BYTES_PER_MICRO: u64 = 256;
 
 #[derive(Default)]
 pub(super) struct StallLimiter {
-    /// The instant at which the event loop's slow disk reads so far will have averaged out to their allowed share of
-    /// its time.
+    /// The time at which the event loop will be back within its budget for slow disk reads, if it makes no more of
+    /// them. The budget is a fixed fraction of the elapsed time.
     within_budget_at: Option<Instant>,
     /// The thread's context switch counts, sampled at the first disk read of each event loop iteration and again after
     /// each slow read. Sampling at every read would take too many system calls.

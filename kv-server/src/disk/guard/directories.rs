@@ -42,7 +42,8 @@ pub(super) struct Locks {
     /// The inode of the lock file that was locked at startup. This lets the node recognize the file if an operator
     /// moves it away and later moves it back.
     pub(super) first: FileId,
-    /// The newest replacement lock file, which the node created because the previous lock file was deleted or replaced.
+    /// The most recent lock file that the node created after its previous lock file was deleted or replaced. `None` if
+    /// that never happened.
     pub(super) successor: Option<File>,
 }
 

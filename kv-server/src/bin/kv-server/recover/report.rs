@@ -76,8 +76,8 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
     lines.join("\n")
 }
 
-/// Returns the lines of the recovery report about files in a node's data directory that the recovery can't use: which
-/// files it skips, and where it keeps them.
+/// Returns the part of the recovery report that lists a node's unusable files. It says which files the recovery skips,
+/// and where it keeps them.
 fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(damage) = cluster.log_damage(node) {
@@ -99,8 +99,9 @@ fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String
     lines
 }
 
-/// Returns a report line with the time range of the checkpoints from which shards without a WAL will be recovered, or
-/// `None` if no such time is known.
+/// Returns a line for the recovery report that says when the oldest and newest surviving checkpoints were written. It
+/// only covers shards that lost their WAL, and so must be recovered from a checkpoint. Returns `None` if none of the
+/// times is known.
 fn checkpoint_times(cluster: &LeftCluster, lost_logs: &[NodeId]) -> Option<String> {
     let times: Vec<_> = (cluster.recovery().shards.iter())
         .filter(|shard| matches!(shard.left, Left::UpTo { .. }) && lost_logs.contains(&shard.place.node))
