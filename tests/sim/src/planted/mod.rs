@@ -46,8 +46,8 @@ const BUGS: &str = "tests/sim/bugs";
 /// checkers.
 const SOURCE_DIRECTORIES: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
-/// The kinds of simulator run that can find a planted bug, as named by the `search` key in a `.bug` file. `seeds` means
-/// ordinary runs, and each of the others is a command-line option of `sim`.
+/// The kinds of simulator run that can be used to find a planted bug (mutant). A `.bug` file selects one with its
+/// `search` key. `seeds` means ordinary runs, and every other name is a command-line option of `sim`.
 pub const SEARCHES: [&str; 14] = [
     "seeds",
     "overload",

@@ -33,8 +33,8 @@ use super::{
 /// needs more is assumed to be in an infinite loop.
 const ROUNDS_MAX: usize = 20_000;
 
-/// The first request id used for background requests. A test script refers to its own requests as `c1`, `c2` and so on,
-/// and background requests stay out of that numbering.
+/// The first request id for background requests, which are not shown in a test script's numbering. The script's own
+/// requests have small ids, and it refers to them as `c1`, `c2` and so on.
 pub const UNNUMBERED: u64 = 1 << 32;
 
 /// The shard that golden scripts operate on and trace.
@@ -197,7 +197,7 @@ impl Cluster {
     }
 
     /// Sets the request id counter, so that the next request gets the id `first + 1`. If `first` is `None`, numbering
-    /// resumes after the script's own last request, which has the highest id below `UNNUMBERED`.
+    /// continues after the last request that the test script itself submitted, ignoring background requests.
     pub fn number_from(&mut self, first: Option<u64>) {
         let numbered = self.answers.keys().map(|id| id.0).filter(|id| *id < UNNUMBERED);
         self.requests = first.unwrap_or_else(|| numbered.max().unwrap_or(0));
@@ -404,7 +404,7 @@ fn sort_by_receiver(mut outputs: Vec<Output>) -> Vec<Output> {
     outputs
 }
 
-/// Returns the bootstrap record for a script cluster with `count` nodes and `shards` shards.
+/// Returns the bootstrap record for a scripted test cluster with `count` nodes and `shards` shards.
 #[must_use]
 pub fn record(count: u64, shards: u32) -> BootstrapRecord {
     let mut record = bootstrap_record(count, shards, 3);

@@ -21,7 +21,7 @@ const SEGMENT_BYTES: usize = 256 * 1024;
 /// Simulated duration of one event loop turn, in microseconds.
 const TURN_MICROS: u64 = 1;
 
-/// A simulated machine that runs one node of a golden script's cluster.
+/// A simulated machine that runs one node in a scripted test.
 pub struct Host {
     id: NodeId,
     record: BootstrapRecord,

@@ -38,7 +38,8 @@ impl AsyncSuffix {
         Self { bounds, accepted: BTreeMap::new(), lost: BTreeMap::new(), applied: BTreeMap::new() }
     }
 
-    /// Checks an event reported by the simulator against the guarantees on which async writes may be lost.
+    /// Processes one simulator event, and checks that any loss of acknowledged async writes stays within the
+    /// guarantees.
     ///
     /// # Errors
     /// Fails if the acknowledged but uncommitted writes exceed the bounds, or if a write survives although an earlier
@@ -93,8 +94,8 @@ impl AsyncSuffix {
         Ok(())
     }
 
-    /// Resolves the pending async writes when the log entry at `index` is first applied. A write that was acknowledged
-    /// at that index survives if it was acknowledged in `applied_term`, and is lost otherwise.
+    /// Determines which acknowledged async writes survived, once the log entry at `index` is first applied. A write
+    /// that was assigned this index survived if its term is `applied_term`, and was lost otherwise.
     fn commit(&mut self, shard: ShardId, index: LogIndex, applied_term: Term) -> Result<(), String> {
         let all_terms = (shard, Term(0))..=(shard, Term(u64::MAX));
         for ((_, term), uncommitted) in self.accepted.range_mut(all_terms) {

@@ -22,10 +22,10 @@ pub struct BoundedAge {
 }
 
 impl BoundedAge {
-    /// Checks an observed fact against the staleness guarantees of reads.
+    /// Processes one simulator event, and checks that reads meet their staleness guarantees.
     ///
     /// # Errors
-    /// Fails if a read is older than the client requested, or older than its response reports.
+    /// Fails if a read is more stale than the client allowed, or than the response claims.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Err(Violation { property: "bounded age", what, at });
         match fact {

@@ -23,8 +23,8 @@ pub struct DurableTruth {
     terms: BTreeMap<(ShardId, LogIndex), Term>,
     highest: BTreeMap<ShardId, Term>,
     lost: BTreeSet<Token>,
-    /// The shard, session and sequence number of each executed write. The next field, `values`, also identifies each
-    /// executed put by its value, which is unique in the run.
+    /// The shard, session and sequence number of each executed write. Executed puts are also recorded by their value,
+    /// which is unique in the run, in `values`.
     stamps: BTreeSet<(ShardId, SessionId, Sequence)>,
     values: BTreeSet<Name>,
 }
@@ -32,8 +32,8 @@ pub struct DurableTruth {
 const PROPERTY: &str = "wait_durable";
 
 impl DurableTruth {
-    /// Checks that the responses to `wait_durable` requests are consistent with the applied log entries, given one more
-    /// event from a replica.
+    /// Processes one simulator event, and checks that the responses to `wait_durable` requests agree with the applied
+    /// log entries.
     ///
     /// # Errors
     /// Fails if a response is wrong, or if an async write that was reported as lost is applied later.
@@ -72,8 +72,8 @@ impl DurableTruth {
         self.values.extend(write.value.clone());
     }
 
-    /// Checks at the end of the run that each async write took effect if and only if the log entry named in its token
-    /// was committed.
+    /// Checks at the end of the run that each async write took effect if and only if its Raft log entry was committed.
+    /// The entry is identified by the term and index in the write's acknowledgement.
     ///
     /// # Errors
     /// Fails if a write took effect although that entry was lost, or had no effect although that entry was committed.

@@ -45,7 +45,7 @@ enum Effect {
 const PROPERTY: &str = "exactly once";
 
 impl ExactlyOnce {
-    /// Checks an observed fact against the exactly-once guarantee for writes.
+    /// Processes one simulator event, and checks that no write takes effect more than once.
     ///
     /// # Errors
     /// Fails if a write takes effect twice, or a revision is assigned twice.

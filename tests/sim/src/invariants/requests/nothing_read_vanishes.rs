@@ -98,9 +98,10 @@ impl NothingReadVanishes {
     }
 }
 
-/// Checks that no linearizable read returns an entry older than one that any client had seen before the read was
-/// invoked. `ends` has the completion event number, key and revision of every operation that returned an entry, sorted
-/// by event number.
+/// Checks that once any client has seen an entry, no later linearizable read returns an older one.
+///
+/// `ends` describes every operation that returned an entry: the number of its completion event, the key, and the
+/// revision. It must be sorted by event number.
 fn check_later_reads(history: &History, ends: &[(u64, &Name, Revision)]) -> Result<(), Violation> {
     let mut highest: BTreeMap<&Name, Revision> = BTreeMap::new();
     let mut ends = ends.iter().peekable();

@@ -24,8 +24,8 @@ impl PermissionChecker {
         *confirmed = version.max(*confirmed);
     }
 
-    /// Resets the user table version recorded for a node, because the node's disk was replaced by an empty one or an
-    /// older copy and no longer holds that version.
+    /// Records that a node's disk was replaced by an empty one or an older copy. The node may then enforce an older
+    /// user table than the one that it had stored before.
     pub fn disk_replaced(&mut self, node: usize) {
         self.confirmed.remove(&node);
     }

@@ -12,8 +12,8 @@ use kv_core::{
 /// The property name that failure reports use when a replica move sends its base file more than once.
 pub const NAME: &str = "a move sends its base once";
 
-/// Checks that a replica move sends the checkpoint's base file only once. For each shard and receiving node, maps the
-/// id of every Raft snapshot stream to whether that stream sent the start of a base file.
+/// Checks that a replica move sends the shard's base checkpoint file only once, even if it takes several Raft
+/// snapshots. For each snapshot stream, records whether it sent the first chunk of a base file.
 #[derive(Debug, Default)]
 pub struct BaseSentOnce(BTreeMap<(ShardId, NodeId), BTreeMap<u64, bool>>);
 

@@ -34,12 +34,13 @@ impl RepairRate {
         }
     }
 
-    /// Checks the transfer rate of the shard's largest Raft snapshot stream, which is assumed to be rebuilding a lost
-    /// replica. `move_bytes_per_second` is the configured rate limit for replica moves, and must be at most twice the
-    /// default.
+    /// Checks that a lost replica was rebuilt at the expected transfer rate, by measuring the shard's largest Raft
+    /// snapshot stream. `move_bytes_per_second` is the configured rate limit for replica moves, and must be at most
+    /// twice the default.
     ///
     /// # Errors
-    /// Fails if the stream was too slow, or if it exceeded a rate limit that was lowered below the default.
+    /// Fails if the stream was too slow. If the rate limit was lowered below the default, fails instead if the stream
+    /// exceeded it.
     pub fn check(&self, shard: ShardId, move_bytes_per_second: u64) -> Result<(), String> {
         let streams = self.0.range((shard, 0)..=(shard, u64::MAX)).map(|(_, sent)| sent);
         let sent = streams.max_by_key(|sent| sent.bytes).ok_or("no file was sent")?;
@@ -59,8 +60,8 @@ impl RepairRate {
 mod tests {
     use super::*;
 
-    /// Returns whether the checker accepts a replica repair that sends 11 snapshot chunks in a period for which the
-    /// rate limit `move_bytes_per_second` allows `pieces_allowed` chunks.
+    /// Simulates a replica repair that sends 11 snapshot chunks, and returns whether the checker accepts its rate. The
+    /// repair lasts as long as it would take to send `pieces_allowed` chunks at `move_bytes_per_second`.
     fn holds(move_bytes_per_second: u64, pieces_allowed: u64) -> bool {
         const PIECE_BYTES: u64 = 1_000;
         let shard = ShardId(1);

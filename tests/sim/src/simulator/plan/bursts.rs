@@ -68,9 +68,8 @@ pub enum Burst {
 
 /// Number of variants of `Burst`.
 pub const KINDS: usize = 25;
-/// Number of fault burst kinds whose rates are drawn from the random number generator before the burst duration is.
-/// Kinds added later are drawn after the duration, so that adding one doesn't change the values that existing seeds
-/// produce.
+/// Number of fault burst kinds whose rates are generated before the burst duration. The rates of newer kinds are
+/// generated after it, so that adding a kind doesn't change the random values that existing seeds produce.
 const KINDS_BEFORE_LENGTH: usize = 19;
 
 /// Every kind of fault burst, with its name and its approximate number of occurrences per simulated minute in seeds

@@ -220,9 +220,9 @@ fn draw_waiting_requests_max(seed: u64) -> usize {
     if rng.u32(..4) == 0 { rng.usize(2..=8) } else { Settings::default().waiting_requests_max }
 }
 
-/// Chooses how full the memtable or Raft log gets, in percent, before a checkpoint is due. The threshold is low, the
-/// default, or very high. The highest is just below the limit at which a replica stops waiting for the log entry (the
-/// mark) that coordinates checkpoints.
+/// Chooses how full the memtable or Raft log must be to trigger a checkpoint, in percent. The result is low, the
+/// default, or very high. The highest value is just below the limit above which a replica waits only briefly for its
+/// leader to schedule a checkpoint.
 fn draw_checkpoints(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "checkpoints"));
     [50, 65, 65, 90][rng.usize(..4)]

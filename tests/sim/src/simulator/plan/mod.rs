@@ -105,8 +105,8 @@ pub struct Plan {
     pub streams_cut: u64,
     /// Number of compactions during which the simulator fills up the disk.
     pub full_merges: u64,
-    /// Number of times to corrupt a checkpoint right after a node receives it from a peer. The node is then killed
-    /// while it fetches the checkpoint again.
+    /// Number of times to inject this sequence of faults: corrupt a checkpoint right after a node receives it from a
+    /// peer, then kill the node while it fetches the checkpoint again.
     pub refetched: u64,
     /// Parameters for simulated cache misses in key lookups.
     pub cold: ColdReads,
@@ -124,8 +124,8 @@ pub struct Plan {
     pub drift_ppm_max: u64,
 }
 
-/// Selects which of a run's randomly generated faults are actually injected. Shrinking uses this to reduce a failing
-/// run to the faults that it needs.
+/// Selects which of a run's randomly generated faults are actually injected. The simulator uses this to minimize a
+/// failing run, by keeping only the faults needed to reproduce the failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum FaultSelection {
     /// Every generated fault is injected.
@@ -147,8 +147,8 @@ pub struct Costs {
     /// Maximum time to write and sync a WAL block, in microseconds. Actual times are uniformly distributed between
     /// `sync_micros_min` and this value.
     pub sync_micros_max: u64,
-    /// Maximum extra time to write a WAL block that contains a snapshot install, in microseconds. Only applies during
-    /// the fault phase.
+    /// Maximum extra latency of a WAL write that records the installation of a Raft snapshot, in microseconds. Only
+    /// applies while faults are being injected.
     pub install_micros_max: u64,
     /// Time that the checkpoint thread takes for one step (a bounded unit of its work), in microseconds.
     pub step_micros: u64,
@@ -167,9 +167,9 @@ pub struct Links {
     pub ordered: bool,
     /// Probability that a message is dropped, in parts per million.
     pub drop_ppm: u32,
-    /// Probability that a message envelope is delivered twice, in parts per million.
+    /// Probability that a network message is delivered twice, in parts per million.
     pub duplicate_ppm: u32,
-    /// Probability that a message envelope is delivered very late, in parts per million.
+    /// Probability that a network message is delivered very late, in parts per million.
     pub late_ppm: u32,
     /// Maximum extra delay of a message that is delivered very late, in microseconds.
     pub late_micros_max: u64,

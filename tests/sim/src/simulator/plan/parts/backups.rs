@@ -12,18 +12,18 @@ pub struct Backups {
     pub operators: usize,
     /// Maximum pause between two backups by the same operator, in microseconds.
     pub pause_micros_max: u64,
-    /// Maximum delivery delay for the requests with which a backup fixes a consistent position in all shards, in
-    /// microseconds. For one request in fifty, the maximum is ten times higher. Once fault injection stops, every such
-    /// request is delayed by exactly this amount.
+    /// Maximum network delay for the requests that coordinate a backup across shards, in microseconds. For one request
+    /// in fifty, the maximum is ten times higher. Once fault injection stops, every such request is delayed by exactly
+    /// this amount.
     pub delay_micros_max: u64,
-    /// Percentage of backups in which one shard receives the operator's backup requests much later than the other
-    /// shards. This replaces the usual random delays.
+    /// Percentage of backups whose requests reach one shard much later than all other shards. These backups don't get
+    /// the usual random delays.
     pub lopsided_percent: u32,
 }
 
 impl Plan {
-    /// Turns the plan into a run that focuses on backups. A third of these runs stay at cluster feature level 4, where
-    /// the operator taking a backup sends the requests that pause writes.
+    /// Turns the plan into a run that focuses on backups. A third of these runs stay at cluster feature level 4, to
+    /// test the older backup protocol in which the client pauses writes on each shard itself.
     pub fn focus_on_backups(&mut self) {
         self.add_backups();
         if self.stream("level of backups").u32(..3) == 0 {

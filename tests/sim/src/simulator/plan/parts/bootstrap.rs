@@ -28,7 +28,8 @@ pub struct BootstrapPlan {
     /// Percentage of writes to a node's identity file that are interrupted by a crash. That file stores the node's
     /// bootstrap state.
     pub cut_percent: u32,
-    /// Number of times per simulated minute that a disk is copied, or rolled back to its earlier copy.
+    /// Average number of times per simulated minute that a node's disk is either copied, or rolled back to the copy
+    /// made earlier.
     pub put_back: f64,
 }
 

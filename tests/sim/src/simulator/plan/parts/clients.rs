@@ -11,12 +11,13 @@ use crate::simulator::plan::mix;
 pub struct Clients {
     /// Whether clients start with a single address and no shard map, and fetch the map on demand.
     pub one_endpoint: bool,
-    /// Whether clients start with an outdated shard map, in which shards have different owners.
+    /// Whether clients start with an outdated shard map, which names the wrong preferred leader for each shard.
     pub old_map: bool,
     /// Whether nodes push newer shard maps to clients along with their responses, as a real server does on a client's
     /// batch request stream.
     pub pushes: bool,
-    /// Maximum time that a client waits for a response, in microseconds, or 0 to use the router's timeout.
+    /// Maximum time that a client waits for the response to one request, in microseconds, or 0 to use the client's
+    /// normal timeout.
     pub answer_micros_max: u64,
     /// Maximum time that the network may delay a client request, in microseconds, so that later requests overtake it.
     pub held_micros_max: u64,

@@ -83,9 +83,9 @@ impl Plan {
         }
     }
 
-    /// Disables cross-shard transactions if the run corrupts replica states. The simulator hides a corrupted replica's
-    /// responses from clients, but not its responses to two-phase commit requests, which would spread the corruption to
-    /// other shards.
+    /// Disables cross-shard transactions if the run injects corruption into replica states. The simulator hides a
+    /// corrupt replica's responses from clients, but the replica would still take part in two-phase commits. That would
+    /// spread the corruption to other shards.
     fn keep_altered_states_from_spreading(&mut self) {
         if self.divergences.often > 0.0 {
             self.data.spread_percent = 0;

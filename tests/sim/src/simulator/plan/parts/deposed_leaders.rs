@@ -15,8 +15,8 @@ pub struct StaleLeaders {
     /// Average number of times per simulated minute that a leader is kept from learning that it was deposed, or 0 to
     /// disable this fault.
     pub often: f64,
-    /// Which of the generated stale leader faults are actually injected. Shrinking keeps only those that a failing run
-    /// needs.
+    /// Which of the generated stale leader faults are actually injected. When a failing run is minimized, only the
+    /// faults needed to reproduce it are kept.
     pub kept: FaultSelection,
 }
 

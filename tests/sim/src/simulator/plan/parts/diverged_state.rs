@@ -10,11 +10,11 @@ use crate::simulator::plan::{FaultSelection, mix};
 pub struct Divergences {
     /// Average number of state corruptions per simulated minute, or 0 to disable them.
     pub often: f64,
-    /// Whether half of the injected state corruptions hide a record from the replica's key index, instead of altering
-    /// its in-memory state.
+    /// Whether half of the injected state corruptions should make a record disappear from the replica's key index.
+    /// Otherwise, all of them alter the replica's in-memory state.
     pub trees: bool,
-    /// Which of the generated state corruptions are actually injected. Shrinking keeps only those that a failing run
-    /// needs.
+    /// Which of the generated state corruptions are actually injected. When a failing run is minimized, only the
+    /// corruptions needed to reproduce it are kept.
     pub kept: FaultSelection,
 }
 

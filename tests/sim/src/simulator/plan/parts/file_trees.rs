@@ -6,8 +6,9 @@ use kv_core::file_tree::{IndexPlan, SECTION_BYTES};
 use crate::simulator::plan::Plan;
 
 impl Plan {
-    /// Generates the settings for a process's checkpoint file indexes from the process's seed. Simulated files are
-    /// small, so the indexes usually get small sections. Some seeds leave too little memory for a Bloom filter.
+    /// Generates random settings for the checkpoint file indexes of one simulated process. Simulated files are small,
+    /// so the settings usually make each index entry cover a small section of the file. Some seeds leave too little
+    /// memory for a Bloom filter.
     pub(crate) fn indexes(seed: u64) -> IndexPlan {
         let mut rng = Rng::with_seed(seed);
         IndexPlan {

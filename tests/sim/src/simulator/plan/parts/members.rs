@@ -17,23 +17,24 @@ pub struct Members {
     pub level: u32,
     /// Number of initial members that start with an older build. If 0, no node is ever downgraded.
     pub older: u64,
-    /// Number of nodes that use release 0.1.1 instead of 0.1.0 when they run an older build, whether from the start or
-    /// after a downgrade.
+    /// Number of nodes whose older build is release 0.1.1 rather than 0.1.0. A node runs its older build before it is
+    /// upgraded, or after it is downgraded.
     pub second: u64,
-    /// Number of nodes that use release 0.1.2 instead of an earlier release when they run an older build. This is
-    /// either 0 or the number of nodes.
+    /// Number of nodes whose older build is release 0.1.2 rather than an earlier one. A node runs its older build
+    /// before it is upgraded, or after it is downgraded. This is either 0 or the total number of nodes.
     pub third: u64,
-    /// Number of nodes that use release 0.1.3 instead of 0.1.2 when they run an older build.
+    /// Number of nodes whose older build is release 0.1.3 rather than 0.1.2. A node runs its older build before it is
+    /// upgraded, or after it is downgraded.
     pub fourth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
-    /// Percentage of node version changes that pick the node's older build instead of the newest one. Has no effect if
+    /// Percentage of build changes that put a node on its older release instead of the newest one. Has no effect if
     /// `older` is 0.
     pub back_percent: u32,
     /// Number of machines that join the cluster during the run.
     pub joins: u64,
-    /// Number of joining nodes that share a host (a server process) with an initial member. Each such host gets two of
-    /// them.
+    /// Number of joining nodes that run in the same server process as an initial member. They are assigned in pairs,
+    /// two to each such process.
     pub hosted: u64,
     /// Average number of replica moves that an operator requests per simulated minute.
     pub moves: f64,
@@ -52,8 +53,8 @@ pub struct Members {
     pub has_zones: bool,
     /// Number of consecutively numbered nodes that share a zone.
     pub zone_nodes: u64,
-    /// Which of the generated operator commands are actually issued. Shrinking keeps only those that a failing run
-    /// needs.
+    /// Which of the generated operator commands are actually issued. When a failing run is minimized, only the commands
+    /// needed to reproduce it are kept.
     pub kept: FaultSelection,
 }
 
@@ -153,8 +154,9 @@ impl Plan {
         self.nodes + self.members.joins
     }
 
-    /// Returns the highest feature level that the initial members may use when they choose the initial shard map. The
-    /// checkers need that map in advance, so the map must not depend on whether nodes are upgraded before bootstrap.
+    /// Returns the highest feature level that the initial members may use to compute the initial shard map. The
+    /// simulator's checkers need to know that map in advance, so it must be the same whether or not nodes are upgraded
+    /// before bootstrap.
     pub(crate) fn bootstrap_level(&self) -> Level {
         if self.members.older > 0 && self.members.third == 0 { Level::MEMBERS } else { self.members.newest() }
     }
