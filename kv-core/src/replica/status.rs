@@ -58,9 +58,9 @@ pub struct ShardStatus {
     pub last_index: LogIndex,
     /// The term of the last entry in the replica's Raft log.
     pub last_term: Term,
-    /// Whether the state is loaded and verified, so that the replica applies entries and serves requests.
+    /// Whether the replica's state machine is loaded and verified, so that it can apply entries and serve requests.
     pub live: bool,
-    /// Whether the replica lost a state that it previously had, and is waiting to fetch one from a peer.
+    /// Whether the replica has lost its state machine's data, and is waiting to fetch a copy from a peer.
     pub has_lost_state: bool,
     /// Whether the replica has been taken out of service.
     pub quarantined: bool,
@@ -85,8 +85,8 @@ pub struct ShardStatus {
     /// The log index of the newest checkpoint whose digest a quorum agrees on. Only confirmed checkpoints are sent to
     /// other replicas.
     pub confirmed: Option<LogIndex>,
-    /// Whether the replicas' states have diverged and no quorum agrees on any one of them. The replica does not serve
-    /// clients during such a dispute.
+    /// Whether the replicas' states have diverged, and no quorum agrees on any one of them. While that is the case, the
+    /// replica does not serve clients.
     pub disputed: bool,
     /// The id of the backup that is being restored, which keeps the shard closed to clients. `None` if no restore is
     /// running, and while the state is loading.
@@ -159,8 +159,8 @@ impl Replica {
         map.map().members.removed.contains_key(&self.id())
     }
 
-    /// Returns the group's Raft configuration and the log index at which it applies, if the configuration still has to
-    /// be reported to the meta shard.
+    /// Returns the Raft group's configuration if this leader still has to report it to the meta shard. It comes with
+    /// the highest log index that is both committed and persisted locally.
     pub(crate) fn unreported_configuration(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
         self.consensus
             .unreported_configuration(map)
@@ -190,8 +190,8 @@ impl Replica {
             && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
     }
 
-    /// Returns whether this leader still has work to do before the node shuts down. That is the case while a leadership
-    /// transfer is still possible, or while the shard's TTL clock has yet to be recorded in the log.
+    /// Returns whether this leader still has work to do before the node shuts down: either a leadership transfer is
+    /// still possible, or the clock by which the shard expires keys has yet to be saved in the Raft log.
     pub(crate) fn needs_leader_transfer(&self) -> bool {
         self.consensus.needs_leader_transfer()
             || (self.requests.is_expiring() && expiry::must_log_time_before_stop(&self.consensus, &self.machine))
@@ -208,7 +208,8 @@ impl Replica {
         self.consensus.waits_for_log()
     }
 
-    /// Returns whether the key index contains all of the state's changes up to the log index `index`.
+    /// Returns whether all changes up to the log index `index` have been written to checkpoint files and added to the
+    /// key index, which locates keys in those files.
     pub(crate) fn has_inserted(&self, index: LogIndex) -> bool {
         self.machine.checkpoint_index() >= Some(index) && !self.machine.is_checkpoint_in_progress()
     }
@@ -270,7 +271,7 @@ impl Replica {
         }
     }
 
-    /// Returns the entry at `index` in the in-memory Raft log, for use by external checks.
+    /// Returns the entry at `index` in the in-memory Raft log. Intended for correctness checks outside the core.
     pub(crate) fn entry(&self, index: LogIndex) -> Option<crate::storage::log::record::LogEntry> {
         self.consensus.entry(index)
     }
@@ -281,8 +282,8 @@ impl Replica {
         self.machine.table_bytes()
     }
 
-    /// Returns whether a checkpoint is being written. If so, the replica would have to skip a new group-wide
-    /// checkpoint.
+    /// Returns whether the replica is writing a checkpoint. Until it finishes, it has to skip any new checkpoint that
+    /// its Raft group takes.
     pub(crate) fn is_writing_checkpoint(&self) -> bool {
         self.machine.is_checkpoint_in_progress()
     }
@@ -304,8 +305,8 @@ impl Replica {
         log.bytes() - self.consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed))
     }
 
-    /// Returns how many more bytes writes of this class may add to the in-memory Raft log, if at most a quarter of the
-    /// log's budget is left. Returns `None` if more is left.
+    /// Returns how many more bytes writes of the given class (ordinary or bulk) may add to the in-memory Raft log.
+    /// Returns `None` if memory is not scarce, meaning that more than a quarter of the log's budget is left.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         self.machine.scarce_budget(class, settings)
     }

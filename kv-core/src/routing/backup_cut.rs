@@ -20,11 +20,12 @@ use crate::model::{
     types::{NodeId, ShardId},
 };
 
-/// How long leaders may hold back writes for a backup, as a multiple of the measured round-trip time. The hold normally
-/// lasts for two round trips to the leaders plus two commits, and this limit allows twice that.
+/// Maximum time for which shard leaders may pause writes for a backup, as a multiple of the measured round-trip time.
+/// The pause normally takes two round trips to the leaders plus two commits, and this limit allows twice that.
 const ROUND_TRIPS_IN_A_HOLD: u64 = 8;
 
-/// A request to one replica to perform a step of a backup cut.
+/// A request to one replica to perform a step of the backup protocol, which captures all shards at one consistent
+/// point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The node that hosts the replica.
@@ -38,10 +39,10 @@ pub struct Call {
 /// One shard's part of a backup cut, the consistent point in time across all shards that a backup captures.
 #[derive(Clone, Debug, Default)]
 pub struct ShardCut {
-    /// The shard's applied state at the log entry where the backup's checkpoint is taken.
+    /// A summary of the shard's state, such as its log index and revision, at the point that the backup captures.
     pub state: AppliedState,
-    /// The nodes that hold the checkpoint files for `state`, each with its list of files, starting with the leader.
-    /// Never empty once the backup cut is complete.
+    /// The nodes from which the backup can read the shard's checkpoint, each with its list of files. The leader comes
+    /// first. Never empty once the backup has captured all shards.
     pub offers: Vec<(NodeId, OfferedFiles)>,
     /// The nodes that host the shard's replicas. Once the backup's `Prepare` step has succeeded, the leader comes
     /// first.
@@ -55,8 +56,8 @@ pub struct ShardCut {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// Measures the round-trip time to the shard leaders by sending each a `Renew` request. It takes the same network
-    /// path as the requests of the `Hold`, `Mark` and `Confirm` stages.
+    /// The stage that measures the round-trip time to the shard leaders, before they pause writes for the backup. It
+    /// sends each leader a `Renew` request, which takes the same network path as the requests sent during the pause.
     Measure,
     Hold,
     Mark,
@@ -73,8 +74,8 @@ pub struct Cut {
     is_first_round: bool,
     /// The longest time for which this backup attempt asks the shard leaders to hold back writes, in microseconds.
     hold_micros: u64,
-    /// Time spent in the `Hold`, `Mark` and `Confirm` stages, during which the shard leaders hold back writes, in
-    /// microseconds.
+    /// Time in microseconds that this backup attempt has spent in the stages that pause writes: `Hold`, `Mark` and
+    /// `Confirm`.
     held_micros: u64,
     /// Time since any replica last completed a step of the backup protocol, in microseconds.
     stalled_micros: u64,
@@ -98,8 +99,8 @@ impl Cut {
         }
     }
 
-    /// Returns a new attempt at the backup cut after this one failed. If this attempt exceeded the time limit for
-    /// holding back writes, the new one gets a longer limit.
+    /// Returns a new attempt to capture all shards for the backup, after this one failed. If this attempt exceeded the
+    /// time limit for pausing writes, the new one gets a longer limit.
     #[must_use]
     pub fn next_attempt(&self, map: &ShardMap) -> Self {
         // The measured round-trip time doesn't reveal slow commits, but an expired hold does.

@@ -37,8 +37,8 @@ pub const PAGE_ENTRIES_MAX: usize = 1_000;
 /// entry. A page from a single shard may exceed it slightly, because that page includes the entry that reaches the
 /// limit.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Minimum number of entries and bytes that a scan requests from each shard, however many shards there are. Fewer
-/// entries are only requested when the scan has nearly reached the caller's limit on results.
+/// Minimum number of entries, and minimum number of bytes, that a scan requests from each shard, however many shards
+/// there are. A scan only requests fewer entries when it is close to the caller's limit on results.
 const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
 /// Number of entries in the first page of a scan that may have many pages. This page is kept small to reduce latency,
 /// because the caller gets no results until the whole page has arrived.
@@ -62,7 +62,7 @@ pub struct Scan {
 /// A request to one shard for the next page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRequest {
-    /// The remaining part of the scan.
+    /// The scan's parameters, with the key range narrowed to the keys that have yet to be fetched.
     pub scan: Scan,
     /// The range of hash ring positions to scan. The request is sent to the shard that owns the start of this range.
     pub arc: Arc,
@@ -131,7 +131,7 @@ pub struct ScanMerger {
     /// Target number of entries for the next page, which is divided among the shards.
     page_entries: usize,
     prefetch_bytes: usize,
-    /// The scan's progress in each hash ring arc, sorted by arc.
+    /// The scan's cursor and buffered entries for each range of the hash ring, sorted by range.
     parts: Vec<Part>,
 }
 
@@ -143,7 +143,8 @@ struct Part {
     rest: Option<KeyRange>,
     found: VecDeque<Found>,
     bytes: usize,
-    /// The size in bytes of the first entry in `rest` if the last page omitted it as too large, and 0 otherwise.
+    /// The size in bytes of the next entry to fetch, if the shard left it out of the last page because it was too
+    /// large. 0 otherwise.
     left_out: usize,
 }
 
@@ -217,8 +218,8 @@ impl ScanMerger {
             .collect()
     }
 
-    /// Chooses which oversized entries to fetch now. `large` lists the hash ranges whose next entry was left out of a
-    /// page as too large. Returns the earliest of them in scan order that fit in the prefetch budget.
+    /// Chooses which oversized scan entries to fetch now. Each element of `large` is a hash range whose next entry was
+    /// too large for a page. Returns as many of them as fit in the prefetch budget, in scan order.
     fn select_large_to_fetch<'a>(
         &self,
         mut large: Vec<(&'a Part, &'a KeyRange)>,

@@ -78,8 +78,8 @@ pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Conte
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
-/// Checks that the shard has reached the cluster feature level `level`. If `needs_time` is set, also checks that the
-/// leader has an up-to-date estimate of the shard's TTL clock.
+/// Checks that the shard has reached the cluster feature level `level`. If `needs_time` is set, also checks that a
+/// newly elected leader has caught up with the replicated clock by which the shard expires keys.
 pub(super) fn check_extended(
     machine: &Machine,
     level: Level,
@@ -100,10 +100,11 @@ pub(super) fn check_extended(
     Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
-/// Checks that the shard owns `key`, and that the request's `epoch` matches the epoch in the replicated state.
+/// Checks that the shard owns `key`, and that the request was routed with the current version (`epoch`) of the shard's
+/// entry in the shard map.
 ///
-/// The epoch check is skipped once the cluster's feature level allows membership changes. From then on, moving a
-/// replica also increases the epoch in the shard map, and the replicated state doesn't track those increases.
+/// The epoch check is skipped once the cluster's feature level allows membership changes. From then on, replica moves
+/// also increase the epoch, but only in the shard map, so the shard no longer knows its current epoch.
 ///
 /// # Errors
 /// Fails if the client's shard map is stale.

@@ -31,9 +31,9 @@ use crate::{
     },
 };
 
-/// Number of consecutive cache misses after which clients waiting on a topic are woken without checking whether there
-/// are messages. One check reads three records: the partition's two metadata records (head and `Extra`), and a consumer
-/// group's record.
+/// Maximum number of consecutive cache misses while checking a topic partition for messages. After that, the waiting
+/// clients are woken without the check. The factor is 3 because a check reads three records: two with the partition's
+/// metadata, and one for the consumer group.
 const MISSES_MAX: u8 = 3 * KEY_MISSES_MAX;
 
 /// Maximum total bytes of newly published messages to include in the responses to a partition's waiting subscribers,
@@ -59,7 +59,8 @@ struct WaitQueue {
     waiters: VecDeque<Waiter>,
     /// Number of available messages that are reserved for consumers that were woken but have not claimed them yet.
     expected_claims: u64,
-    /// Number of consecutive ticks in which none of the woken consumers has claimed the messages reserved for them.
+    /// Number of consecutive ticks for which messages have been reserved for woken consumers without any of those
+    /// consumers claiming them.
     unclaimed_ticks: u8,
     next_due: Option<LogTime>,
     fetch: Option<FetchNumber>,
@@ -71,7 +72,7 @@ struct Waiter {
     request: RequestId,
     count: u32,
     last_hash: Option<u64>,
-    /// When the wait times out, on the node's steady clock.
+    /// When the long poll times out, on the node's steady (monotonic) clock.
     until: Time,
 }
 
@@ -170,16 +171,17 @@ impl TopicWaits {
         self.queues.retain(|_, wait_queues| !wait_queues.is_empty());
     }
 
-    /// Removes all waits and returns their request ids.
+    /// Removes all pending long polls for topic messages, and returns their request ids.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = RequestId> + use<> {
         let wait_queues = std::mem::take(self).queues.into_values().flat_map(BTreeMap::into_values);
         wait_queues.flat_map(|wait_queue| wait_queue.waiters).map(|waiter| waiter.request)
     }
 
-    /// Responds to the waits for which messages are available.
+    /// Responds to the long polls for which topic messages are now available.
     ///
     /// # Errors
-    /// Fails if the key index fails. The waits continue after the state is reloaded.
+    /// Fails if a lookup in the key index fails. The long polls stay pending, and are checked again after the replica
+    /// reloads its state.
     #[inline(never)]
     pub(super) fn answer(
         &mut self,
@@ -268,8 +270,8 @@ fn tail_if_available(
 }
 
 impl WaitQueue {
-    /// Sends `tail` to the subscribers whose last message it directly follows, and returns the number of subscribers
-    /// served.
+    /// Sends the partition's newest messages (`tail`) to each waiting subscriber that has read up to the start of them.
+    /// Returns the number of subscribers served.
     fn deliver(&mut self, tail: &Tail, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();
         let copy_bytes = tail.bytes + size_of_val(tail.messages.as_slice());

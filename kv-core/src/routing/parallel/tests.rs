@@ -21,8 +21,8 @@ struct Shards {
     counters: BTreeMap<String, i64>,
     /// The last hash ring position of each shard.
     ends: BTreeSet<u64>,
-    /// What happens at each page request: the hash ring position at which a shard splits just before the request, if
-    /// any, and whether the responding node runs an older release.
+    /// The scripted conditions for each page request of the test. Each has the hash ring position at which a shard
+    /// splits just before the request, if any, and whether the responding node runs an older release.
     events: Vec<(Option<u64>, bool)>,
 }
 

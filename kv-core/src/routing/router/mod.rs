@@ -60,7 +60,7 @@ impl From<&Key> for Destination {
 pub struct Target {
     /// The shard that the operation is addressed to.
     pub shard: ShardId,
-    /// The epoch of the shard's row in the shard map, to be sent with the request.
+    /// The version (epoch) of the shard's entry in the shard map, to be sent with the request.
     pub epoch: Epoch,
     /// The shard's last known leader, or its preferred leader if no leader is known.
     pub node: NodeId,
@@ -96,7 +96,8 @@ pub struct Router {
 #[derive(Clone, Copy, Debug, Default)]
 struct Health {
     answered_at: Time,
-    /// When the earliest operation that timed out was sent, provided that the node has sent nothing since.
+    /// The send time of the earliest operation that timed out on this node. `None` if none has timed out since the
+    /// node's last message.
     silent_since: Option<Time>,
     failures: u32,
     backoff_until: Time,

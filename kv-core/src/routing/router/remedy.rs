@@ -16,7 +16,7 @@ pub enum Remedy {
     FreshMap,
     /// Back off, because the node is overloaded or its disk is full.
     Backoff,
-    /// Retry in a new session, provided that the write certainly had no effect.
+    /// Open a new client session and retry in it, provided that the write certainly had no effect.
     NewSession,
     /// Return the error, because retrying can't help.
     Nothing,

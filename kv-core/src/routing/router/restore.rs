@@ -19,8 +19,8 @@ use crate::model::{
     types::{NodeId, Time},
 };
 
-/// How long a node must keep reporting the same shard map, one that differs from the client's without being newer,
-/// before this counts as evidence of a cluster restore. In microseconds.
+/// How long a node must keep reporting the same conflicting shard map before the client takes that as evidence of a
+/// cluster restore, in microseconds. A map conflicts if it differs from the client's but is not newer.
 pub const MISMATCH_MICROS_MIN: u64 = 1_000_000;
 /// How long the client remembers which shard map a node last reported, in microseconds. Older reports are ignored when
 /// detecting a cluster restore.
@@ -30,8 +30,8 @@ const MISMATCH_EXPIRY_MICROS: u64 = 20_000_000;
 /// map.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RestoreDetector {
-    /// The fingerprint of the router's shard map as it was first adopted, before routing hints in error responses
-    /// updated any of its rows.
+    /// The hash of the router's shard map at the time it was adopted. It doesn't reflect later updates to individual
+    /// shards from the routing hints in error responses.
     pub(super) own: u64,
     /// The latest shard map report of each node that has responded within [`MISMATCH_EXPIRY_MICROS`].
     answers: BTreeMap<NodeId, ReportedMap>,
@@ -77,8 +77,8 @@ impl RestoreDetector {
         self.answers.insert(node, ReportedMap { fingerprint, first, last: now });
     }
 
-    /// Returns whether a majority of the nodes listed in the map `of` have each been reporting a shard map with this
-    /// `fingerprint` for at least `MISMATCH_MICROS_MIN`.
+    /// Returns whether a majority of the nodes in the shard map `of` have consistently reported a map with the hash
+    /// `fingerprint`, each for at least `MISMATCH_MICROS_MIN`.
     fn majority_reports(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
         let is_persistent = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= MISMATCH_MICROS_MIN;

@@ -17,7 +17,8 @@ pub(super) struct Route {
     last: u64,
     pub(super) shard: ShardId,
     pub(super) epoch: Epoch,
-    /// The shard's known leader, or else its preferred leader. 0 if the shard map has a gap at these positions.
+    /// The node to try first: the shard's known leader, or else its preferred leader. 0 if no shard in the map covers
+    /// this route's hash range.
     pub(super) node: NodeId,
 }
 

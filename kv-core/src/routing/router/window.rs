@@ -17,10 +17,11 @@ pub const WINDOW_MAX: usize = 1_024;
 #[derive(Clone, Debug)]
 pub struct Window {
     count_max: usize,
-    /// Number of sequence numbers before the start of the window, all of which belong to finished writes. The window
-    /// starts at `closed + 1`.
+    /// The highest sequence number up to which all of the session's writes have finished. The window starts at
+    /// `closed + 1`.
     closed: u64,
-    /// Whether each sequence number, starting at the floor, is still open. The first one always is.
+    /// For each sequence number in the window, whether its write is still in flight. The window starts at the oldest
+    /// such write, so the first element is always true.
     open: VecDeque<bool>,
 }
 

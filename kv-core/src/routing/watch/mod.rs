@@ -44,8 +44,9 @@ pub struct ChangesRequest {
     /// The revision up to which the client has received all changes. `None` for a new watch, in which case the leader
     /// responds with the current revision to start from.
     pub after: Option<Revision>,
-    /// The shard's generation when it assigned the revision `after`, or a later generation. A generation is a random id
-    /// that lets a shard restored from a disk copy detect revisions from the history that it lost.
+    /// The generation (a random id) that the shard had when it assigned the revision `after`, or a later generation. A
+    /// shard that was restored from a disk copy reuses revision numbers, and uses this id to detect that `after`
+    /// belongs to the history that it lost.
     pub generation: Option<Generation>,
     /// The key at which the watch's initial listing of existing entries continues, or `None` if no listing is in
     /// progress. The client has not received this key yet.
@@ -60,12 +61,12 @@ pub struct Changes {
     /// The range of hash ring positions that the response covers. This is the requested range, or only its first part
     /// if the shard has split.
     pub arc: Arc,
-    /// The shard to query for the next changes in `arc`.
+    /// The shard to which the watch should send its next request for the hash range `arc`.
     pub shard: ShardId,
     /// The revision up to which all changes have been delivered.
     pub revision: Revision,
-    /// The shard's generation when it assigned `revision`. A generation is a random id that lets a shard restored from
-    /// a disk copy detect revisions from the history that it lost.
+    /// The generation (a random id) that the shard had when it assigned `revision`. A shard that was restored from a
+    /// disk copy reuses revision numbers, and uses this id to detect revisions from the history that it lost.
     pub generation: Option<Generation>,
     /// The change events, in ascending order of `Event::place`.
     pub changes: Vec<Event>,
@@ -84,9 +85,9 @@ pub struct Event {
     pub key: Key,
     /// The revision at which the key was changed.
     pub revision: Revision,
-    /// The shard's revision after the change was applied, which determines the event's position in the stream. This
-    /// normally equals `revision`. It is greater for a write by a cross-shard transaction, because that write's
-    /// `revision` was assigned earlier, when the key was locked.
+    /// The shard's revision after the change was applied, which orders the events in the watch stream. It equals
+    /// `revision`, except for writes by cross-shard transactions. Those get their `revision` earlier, when the key is
+    /// locked.
     pub place: Revision,
     /// The key's value if the key exists. Empty in a keys-only watch.
     pub value: Value,

@@ -130,7 +130,7 @@ struct Round {
     began_at: Time,
     /// The round's start time on the node's steady clock, from which leases are measured.
     began_steady: Time,
-    /// The commit index when the round started.
+    /// The leader's commit index when the ReadIndex round started.
     index: LogIndex,
     waiters: Vec<Waiter>,
 }
@@ -246,10 +246,9 @@ impl Reads {
     /// Queues an internal request to confirm this replica's leadership in the next ReadIndex round, and returns the
     /// request's id.
     ///
-    /// Internal requests have no deadline, so they would pile up while the log is stalled. The new request therefore
-    /// replaces the earlier ones, since confirming it also confirms them. The exception is the oldest request whose
-    /// round has already completed. If that were replaced too, a steady stream of requests could delay every result
-    /// indefinitely.
+    /// The new request replaces earlier internal requests, since confirming it also confirms them. They have no
+    /// deadline, so they would otherwise pile up while the log is stalled. Only the oldest request whose round has
+    /// completed is kept, so that a steady stream of new requests can't delay every result indefinitely.
     pub(super) fn request_confirmation(&mut self) -> ConfirmationId {
         let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Internal(_));
         let mut is_oldest = true;
@@ -426,8 +425,9 @@ impl Reads {
         has_confirmed
     }
 
-    /// Marks `waiters` as confirmed, because this replica is known to have been the leader at time `as_of`, with commit
-    /// index `index`. Their read index is the higher of `index` and `acknowledged`.
+    /// Assigns a read index to `waiters`, now that this replica is known to have been the leader at time `as_of`. The
+    /// read index is the commit index at that time (`index`), or the index of the last acknowledged async write
+    /// (`acknowledged`) if that is higher.
     fn confirm(&mut self, index: LogIndex, acknowledged: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
         point!(ReadWaitedForAsync if acknowledged > index);
         // A client whose async write was acknowledged must be able to read it, even if it is not committed yet.

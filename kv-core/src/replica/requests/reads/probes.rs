@@ -30,14 +30,14 @@ pub(in crate::replica::requests) struct FollowerReads {
 #[derive(Debug)]
 struct Probe {
     number: u64,
-    /// The node that the probe was sent to, which was the leader at the time.
+    /// The node that this follower sent its ReadIndex request to, which was the leader at the time.
     sent_to: NodeId,
     sent_at: Time,
     ticks: u64,
     index: Option<LogIndex>,
-    /// Whether the probe was rejected, because the node is no longer the leader or has too many pending requests. The
-    /// probe is only resent on the next tick, because otherwise the two nodes would exchange probes and rejections as
-    /// fast as the network allows.
+    /// Whether this follower's ReadIndex request was rejected, because the receiver is no longer the leader or has too
+    /// many pending requests. The request is only resent on the next tick, to avoid a tight loop of retries and
+    /// rejections.
     is_rejected: bool,
 }
 

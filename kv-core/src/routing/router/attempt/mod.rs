@@ -50,8 +50,8 @@ const NO_WAIT_MS: u64 = 0;
 /// attempt that gets no response.
 pub const RESPONSE_TIMEOUT_MICROS_MIN: u64 = 1_000_000;
 
-/// How long a node may send nothing at all before it is suspected to be frozen, in microseconds. With default settings,
-/// its followers elect another leader after this time.
+/// How long a node may send nothing at all before the client suspects that it is frozen, in microseconds. With default
+/// settings, this is also when the shards that the node leads elect a new leader.
 pub const SILENCE_TIMEOUT_MICROS: u64 = 500_000;
 
 /// Returns the backoff for an operation that has been searching for a leader for `searched_micros`. The backoff is a
@@ -77,8 +77,8 @@ pub enum OperationKind {
 /// The result of carrying out the previous [`Decision`] for an operation.
 #[derive(Clone, Copy, Debug)]
 pub enum LastResult<'a> {
-    /// There was no previous decision, or the decision was to wait. After a [`Decision::Send`], this is treated as
-    /// [`LastResult::NoAnswer`].
+    /// There is no result to report, because this is the first call or the previous decision was to wait. If passed
+    /// after a [`Decision::Send`], it is treated as [`LastResult::NoAnswer`].
     Nothing,
     /// The node responded with an error.
     Refused(&'a Error),
@@ -104,7 +104,7 @@ pub enum Decision {
         node: NodeId,
         /// The shard that the operation is addressed to.
         shard: ShardId,
-        /// The epoch of the shard's row in the shard map, to be sent with the request.
+        /// The version (epoch) of the shard's entry in the shard map, to be sent with the request.
         epoch: Epoch,
         /// How long to wait for a response before requesting the next decision, in microseconds. Never extends past the
         /// operation's deadline.
@@ -115,10 +115,10 @@ pub enum Decision {
         /// The backoff duration in microseconds, at least 1.
         micros: u64,
     },
-    /// The session has expired, and the write certainly had no effect. The caller must give the write an idempotency
-    /// key in a new session, and then request the next decision with [`LastResult::Nothing`].
+    /// The client's session has expired, and the write certainly had no effect. The caller must assign the write a new
+    /// idempotency key in a new session, and then request the next decision with [`LastResult::Nothing`].
     Renew,
-    /// The operation has failed with this error, whose outcome covers all attempts.
+    /// Stop retrying and return this error. The error's outcome says whether any of the attempts may have taken effect.
     GiveUp(Error),
 }
 

@@ -5,7 +5,7 @@ use super::*;
 /// A timeout of 50 microseconds, which is too short for any node to respond.
 const SHORT: u64 = 50;
 
-/// Runs a read with a deadline that no node can meet, and passes `last` to the retry logic as the attempt's result.
+/// Runs a read whose deadline is too short for any node to meet, so that its only attempt fails with the result `last`.
 /// Returns the node that the read was sent to.
 fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
