@@ -34,8 +34,8 @@ pub struct Verified {
     pub(super) reader: Arc<BackupReader>,
     /// Manifest indexes of the shards that are skipped because they are corrupt.
     pub(super) corrupt_shards: BTreeSet<usize>,
-    /// The topics and blobs that can still be restored in full when the backup's corrupt shards are skipped. `None`
-    /// until this has been computed.
+    /// The topics and blobs that have no keys in the backup's corrupt shards, and so can still be restored in full.
+    /// `None` until computed.
     pub(super) complete_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
 }
@@ -123,8 +123,8 @@ impl Store {
         Ok(corrupt)
     }
 
-    /// Runs `work` on a blocking thread, with access to the files of the shard at manifest index `at`. If this future
-    /// is dropped, the work stops soon afterwards.
+    /// Runs `work` on a blocking thread, giving it access to the files of one shard of `backup`. `at` is the shard's
+    /// index in the backup's manifest. If this future is dropped, the work stops soon afterwards.
     pub(super) async fn download<T: Send + 'static>(
         &self,
         backup: &Backup,
@@ -228,8 +228,8 @@ impl Verified {
     }
 }
 
-/// Returns messages that describe what is lost by skipping a corrupt shard of a backup: its own keys, and the writes of
-/// any in-flight transactions whose commit decision it stored.
+/// Returns messages that describe what is lost by skipping a corrupt shard of a backup. Besides the shard's keys, this
+/// includes the writes of any in-flight transactions whose commit decision was stored in that shard.
 fn describe_losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
     let causes = lines.replace('\n', "; ");
     let Some([first, last]) = shard.arc else { return vec![format!("the users are left out: {causes}")] };

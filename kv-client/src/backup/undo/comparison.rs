@@ -18,8 +18,8 @@ use crate::backup::{
 /// processes the results. The thread blocks when the queue is full. Each item can be up to 1 MiB.
 const QUEUED_MAX: usize = 4;
 
-/// Two shards to compare, as indexes into the earlier and the later backup's manifest. The later shard's hash range
-/// lies within the earlier shard's.
+/// Two shards to compare: one from the earlier backup and one from the later backup, each as an index into that
+/// backup's manifest. The later shard's hash range lies within the earlier shard's.
 pub(super) type Pair = (usize, usize);
 
 #[derive(Clone)]
@@ -39,9 +39,10 @@ impl Comparison {
         self.shards(pair).into_iter().map(Shard::stored_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Verifies one shard from each of the two backups and compares them, on a blocking thread. The changed keys are
-    /// streamed to `work`, which must consume the whole stream. Returns the locks of in-flight transactions that were
-    /// found in the shards, along with the result of `work`.
+    /// Verifies and compares a shard of the earlier backup and a shard of the later one, on a blocking thread. The
+    /// changed keys are streamed to `work`, which must consume the whole stream.
+    ///
+    /// Returns the key locks that in-flight transactions held in the two shards, and the result of `work`.
     pub(super) async fn read<T, F: Future<Output = Result<T>>>(
         &self,
         pair: Pair,
@@ -85,9 +86,9 @@ impl Comparison {
         compared.expect("a download that succeeds has given its files").map_err(Error::Damaged)
     }
 
-    /// Turns a generic corruption or decryption error in `result` into a specific one, by verifying both backups. The
-    /// new error says which backup is corrupt, was pruned in the meantime, or needs a different decryption key. Any
-    /// other result is returned unchanged.
+    /// Adds detail to a corruption or decryption error in `result`, by verifying both of the backups being compared.
+    /// The new error names the backup, and says whether it is corrupt, was pruned in the meantime or needs a different
+    /// decryption key. Any other result is returned unchanged.
     pub(super) async fn diagnose_failure<T>(&self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Damaged(_) | Error::Invalid(_))) {
             self.store.verify(&self.window.earlier).await?;

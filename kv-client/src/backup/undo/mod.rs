@@ -44,14 +44,16 @@ const EXAMPLES_MAX: usize = 10;
 /// The changes between two verified backups, ready to be previewed or reverted. Created by [`Store::compare`].
 pub struct Undo {
     comparison: Comparison,
-    /// The shards to process, each as a pair from the earlier and the later backup, together with the keys that
-    /// changed. The changes are `None` if they did not fit in memory, and must then be read again.
+    /// The pairs of shards (one from each backup) that the undo processes, each with its changed keys. A pair's changes
+    /// are `None` if they did not fit in memory, and must then be read from the backups again.
     pairs: Vec<(Pair, Option<Vec<Change>>)>,
 }
 
-/// Key counts from an undo or its preview. Keys are counted by what the undo does with them ([`Verdict`]), and by how
-/// they changed between the two backups ([`ChangeKind`]). The counts by `ChangeKind` only include keys whose verdict is
-/// `Undo`, `AlreadyUndone` or `Changed`.
+/// Key counts from an undo or its preview.
+///
+/// Keys are counted both by what the undo does with them ([`Verdict`]) and by how they changed between the two backups
+/// ([`ChangeKind`]). The second set of counts leaves out the keys that an undo never reverts: those with a time to
+/// live, and those that store topics, blobs or WebSocket tickets.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct UndoReport {
@@ -110,9 +112,10 @@ impl Store {
     }
 }
 
-/// Finds the keys that changed between two backups, comparing several pairs of shards concurrently. Each pair's changes
-/// are returned if they fit in the memory budget. The locks of in-flight transactions that were found in each pair are
-/// passed to `take_locks`.
+/// Finds the keys that changed between two backups, comparing several pairs of shards concurrently. Returns each pair
+/// with its changes, or with `None` if they don't fit in the memory budget.
+///
+/// Calls `take_locks` once per pair, with the key locks that in-flight transactions held in those shards.
 async fn find_changes(
     comparison: &Comparison,
     pairs: Vec<Pair>,

@@ -123,9 +123,11 @@ pub(crate) enum Command {
     Topic(TopicCommand),
     /// Publish a message, or one for each line of standard input
     ///
-    /// An empty line publishes an empty message. A line counts as binary if it contains a control character other than
-    /// tab, form feed or escape, or if it ends with LF and is not valid UTF-8. From the first such line on, all input
-    /// is treated as binary, and only the trailing LF or CR LF is stripped from each line.
+    /// An empty line publishes an empty message.
+    ///
+    /// Input is read as text up to the first binary line. From there on, lines are published unchanged, apart from the
+    /// trailing LF or CR LF. A line is binary if it contains a control character other than tab, form feed or escape,
+    /// or if it ends with LF and is not valid UTF-8.
     #[command(examples = &["kv publish mails 'welcome ada' --delay 15m", "kv publish news < lines.txt"])]
     Publish(Publish),
     /// Print a topic's messages as they arrive
@@ -180,8 +182,8 @@ pub(crate) enum Command {
     Undo(UndoCommand),
     /// Show nodes, shards, leaders, terms and lag
     ///
-    /// With --wait, kv doesn't wait for a node that is drained, dead or being removed, as long as that node's shards
-    /// can tolerate one more failure without it.
+    /// --wait ignores a node that is drained, dead or being removed, provided that its shards can tolerate one more
+    /// failure without it.
     #[command(examples = &["kv status", "kv status --wait 5m --settled"])]
     Status(Status),
     /// Diagnose current and upcoming problems, and suggest fixes
@@ -199,7 +201,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     #[command(examples = &["kv shard list", "kv shard move 7 --from 1 --to 4 --wait 10m"])]
     Shard(ShardCommand),
-    /// Allow rollback during an upgrade, or finalize it
+    /// Keep rollback possible during an upgrade, or finalize the upgrade
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
     /// Enable authentication

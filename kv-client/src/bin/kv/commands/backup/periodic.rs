@@ -131,21 +131,22 @@ fn delay(interval: Duration, run_time: Duration, has_failed: bool) -> Duration {
     if has_failed { interval.min(RETRY_AFTER) } else { interval.saturating_sub(run_time) }
 }
 
-/// Returns whether the error means that we are connected to old nodes that were left out when the cluster was
-/// recovered. That condition is permanent, so a retry can't help.
+/// Returns whether the error means that the client reached old nodes that were excluded from the cluster during a
+/// recovery from quorum loss. The exclusion is permanent, so a retry can't help.
 fn is_abandoned(error: &Error) -> bool {
     matches!(error, Error::Invalid(what) if what.contains("recovered without them"))
 }
 
 impl LastPrune {
-    /// Returns the updated record of the last prune, after a successful backup that started at `began`. `recent` is the
-    /// previous record if this backup skipped pruning, or `None` if this backup pruned the store.
+    /// Returns the pruning state after a successful backup that started at `began`. Pass `None` for `recent` if the
+    /// backup pruned the store, which resets the state. Otherwise pass the previous state, whose count of backups since
+    /// the last prune is incremented.
     fn after_run(recent: Option<Self>, began: Instant) -> Self {
         recent.map_or(Self { began, runs_since: 0 }, |last| Self { runs_since: last.runs_since + 1, ..last })
     }
 
-    /// Returns whether the last prune is recent enough for the next backup to skip pruning. `keep` is the value of
-    /// `--keep`, and prunes are frequent enough that the store never holds more than twice that many backups.
+    /// Returns whether the last prune is recent enough for the next backup to skip pruning. Pruning is due after
+    /// `PRUNE_INTERVAL`, or sooner if the store could otherwise exceed twice the `--keep` limit, `keep`.
     fn is_recent(self, keep: usize) -> bool {
         self.began.elapsed() < PRUNE_INTERVAL && (keep == 0 || self.runs_since + 1 < keep)
     }

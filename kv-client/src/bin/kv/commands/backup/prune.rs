@@ -60,8 +60,8 @@ pub(super) struct Prune {
     /// Show what would be removed, without removing anything
     #[arg(long)]
     dry_run: bool,
-    /// Also remove orphaned files: backup data that is normally kept because the store's manifests went missing from
-    /// backups/
+    /// Also remove orphaned data files, whose manifests went missing from the store's backups/ directory; a normal
+    /// prune keeps them for 30 days
     #[arg(long, conflicts_with = "dry_run")]
     orphans: bool,
 }
@@ -70,7 +70,7 @@ pub(super) struct Prune {
 pub(super) struct Remove {
     /// The directory or object store URL of the backups
     url: String,
-    /// A backup id, or a prefix of at least four digits
+    /// The ids of the backups to remove; each can be abbreviated to its first four or more digits
     #[arg(required = true, value_name = "ID", value_parser = id)]
     ids: Vec<String>,
     /// Remove a backup even if a restore from it started in the last two days

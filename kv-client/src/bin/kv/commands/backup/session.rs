@@ -146,8 +146,8 @@ fn read_identities(path: &Path) -> Result<String, Exit> {
     Ok(text)
 }
 
-/// Returns a function that converts a backup error to an `Exit`. `state` is appended to the error message, and
-/// describes the effect of the failure, for example "Nothing was written."
+/// Returns a function that converts a backup error to an `Exit`, appending `state` to the error message. `state` tells
+/// the user what the failed command did or didn't change, for example "Nothing was written."
 pub(super) fn exit_with_state(state: &str) -> impl Fn(Error) -> Exit {
     move |error| {
         let message = format!("{error}\n    {state}").trim_end().to_owned();

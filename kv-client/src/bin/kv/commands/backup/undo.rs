@@ -22,11 +22,11 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// Exit code for a failed precondition. `kv undo` uses it if keys to revert were modified again after the later of the
-/// two backups.
+/// Exit code for a failed precondition. `kv undo` uses it if some of the keys that it would revert have been modified
+/// since the later of its two backups.
 const CONFLICT: u8 = 4;
-/// Threshold, in seconds, at which `kv undo` warns that a chosen backup is far from the requested time. With frequent
-/// backups, the gap stays below this value.
+/// Minimum gap, in seconds, between a requested time and the chosen backup for `kv undo` to print a warning. With
+/// frequent backups, the gap stays below this value.
 const EXCESS_SECS_MIN: u64 = 15;
 
 /// Arguments of `kv undo`.
@@ -42,8 +42,8 @@ pub(crate) struct UndoCommand {
     /// backup before then
     #[arg(long, value_name = "TIME|ID")]
     from: WindowEnd,
-    /// The later backup, by id, time or age; a time or age selects the first backup after then. With `newest`, valid
-    /// writes made after the bad ones are reverted too
+    /// The later backup, by id, time or age; a time or age selects the first backup after then. `newest` reverts
+    /// everything up to the newest backup, including valid writes that followed the mistake
     #[arg(long, value_name = "TIME|ID", default_value = "newest")]
     to: WindowEnd,
     /// Skip keys that were modified again after the later backup, and undo the rest
@@ -233,8 +233,8 @@ fn explain_no_changes(undo: &Undo, preview: &UndoReport, args: &UndoCommand) {
     }
 }
 
-/// Prints a warning if `--to` selects the newest backup. That backup may not coincide with the end of the bad writes,
-/// so the undo could revert later valid writes, or miss bad ones.
+/// Prints a warning if `kv undo` reverts changes up to the newest backup. That backup may be later or earlier than the
+/// end of the user's mistake, so the undo could revert valid writes or miss bad ones.
 fn warn_if_open_ended(window: &Window, args: &UndoCommand) {
     if args.to != WindowEnd::Backup(At::Newest) {
         return;

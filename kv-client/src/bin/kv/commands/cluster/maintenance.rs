@@ -51,8 +51,8 @@ impl NodeSelector {
     }
 
     /// Resolves the selector to a node id. A peer address can match several nodes, because a replacement node briefly
-    /// shares the address of the node it replaces. In that case, the predicate `counts` decides which of them to
-    /// consider.
+    /// shares the address of the node it replaces. In that case, only the nodes for which `counts` returns true are
+    /// considered.
     pub(super) fn find(&self, layout: &Layout, counts: impl Fn(&Node) -> bool) -> Result<NodeId, Exit> {
         let address = match self {
             Self::Id(node) => return Ok(*node),

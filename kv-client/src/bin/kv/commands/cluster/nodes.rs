@@ -48,8 +48,8 @@ pub(crate) enum NodeCommand {
         /// The host name or IP address in the new node's --peer option
         #[arg(required_unless_present = "standing")]
         host: Option<String>,
-        /// Create a standing invitation, which lasts until it is cancelled. HOST may contain one wildcard, as in
-        /// '*.kv.example'. Without HOST, list the standing invitations
+        /// Create a standing invitation, which lets nodes from HOST join until it is cancelled. HOST may contain one
+        /// wildcard, as in '*.kv.example'. Without HOST, list the standing invitations
         #[arg(long)]
         standing: bool,
         /// Cancel a standing invitation

@@ -153,9 +153,9 @@ fn add_host_advice(layout: &Layout) -> String {
     if layout.hosts().len() < 3 { format!("; {} adds a node", layout.command_to_add_node()) } else { String::new() }
 }
 
-/// Returns whether a node needs its own status line, instead of being covered by the summary for its host (server
-/// process). That is the case if the node is unresponsive or accepts no replicas, while the host's first node is in a
-/// different state.
+/// Returns whether a node needs its own status line. Nodes in one server process normally share the line of the
+/// process's first node. A node gets its own if, unlike that first node, it is unresponsive or in a state that accepts
+/// no replicas.
 pub(crate) fn differs_from_host(layout: &Layout, node: &Node) -> bool {
     layout.node(node.host).is_some_and(|first| {
         (node.report.is_err() && first.report.is_ok())

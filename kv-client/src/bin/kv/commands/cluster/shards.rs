@@ -45,8 +45,8 @@ pub(crate) enum ShardCommand {
         /// The shard id, such as 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
-        /// Split the shard again even if the cluster's most recent split was of this shard; without this flag, the
-        /// repeated command is treated as a retry and does nothing
+        /// Split the shard again even if it was the last shard to be split; without this flag, such a command is
+        /// treated as a retry and does nothing
         #[arg(long)]
         again: bool,
         /// Split the shard only if it has never been split, so that a script can safely be rerun

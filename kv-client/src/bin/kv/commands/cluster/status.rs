@@ -128,11 +128,11 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
 }
 
-/// Describes the hosts (server processes) that run nodes which have not joined the cluster yet, or returns `None` if
-/// there are none.
+/// Describes the server processes in which some nodes have not joined the cluster yet, or returns `None` if there are
+/// none.
 ///
-/// Also returns `None` if those nodes can't join for now, because the cluster feature level is too low and can't rise.
-/// The level is held back by `kv upgrade hold`, or by any node that runs an older release.
+/// Also returns `None` if joining is impossible for now. That is the case while the cluster's feature level is too low,
+/// and `kv upgrade hold` or a node on an older release keeps it from rising.
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
     let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());

@@ -25,8 +25,8 @@ use super::{
 };
 use crate::output::shown;
 
-/// Maximum memory, in bytes, for buffering the keys of an etcd dump while all values so far are empty. Beyond this
-/// limit, the dump is assumed to come from `--keys-only` and is rejected.
+/// Maximum memory, in bytes, for buffering the keys of an etcd dump until its first non-empty value. If the limit is
+/// reached first, the dump is rejected, because it was probably made with `--keys-only`.
 const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of rejected etcd keys to list by name in the import report. The rest are only counted.
 const NAMED_KEYS_MAX: usize = 20;
@@ -115,19 +115,19 @@ pub(super) struct Dump {
     buffered: Vec<Entry>,
     buffered_bytes: usize,
     is_limited: bool,
-    /// Whether the etcd dump seems to have been filtered, because an entry has no `mod_revision`. Lease ids may then
-    /// have been removed too.
+    /// Whether some entry of the etcd dump has no `mod_revision` field. If so, the user probably filtered the dump, and
+    /// may have removed its lease ids too.
     is_stripped: bool,
-    /// Whether an entry in kv's export format has a key or value that ends in base64 padding. If so, and all entries in
-    /// that format are valid base64 (`has_plain_entry` is false), the input is probably an etcd dump that was filtered
-    /// down to its `key` and `value` fields.
+    /// Whether some entry in kv's export format has a key or value that ends in base64 padding. Such an entry may
+    /// really come from an etcd dump that was reduced to its `key` and `value` fields. The import warns about this if
+    /// all entries in that format are valid base64.
     has_padded_entry: bool,
     has_plain_entry: bool,
     leased: u64,
     tagged: u64,
     reserved: u64,
-    /// Error messages for the first few etcd keys that kv can't store because they or their values violate its size
-    /// limits. `further_refusals` counts the remaining such keys.
+    /// Error messages for the first few etcd keys that were skipped because the key or its value violates kv's size
+    /// limits. Any further skipped keys are only counted, in `further_refusals`.
     refusals: Vec<String>,
     further_refusals: u64,
 }
@@ -148,7 +148,7 @@ impl Dump {
     }
 
     /// Processes the next JSON object of an etcd dump, and returns the entries that are ready to be written. Entries
-    /// are buffered until the dump has contained a non-empty value.
+    /// are held back until the first non-empty value, which shows that the dump was not made with `--keys-only`.
     pub(super) fn take(&mut self, part: Part, object: &Object) -> Result<Drain<'_, Entry>, InputError> {
         let taken = match part {
             Part::KeyValue => parse(object).and_then(|pair| self.take_pair(pair, object)),
@@ -214,9 +214,10 @@ impl Dump {
         Ok(())
     }
 
-    /// Records whether an entry in kv's export format looks base64-encoded. If so, it may really come from an etcd dump
-    /// that was filtered down to `key` and `value`, since the two formats are then indistinguishable. Fails if keys
-    /// from an earlier etcd dump in the input are still buffered.
+    /// Records whether an entry in kv's export format looks base64-encoded. Such an entry may really come from an etcd
+    /// dump that was reduced to its `key` and `value` fields, which has the same structure.
+    ///
+    /// Fails if the entry follows an etcd dump that had only empty values.
     pub(super) fn inspect_native_entry(&mut self, entry: &Entry) -> Result<(), InputError> {
         if !self.has_plain_entry {
             let texts = [&entry.key, &entry.value];
