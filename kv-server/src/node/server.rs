@@ -362,7 +362,8 @@ fn node_opener(
     }))
 }
 
-/// Opens and validates the data directory, and completes the configuration based on the directory's contents.
+/// Opens and validates the data directory. If `--peers` is set, also updates `config` to either bootstrap or join a
+/// cluster, depending on whether the directory already belongs to one.
 fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     let mut directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
     // A mistyped address may have caused an initial member to send a join request.
@@ -395,8 +396,8 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     Ok(directory)
 }
 
-/// Rejects the data directory of a node that joined an existing cluster, but only if this node emulates a build that
-/// predates membership changes. Such a build would reject the directory too.
+/// Fails if this node emulates an old build without membership changes, and the data directory belongs to a node that
+/// joined an existing cluster. The real old build would reject that directory too.
 fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
     if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
         let message = format!("{} has data format {DATA_FORMAT}", shown_path(directory.path()));

@@ -39,9 +39,10 @@ use crate::{
 /// Time limit for a connecting peer to send its handshake. The connection is closed when it expires.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long this node may keep rejecting a peer as a duplicate before it logs a warning, in microseconds. A restarted
-/// peer is rejected while its previous process still seems to be running. The death of that process is detected within
-/// 3 s, whereas a real duplicate exits after 10 s of rejections.
+/// How long this node rejects a peer as a duplicate before it logs a warning, in microseconds.
+///
+/// A restarted peer looks like a duplicate until the death of its previous process is detected, which takes up to 3 s.
+/// A real duplicate exits after 10 s of rejections. This value lies between the two.
 const STILL_RUNNING_GRACE_MICROS: u64 = 6_000_000;
 
 /// The gRPC service that other nodes call.
@@ -57,8 +58,8 @@ struct AcceptedPeer {
     admission: Admission,
     /// Whether the local node was bootstrapped at the time of the handshake.
     was_bootstrapped: bool,
-    /// Whether the local node was holding back the cluster's feature level (`--hold-level`) at the time of the
-    /// handshake.
+    /// Whether `--hold-level` was in effect on the local node at the time of the handshake. That flag keeps the
+    /// cluster's feature level from rising.
     held_level: bool,
     /// The peer's start number and random run id, which identify the run of the peer's process that opened this
     /// connection.

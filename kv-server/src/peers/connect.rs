@@ -76,8 +76,8 @@ enum DisconnectReason {
     Closed(String),
 }
 
-/// Records how the previous connection to a peer was lost. If the next connection reaches the same process, the peer
-/// didn't restart, so the loss is attributed to the network.
+/// The reason why the previous connection to a peer was lost, and the id of the peer's process at the time. If the next
+/// connection reaches the same process, the peer didn't restart, so the loss is attributed to the network.
 struct ConnectionLoss {
     run: u64,
     reason: String,
@@ -307,11 +307,11 @@ impl LaneTask {
         }
     }
 
-    /// Checks the start number and run id in a peer's handshake response, to detect a peer that runs on a stale copy of
-    /// its data directory.
+    /// Checks the startup history in a peer's handshake response, to detect a peer that runs on a stale copy of its
+    /// data directory.
     ///
     /// Skips the check and returns `None` unless both nodes already belong to the same cluster. A peer with a wiped
-    /// disk counts its starts from scratch, and the bootstrap protocol handles that case.
+    /// disk has no history, and is handled by the bootstrap protocol instead.
     async fn check_start(&self, welcome: &v1::PeerWelcome) -> Result<Option<Start>, String> {
         let own = self.shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0));
         if own.is_none_or(|own| own != welcome.cluster) {

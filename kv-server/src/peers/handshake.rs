@@ -20,18 +20,19 @@ use crate::{
 /// Padding that makes a handshake larger than a jumbo frame. It still fits in TCP's initial window, so it costs no
 /// extra round trip.
 static PADDING: [u8; 10_000] = [0; 10_000];
-/// If the padded handshake gets no response within this time, an unpadded handshake is tried concurrently to detect MTU
-/// problems.
+/// How long to wait for a response to a handshake before also sending a small one. The regular handshake is padded to
+/// span several packets, so a response to only the small one reveals an MTU problem.
 const SMALL_HANDSHAKE_DELAY: Duration = Duration::from_secs(1);
-/// Additional time allowed for the padded handshake after the unpadded one got a response. A peer that was merely busy
-/// responds to both at about the same time.
+/// How much longer to wait for a response to the large (padded) handshake after the small one got a response, before
+/// reporting an MTU problem. A peer that was merely busy responds to both at about the same time.
 const PADDED_HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 
 /// The error message for a peer that responds to unpadded handshakes but not to padded ones.
 pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large ones are lost; check the MTU of the path";
 
-/// Opens a gRPC connection to a peer and performs the padded handshake. Fails with `LARGE_PACKETS_LOST` if only an
-/// unpadded handshake gets a response. The caller must apply a timeout.
+/// Opens a gRPC connection to a peer and performs the handshake, which is padded to test that large packets get
+/// through. Fails with `LARGE_PACKETS_LOST` if only an unpadded handshake gets a response. The caller must apply a
+/// timeout.
 pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> HandshakeResult {
     let pings = if lane == Lane::Main { PingFrequency::Frequent } else { PingFrequency::Rare };
     let mut long = pin!(Link::open_grpc(&shared.dialer, address, pings, || padded_hello(shared, to, lane)));
@@ -51,12 +52,13 @@ pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: 
     }
 }
 
-/// Builds the padded handshake for a connection that will carry messages.
+/// Builds the handshake for a regular peer connection. It is padded to test that large packets get through.
 pub(super) fn padded_hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
     v1::PeerHello { padding: Bytes::from_static(&PADDING), ..hello(shared, to, lane) }
 }
 
-/// Builds an unpadded handshake for a probe connection, which only needs the response and carries no messages.
+/// Builds a small, unpadded handshake for probing a peer. The connection is only used to get the response, and carries
+/// no messages.
 pub(super) fn search_hello(shared: &Shared, to: NodeId) -> v1::PeerHello {
     v1::PeerHello { searches: true, ..hello(shared, to, Lane::Main) }
 }

@@ -96,14 +96,15 @@ impl HandshakeRefusals {
     }
 }
 
-/// Handles a handshake rejection when this node was started with `--peers` and has no cluster yet.
+/// Handles a peer's rejection of this node's handshake, for a node that was started with `--peers` and has no cluster
+/// yet.
 ///
-/// If the peer rejected this node as wiped or as a non-member, the cluster already exists, and this node should join it
-/// instead of exiting. That decision is left to the bootstrap protocol, because the id of this node's data directory
-/// (its incarnation) may have changed since the handshake.
+/// If the peer says that this node's disk was wiped or that this node is not a member, the cluster already exists. This
+/// node should then join it instead of exiting. The rejection is forwarded to the bootstrap protocol for that decision,
+/// because the data directory's id may have changed since the handshake.
 ///
 /// # Errors
-/// Returns the reason for the failed connection if this node was rejected as wiped or as a non-member.
+/// Fails for those two kinds of rejection, with the reason to report for the failed connection.
 pub(super) fn check_listed(
     shared: &Shared,
     by: NodeId,

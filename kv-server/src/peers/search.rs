@@ -73,9 +73,10 @@ fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     addresses
 }
 
-/// Sends a probe handshake to whichever node is at `address`, and records the addresses that the response lists for
-/// peers that this node can't reach. `to` is the expected id of the probed node: older builds reject a handshake that
-/// names a different id.
+/// Asks the node at `address` for the peer addresses that it knows, by sending it a probe handshake. Records the
+/// addresses of the peers that this node can't reach.
+///
+/// `to` is the id that the probed node is expected to have. Older builds reject a handshake that names a different id.
 async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     if transport::resolve(address).await.is_err() {
         return;

@@ -41,8 +41,8 @@ impl Clients {
         }
     }
 
-    /// Pushes a new shard map to every open batch stream. Clients that support incremental updates receive only the
-    /// changes after version `since`.
+    /// Sends a new shard map to every client that has a request stream open. Clients that support incremental updates
+    /// receive only the changes after version `since`.
     pub(crate) fn push_map(&self, map: &CheckedMap, since: MapVersion) {
         let changes = map_to_wire_since(map, since);
         let whole = LazyCell::new(|| map_to_wire(map.map()));

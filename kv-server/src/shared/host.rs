@@ -37,8 +37,8 @@ impl<T> HostSlot<T> {
         self.members.iter().all(|member| member.get().is_some())
     }
 
-    /// Returns the first of the nodes that run in this process. Returns `None` if this slot belongs to the first node
-    /// itself, or if the first node is not running.
+    /// Returns the first node of this process, which may run several nodes. Returns `None` if called for the first node
+    /// itself, or if that node is not running.
     pub(crate) fn first(&self) -> Option<Arc<T>> {
         self.members[0].get().filter(|_| self.index > 0)?.upgrade()
     }

@@ -101,8 +101,8 @@ impl NodeIdentity {
         self.cluster.get().map(|cluster| cluster.id).unwrap_or_default()
     }
 
-    /// Returns the id of the only cluster that this node may ask to join: the cluster it already belongs to or, if it
-    /// has none, the cluster named by `--cluster-id`.
+    /// Returns the id of the cluster that this node's join requests are restricted to, if any. This is the cluster that
+    /// the node already belongs to, or else the one named by `--cluster-id`.
     pub(crate) fn required_cluster(&self) -> Option<ClusterId> {
         self.cluster.get().map(|cluster| cluster.id).or(self.wanted_cluster)
     }

@@ -178,7 +178,7 @@ impl Inbox {
         }
     }
 
-    /// Wakes the event loop again because events are left over for another turn.
+    /// Wakes the event loop for another turn, because the last turn didn't drain the queue.
     pub(crate) fn notify_remaining(&self) {
         self.event_added.notify_one();
     }
@@ -231,8 +231,8 @@ impl Inbox {
     /// Returns the error for a request whose deadline passed while it was queued. `had_micros` is how much time the
     /// request had left when it arrived.
     ///
-    /// This is normally an overload error, but a request that arrived with almost no time left gets a timeout error. A
-    /// client's last retry is such a request, and an overload error would make an outage look like overload.
+    /// This is normally an overload error. A request that arrived with almost no time left gets a timeout error
+    /// instead, because it may be a client's last retry during an outage, which should not be reported as overload.
     pub(crate) fn expired_error(&self, had_micros: u64) -> Error {
         if had_micros < RETRY_MILLIS * 1_000 {
             return Error::not_applied(ErrorKind::Timeout, "the deadline passed before the node began the request");

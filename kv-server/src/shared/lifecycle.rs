@@ -60,8 +60,8 @@ impl Lifecycle {
         self.unready.borrow().clone()
     }
 
-    /// Lets the server process report that it is ready even though this node, one of several in the process, is not.
-    /// The exemption ends when the node first becomes ready.
+    /// Excludes this node from the readiness check of its server process, which runs several nodes. The exemption ends
+    /// when the node first becomes ready.
     pub(crate) fn exempt_from_readiness(&self) {
         self.is_exempt_from_readiness.store(true, Ordering::Relaxed);
     }

@@ -58,7 +58,7 @@ pub(crate) struct Shared {
     pub(crate) security: Security,
     /// Writes the small metadata files in the data directory, such as the shard map and the user table.
     pub(crate) files: SmallFiles,
-    /// Guards the data directory against other programs, and tracks which of the node's files they destroyed.
+    /// Protects the data directory from other programs, and tracks which of the node's files have been lost.
     pub(crate) guard: Arc<FileGuard>,
     /// The node's memory budget and the limits derived from it.
     pub(crate) memory: MemoryBudget,

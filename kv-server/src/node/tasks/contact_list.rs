@@ -34,8 +34,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fetches the shard map from one of the addresses in `contacts` whenever no known peer is reachable. Runs for the
 /// lifetime of the node.
 ///
-/// The map is fetched by sending a join request. `own` is the template for that request, and this function fills in the
-/// data directory's id and the feature level.
+/// The map is fetched by sending a join request, which the cluster answers with its latest map if the sender is already
+/// a member. `own` is the template for that request.
 pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, own: v1::JoinRequest) {
     if shared.identity.level < Level::MEMBERS || contacts.is_empty() {
         return;
@@ -80,8 +80,8 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
     }
 }
 
-/// Returns a node on another host with a meta shard replica if this node can't reach any other host, and `None`
-/// otherwise. A deliberately cut link doesn't count as isolation.
+/// If this node can't reach any other server process, returns a node in another process that has a meta shard replica.
+/// Otherwise returns `None`. Also returns `None` if a link was cut deliberately, to simulate a partition.
 fn meta_node_if_isolated(shared: &Shared) -> Option<NodeId> {
     let map = shared.view.known_map().ok()?;
     let own = shared.identity.node();

@@ -21,9 +21,8 @@ use crate::{
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes of free disk space per millisecond of delay between two free space checks: the fuller the disk, the more often
-/// it is checked. At this ratio, a node that writes 1 GiB/s uses at most a quarter of the free space between two
-/// checks.
+/// Ratio of free disk space to the interval between free space checks, in bytes per millisecond. A fuller disk is
+/// checked more often, so that a node writing 1 GiB/s uses at most a quarter of the free space between two checks.
 const FREE_BYTES_PER_MILLISECOND: u64 = 4 << 20;
 
 /// A disk with fewer free inodes than this is treated as full. The remaining inodes are for the files that already

@@ -17,8 +17,8 @@ pub(crate) async fn sample_rates(shared: Arc<Shared>) {
     }
 }
 
-/// Periodically samples the sizes of the node's replicas, to estimate how fast the data grows. The sampling interval,
-/// `minute`, is the node's failure detection interval (`silence_ticks`), which is nominally one minute.
+/// Periodically samples the sizes of the node's replicas, to estimate how fast the data grows. `minute` is the sampling
+/// interval. It equals the node's failure detection interval, which is normally one minute.
 pub(crate) async fn sample_sizes(shared: Arc<Shared>, minute: Duration) {
     loop {
         sleep(minute).await;

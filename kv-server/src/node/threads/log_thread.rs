@@ -29,7 +29,8 @@ use crate::{
 /// but not heartbeats.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// Interval between attempts to vacate WAL segments that were truncated by another program.
+/// Interval between attempts to stop depending on WAL segments that another program truncated. This succeeds once
+/// checkpoints have made the entries in those segments unnecessary.
 const VACATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts the WAL writer thread. The thread exits when the batch sender is dropped, or after its current batch if the
@@ -108,7 +109,8 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
     Ok(())
 }
 
-/// Requests checkpoints of `shards`, so that they no longer need their entries in damaged WAL segments.
+/// Requests checkpoints of `shards`, which still have Raft entries in damaged WAL segments. The checkpoints make those
+/// entries unnecessary.
 fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &Shared) {
     if let Some(first) = shards.first()
         && log_limit.check().is_some()

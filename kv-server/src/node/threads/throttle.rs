@@ -18,7 +18,8 @@ const PENDING_PAUSE_MAX: Duration = Duration::from_millis(200);
 const WINDOW: Duration = Duration::from_millis(500);
 
 pub(super) struct BackgroundThrottle {
-    /// The start time of the current measurement window, and the other threads' total CPU time at that point.
+    /// The start of the current CPU usage measurement, and the CPU time that the process's other threads had used by
+    /// then.
     window: (Instant, Duration),
     are_others_busy: bool,
     pending_pause: Duration,
@@ -42,8 +43,8 @@ impl BackgroundThrottle {
         }
     }
 
-    /// Returns how long the thread should sleep before its next unit of low-priority work, or `None` if it needn't
-    /// sleep. The returned time is deducted from the accumulated sleep time.
+    /// Returns how long the throttled thread should sleep before its next unit of low-priority work, or `None` if it
+    /// needn't sleep. Sleep time accumulates as the thread works, and each call takes at most `PAUSE_MAX` of it.
     pub(super) fn take(&mut self) -> Option<Duration> {
         let pause = self.pending_pause.min(PAUSE_MAX);
         self.pending_pause -= pause;

@@ -37,8 +37,8 @@ const LENGTH_BYTES: usize = 4;
 const READ_BYTES: usize = 8 * 1024;
 /// Maximum capacity that the send buffer retains. A larger buffer is shrunk on the next keepalive tick.
 const RETAINED_BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of consecutive empty (keepalive) frames in the read buffer. The connection is closed if there are
-/// more, because a well-behaved sender times out long before it sends that many without a reply.
+/// Maximum number of consecutive keepalive frames in the read buffer. If there are more, the connection is closed. A
+/// well-behaved sender would time out long before it sent that many without a reply.
 const EMPTY_FRAMES_MAX: usize = 64;
 /// Minimum interval between two keepalives from the accepting side of a connection.
 const KEEPALIVE_REPLY_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,12 +50,12 @@ struct KeepaliveTimeout {
     ticks: u32,
 }
 
-/// The keepalive timeout on the connecting side of a peer connection that uses [`PingFrequency::Frequent`]. Like
-/// `RARE`, it matches the HTTP/2 ping timeout of the equivalent gRPC connection.
+/// The keepalive timeout on the connecting side of a peer connection with [`PingFrequency::Frequent`]. It equals the
+/// HTTP/2 ping timeout that the connection would have over gRPC, as does `RARE`.
 const FREQUENT: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_millis(500), ticks: 6 };
 const RARE: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_secs(5), ticks: 3 };
-/// The keepalive timeout on the accepting side of a peer connection. It is one tick longer than `RARE`, the longest
-/// timeout that the connecting side uses.
+/// The keepalive timeout on the accepting side of a peer connection. It is one keepalive interval longer than `RARE`,
+/// the longest timeout on the connecting side.
 const CALLEE: KeepaliveTimeout = KeepaliveTimeout { ticks: RARE.ticks + 1, ..RARE };
 
 impl KeepaliveTimeout {

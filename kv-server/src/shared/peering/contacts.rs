@@ -96,8 +96,8 @@ pub(crate) struct PeerContacts {
 }
 
 impl PeerContacts {
-    /// Returns the signal that forces the main connection to `peer` to reconnect. The handshake is padded to a large
-    /// size, so reconnecting tests whether the network path still delivers large packets.
+    /// Returns the signal that forces the main connection to `peer` to reconnect. Reconnecting tests whether the
+    /// network path still delivers large packets, because the handshake is padded to a large size.
     pub(crate) fn reconnect_signal(&self, peer: NodeId) -> Arc<Notify> {
         Arc::clone(lock(&self.reconnect_signals).entry(peer).or_default())
     }

@@ -71,8 +71,8 @@ impl DirectoryStarts {
         Ok(())
     }
 
-    /// Returns the start numbers and run ids of this node's current and earlier runs. They are sent in handshakes, so
-    /// that peers can detect a stale copy of the data directory.
+    /// Returns this node's startup history, which identifies its current and earlier runs. The history is sent in
+    /// handshakes, so that peers can detect a stale copy of the data directory.
     pub(crate) fn own(&self) -> Introduction {
         self.known.borrow().own().clone()
     }
@@ -83,9 +83,9 @@ impl DirectoryStarts {
         self.known.borrow().cluster_incarnation()
     }
 
-    /// Records on disk that this node is joining the given cluster incarnation. Each recovery from a loss of quorum
-    /// begins a new incarnation. Returns `false` if the record could not be stored, for example because the disk is
-    /// full.
+    /// Records on disk which incarnation of the cluster this node is joining. A cluster gets a new incarnation each
+    /// time it is recovered from quorum loss. Returns `false` if the record could not be stored, for example because
+    /// the disk is full.
     ///
     /// # Errors
     /// Fails on an IO error.
@@ -103,7 +103,8 @@ impl DirectoryStarts {
         Ok(is_stored)
     }
 
-    /// Marks `peer` as connected on the main connection, with the given start, until the returned guard is dropped.
+    /// Marks the main connection to `peer` as up until the returned guard is dropped. `start` identifies the peer's
+    /// current process.
     pub(crate) fn mark_connected(&self, peer: NodeId, start: Start) -> ConnectedGuard<'_> {
         lock(&self.connected).insert(peer, start.run);
         ConnectedGuard { starts: self, peer }
@@ -141,8 +142,9 @@ impl DirectoryStarts {
         self.files.close();
     }
 
-    /// Marks the data directory as a duplicate or stale copy after peer `by` rejected it, so that no node can start
-    /// from the directory again. This node is about to exit, and writes no metadata files after this call.
+    /// Marks this node's data directory as unusable, because peer `by` rejected it as a duplicate or stale copy. No
+    /// node can start from the directory again. This node is about to exit, and writes no metadata files after this
+    /// call.
     pub(crate) fn mark_as_copy(&self, by: NodeId) {
         let Some(mut files) = self.files.close() else { return };
         let mut starts = self.known.borrow().clone();
@@ -213,13 +215,13 @@ impl DirectoryStarts {
     }
 }
 
-/// Converts the start numbers and run ids of a node's earlier runs to their wire format.
+/// Converts the records of a node's earlier startups to their wire format.
 pub(crate) fn earlier_to_wire(earlier: Vec<Start>) -> Vec<v1::DirectoryStart> {
     earlier.into_iter().map(|start| v1::DirectoryStart { number: start.number, run: start.run }).collect()
 }
 
-/// Decodes a peer's start history from the fields of its handshake: the start `number` and `run` id of its current run,
-/// and those of its `earlier` runs.
+/// Builds a peer's startup history from the fields of its handshake. `number` (the startup counter) and `run` (a random
+/// id) identify the peer's current process, and `earlier` lists its previous ones.
 pub(crate) fn introduction(number: u64, run: u64, earlier: &[v1::DirectoryStart]) -> Introduction {
     let earlier = earlier.iter().map(|start| Start { number: start.number, run: start.run }).collect();
     Introduction { start: Start { number, run }, earlier }

@@ -34,11 +34,11 @@ impl LevelHold {
         self.released.cancel();
     }
 
-    /// Stops applying `--hold-level` if a peer's handshake rejection shows that the cluster's feature level rose while
-    /// this node was offline. A node that kept advertising the old level could never reconnect.
+    /// Stops applying `--hold-level` if the cluster's feature level rose while this node was offline. A node that kept
+    /// advertising the old level could never reconnect.
     ///
-    /// Such a rejection can only be recognized by its message text, which is passed as `words`. Returns whether the
-    /// text matched.
+    /// `words` is the message with which a peer rejected this node's handshake, and is the only evidence of such a
+    /// rise. Returns whether the message shows that the level rose.
     pub(crate) fn release_if_level_rose(&self, own: NodeId, present: Level, words: &str) -> bool {
         let refusal = |needed| check_level(own, present, Level(needed)).err();
         let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);

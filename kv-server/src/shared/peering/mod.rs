@@ -25,8 +25,8 @@ pub(crate) struct Peering {
     pub(crate) refused_messages: RefusedMessages,
     /// Which links between nodes are allowed. Links can be cut deliberately to simulate a partition.
     pub(crate) links: Links,
-    /// Signals that a peer connected to this node's address expecting an existing cluster member, while this node had
-    /// no cluster yet. This node may then ask to replace that member.
+    /// Signals that a peer mistook this node, which has no cluster yet, for an existing member at the same address.
+    /// This node may then ask to replace that member.
     pub(crate) taken_for_member: CancellationToken,
     /// Keeps the cluster's feature level from rising while `--hold-level` is in effect.
     pub(crate) hold: LevelHold,

@@ -18,8 +18,8 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct RefusedMessages {
     log_limit: LogRateLimit,
-    /// A shard map version, and the peers that sent messages inconsistent with that version of the map. The peers are
-    /// cleared whenever the version changes.
+    /// The peers whose messages were inconsistent with this node's shard map, along with that map's version. The list
+    /// is cleared whenever the version changes.
     mismatches: Mutex<(MapVersion, BTreeMap<NodeId, FailureStreak>)>,
 }
 

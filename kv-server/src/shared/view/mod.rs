@@ -35,8 +35,8 @@ pub(crate) struct ClusterView {
     /// The cluster members listed in the node's configuration, with their peer addresses. The shard map may have
     /// different members and addresses.
     members: BTreeMap<NodeId, String>,
-    /// Whether the node ids in `members` were derived from positions in the `--peers` list. Such ids are provisional,
-    /// and are ignored once the node has a shard map.
+    /// Whether the node ids in `members` are provisional, because they were assigned by position in the `--peers` list.
+    /// Provisional ids are ignored once the node has a shard map.
     are_listed: bool,
     /// Peer addresses that may not be in the shard map yet.
     pub(crate) addresses: PeerAddresses,

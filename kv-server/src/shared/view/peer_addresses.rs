@@ -36,9 +36,11 @@ impl PeerAddresses {
         Self { own, configured: config.seed_addresses(), loopback_advice: OnceLock::new(), announced: Mutex::default() }
     }
 
-    /// Appends a troubleshooting hint to `reason`, the message that explains why a new node is still waiting. The hint
-    /// says that some node's host name may resolve to a loopback address. Correctly configured nodes give the hint too,
-    /// because clients on other machines can't reach the misconfigured node.
+    /// Appends a troubleshooting hint to `reason`, which explains why a new node is still waiting. The hint suggests
+    /// checking whether some node's host name resolves to a loopback address.
+    ///
+    /// A node gives this hint even if its own name resolves correctly, because clients on other machines can't reach
+    /// the misconfigured node to get the hint from it.
     pub(crate) fn with_likely_cause(&self, reason: String) -> String {
         if self.loopback_advice.get().is_some() || !self.configured.iter().any(|address| has_machine_name(address)) {
             return self.with_known_cause(reason);

@@ -10,23 +10,25 @@ use crate::sockets::protocol::{Id, events};
 const EVENTS_MAX: usize = 1_024;
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// The position of a reader's cursor relative to a room's event buffer.
+/// The position of a subscriber's cursor relative to a topic's buffer of recent events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CursorLocation {
     /// The reader's next event is in the buffer, at this index.
     Inside(usize),
     /// The reader has received all buffered events.
     End,
-    /// The buffer has nothing for the reader yet: the reader's cursor is past the end of the buffer, or at the same
-    /// offset but after a different message. Usually the reader reconnected from another server that had read further
-    /// in the topic.
+    /// The subscriber is ahead of the topic's event buffer: its cursor is past the end, or at the end but after a
+    /// different message. This usually happens when it reconnects from another server that had read further in the
+    /// topic.
     Ahead,
-    /// The buffer can't serve the reader. The reader's cursor is older than the buffer, points into a range of dropped
-    /// messages, or follows a message that differs from the buffered message at that offset.
+    /// The topic's event buffer can't serve the subscriber. Either the subscriber's cursor is older than the buffer, or
+    /// it points into a range of dropped messages, or the subscriber's last message differs from the buffered one at
+    /// the same offset.
     Outside,
 }
 
-/// A bounded buffer of a room's most recent events, each stored with the cursor that follows it.
+/// A bounded buffer of a single-partition topic's most recent events. Each event is stored with the cursor from which a
+/// subscriber resumes after it.
 pub(crate) struct Buffer {
     /// The cursor just before the first buffered event.
     start: Cursor,
@@ -39,8 +41,8 @@ impl Buffer {
         Self { start, events: VecDeque::new(), bytes }
     }
 
-    /// Appends an event, with `behind` as the cursor that follows it. Evicts the oldest events to stay within the
-    /// buffer's count and size limits. If `share` is given, it is an additional size limit in bytes.
+    /// Appends an event to the buffer, evicting the oldest events to stay within the count and size limits. `behind` is
+    /// the cursor just after the new event. `share`, if given, is an additional size limit in bytes.
     pub(super) fn push(&mut self, event: Box<str>, behind: Cursor, share: Option<usize>) {
         self.shrink_to(share.unwrap_or(BYTES_MAX).min(BYTES_MAX).saturating_sub(event.len()));
         if self.events.len() == EVENTS_MAX {
@@ -78,13 +80,14 @@ impl Buffer {
         if is_last && own.next <= cursor.next { CursorLocation::Ahead } else { CursorLocation::Outside }
     }
 
-    /// Returns whether the event at `index` is larger than the normal size limit of a notification.
+    /// Returns whether the buffered event at `index` exceeds the usual size limit of a WebSocket notification, and so
+    /// must be sent on its own.
     pub(crate) fn is_large(&self, index: usize) -> bool {
         self.events[index].0.len() > events::NOTIFICATION_BYTES
     }
 
-    /// Packs the events starting at `index` into one notification. Returns the notification, the number of events in
-    /// it, and the cursor after the last one.
+    /// Packs as many buffered events as fit into one WebSocket notification, starting at `index`. Returns the
+    /// notification, the number of events in it, and the cursor after the last one.
     pub(crate) fn notification_from(&self, index: usize, stream: &Id) -> (String, usize, Cursor) {
         let (notification, count) = events::pack(stream, self.events.range(index..).map(|(event, _)| &**event));
         (notification, count, self.events[index + count - 1].1)

@@ -40,7 +40,7 @@ pub(crate) struct Feed {
     pub(crate) buffer: RefCell<Buffer>,
     /// The most recently reported transient error, and when it occurred.
     pub(crate) last_error: RefCell<Option<(Instant, Failure)>>,
-    /// The error that terminated the feed, if any.
+    /// The error that terminated this shared topic reader, if any.
     pub(crate) fatal_error: OnceCell<Failure>,
     /// Wakes the subscribed sockets when `buffer`, `last_error` or `fatal_error` changes.
     pub(crate) changed: Notify,
@@ -48,7 +48,7 @@ pub(crate) struct Feed {
     last_follower_left_at: Cell<Instant>,
 }
 
-/// A room's feed and the task that fills it. The task is aborted on drop.
+/// A topic's shared reader (feed), and the task that fills its event buffer. The task is aborted on drop.
 pub(super) struct RunningFeed {
     feed: Rc<Feed>,
     task: AbortHandle,
@@ -60,7 +60,7 @@ impl Drop for RunningFeed {
     }
 }
 
-/// A subscriber's reference to a room's feed, which keeps the feed from being evicted as idle.
+/// A subscriber's reference to a topic's shared reader (feed). The feed is not evicted as idle while a handle exists.
 pub(crate) struct FeedHandle(Rc<Feed>);
 
 impl FeedHandle {
@@ -91,7 +91,7 @@ pub(crate) fn cursor_of(subscriber: &Subscriber) -> Cursor {
 }
 
 impl Hub {
-    /// Returns a handle to the feed of the subscriber's room, starting the feed if necessary.
+    /// Returns a handle to the shared reader (feed) of a single-partition topic, starting the reader if necessary.
     pub(crate) async fn follow(self: &Rc<Self>, topic: &Topic, mut subscriber: Subscriber) -> Result<FeedHandle> {
         let topic_id = subscriber.position().topic_id();
         let room = (topic.name().to_owned(), topic_id);

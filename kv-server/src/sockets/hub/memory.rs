@@ -44,10 +44,10 @@ impl Hub {
         must_shrink.then(|| quarter / self.feeds.borrow().len().max(1))
     }
 
-    /// Closes sockets until at most half of the memory budget remains in use, or no more sockets qualify.
+    /// Closes WebSockets until at most half of the memory budget is in use, or there are no more candidates.
     ///
-    /// Sockets whose clients have not read for too long are closed first. If memory has been under pressure for long
-    /// enough (`tight_for`), the sockets that use the most memory are closed next.
+    /// Sockets whose clients have stopped reading for too long are closed first. If memory has been scarce for long
+    /// enough, the sockets that use the most memory are closed next. `tight_for` is how long it has been scarce.
     pub(super) fn free_memory(&self, tight_for: Duration) {
         let blocked_timeout =
             if self.is_memory_full() { BLOCKED_TIMEOUT_WHEN_FULL } else { BLOCKED_TIMEOUT_WHEN_TIGHT };

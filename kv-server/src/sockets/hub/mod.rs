@@ -55,7 +55,8 @@ pub struct Statistics {
     pub blocked_sockets: usize,
     /// Number of open subscriptions and watches.
     pub streams: usize,
-    /// Number of subscriptions and watches that read from the cluster directly, instead of from a shared room feed.
+    /// Number of subscriptions and watches that read from the cluster directly, instead of sharing a topic reader with
+    /// other sockets.
     pub unshared_streams: usize,
     /// Number of running feeds. A feed reads a single-partition topic once on behalf of all sockets that subscribe to
     /// it.
@@ -84,7 +85,7 @@ pub(crate) struct Hub {
     /// The open sockets, keyed by sequence number and therefore ordered from oldest to newest.
     sockets: RefCell<BTreeMap<u64, Rc<Socket>>>,
     anonymous: RefCell<BTreeMap<u64, Rc<Socket>>>,
-    /// Notified when a socket is removed from `sockets` or `anonymous`.
+    /// Notified when a WebSocket is removed from the set of open sockets, or from the set of unauthenticated ones.
     socket_left: Notify,
     users: RefCell<HashMap<String, Rc<User>>>,
     /// The signals that notify sockets when their access tickets change. Each is indexed by the key under which the
