@@ -8,8 +8,8 @@ use crate::simulator::world::{
     cluster::{machine::Machine, member::Member},
 };
 
-/// Grace period after a misconfigured node gets the correct settings, in microseconds. During this period, other nodes
-/// may still exit because of messages sent with the wrong settings.
+/// How long nodes may still exit because of a peer's wrong settings after those settings were corrected, in
+/// microseconds. Messages sent before the correction may still be in flight.
 const GRACE_PERIOD_MICROS: u64 = 30_000_000;
 
 impl World {
@@ -29,9 +29,9 @@ impl World {
         }
     }
 
-    /// Checks the bootstrap record that a node adopts. The record must list the random id (incarnation) of the node's
-    /// current data directory. Also, once any member except the one with the lowest id has adopted a record, no node
-    /// may adopt a different one.
+    /// Checks the cluster bootstrap record that a node adopts. The record must list the id of the node's current data
+    /// directory, and must match any record that was adopted earlier. Records that only the lowest-numbered member
+    /// adopted are exempt from this comparison.
     pub(crate) fn check_record(&mut self, node: usize, record: &BootstrapRecord) {
         let own = self.machines[node].member.as_ref().map(Member::incarnation);
         let named = record.member(NodeId(node as u64 + 1)).map(|member| member.incarnation);
@@ -48,9 +48,9 @@ impl World {
         }
     }
 
-    /// Extends the grace period in which nodes may still exit because of a peer's wrong settings, although those were
-    /// corrected. The extension is needed because a node is paused until `until`, and only then receives the messages
-    /// sent before the correction.
+    /// Extends the grace period in which nodes may exit because of a peer's wrong settings that were since corrected.
+    /// Called when a node is paused until `until`, because it only then receives the messages sent before the
+    /// correction.
     pub(crate) fn extend_grace_period(&mut self, until: u64) {
         if let Some(at) = self.settings_corrected_at.as_mut().filter(|at| self.now < **at + GRACE_PERIOD_MICROS) {
             *at = until.max(*at);

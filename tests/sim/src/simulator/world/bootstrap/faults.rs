@@ -56,8 +56,8 @@ impl World {
         self.schedule_bootstrap_fault();
     }
 
-    /// Wipes a node's disk, provided that a quorum of each shard keeps its data. The wipe is always allowed if the node
-    /// is so early in bootstrap that no bootstrap record can list its data directory yet.
+    /// Wipes a node's disk, provided that a quorum of each shard keeps its data. The wipe is always allowed early in
+    /// bootstrap, while the data directory can't be recorded as a cluster member yet.
     fn lose_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let on_disk = self.machines[node].on_disk();

@@ -64,7 +64,8 @@ pub(crate) enum BootstrapEvent {
     Fault,
     /// A misconfigured node is restarted with the correct settings.
     CorrectSettings { node: usize },
-    /// An event related to the counts of their own startups that nodes exchange to detect a rolled-back data directory.
+    /// An event for testing the detection of rolled-back data directories, for which nodes exchange their startup
+    /// counters.
     Starts(StartsEvent),
 }
 
@@ -94,8 +95,8 @@ impl Machine {
         self.disk.steps_left().unwrap_or(u64::MAX)
     }
 
-    /// Stops counting a bootstrapping node's disk operations, and subtracts the number performed from the countdown to
-    /// the scheduled fault. `began_with` is the value that `begin_counting` returned.
+    /// Stops counting a bootstrapping node's disk operations. A fault may be scheduled after a certain number of them,
+    /// so this reduces the number that remain. `began_with` is the value that `begin_counting` returned.
     pub(crate) fn end_counting(&mut self, began_with: u64) {
         if let (Some(member), Some(left)) = (&mut self.member, self.disk.steps_left()) {
             member.steps += began_with - left;
@@ -105,8 +106,8 @@ impl Machine {
         }
     }
 
-    /// Handles a power loss in the middle of a disk call. If the power loss was scheduled for this disk operation, the
-    /// scheduled kind of `Interruption` determines which data is lost.
+    /// Handles a power loss in the middle of a disk call. If the power loss stands in for a fault that was scheduled
+    /// during bootstrap, that fault's kind (`Interruption`) determines which data is lost.
     pub(crate) fn lose_power(&mut self) {
         let member = self.member.as_mut();
         match member.and_then(|member| member.countdown.take().map(|_| member.interruption)) {

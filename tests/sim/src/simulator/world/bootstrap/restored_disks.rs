@@ -105,8 +105,8 @@ impl World {
         }
     }
 
-    /// Checks whether the handshake data in `introduction` is outdated, because `node` has already seen a higher start
-    /// count from the same process of node `other`.
+    /// Checks whether the startup counter in a handshake from node `other` is outdated, because `node` has since seen a
+    /// higher value from the same process. A running process increments its counter periodically.
     pub(crate) fn has_counted_since(&mut self, node: usize, other: usize, introduction: &Introduction) -> bool {
         let known = self.member(node).starts.known(NodeId(other as u64 + 1));
         known.is_some_and(|known| known.run == introduction.start.run && known.number > introduction.start.number)
@@ -145,8 +145,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks whether the sender of a message accepts the receiver's startup history, which would reveal a rolled-back
-    /// disk. The simulator runs this check when the message arrives.
+    /// Checks whether node `from` accepts the startup history of node `to`, which it doesn't if the history reveals a
+    /// rolled-back disk. Called when a message from `from` arrives at `to`.
     pub(crate) fn is_introduction_accepted(&mut self, from: usize, to: usize) -> bool {
         if self.machines[from].process.is_none() || self.machines[to].process.is_none() {
             return true;
@@ -168,8 +168,8 @@ impl World {
         }
     }
 
-    /// Replaces a node's disk with an older copy, if there is one and all other nodes would detect the rollback.
-    /// Otherwise may save a copy of the current disk for a later rollback.
+    /// Rolls a node's disk back to an older copy, provided that one was saved and all other nodes would detect the
+    /// rollback. Otherwise, the current disk may be copied for a later rollback.
     fn copy_or_roll_back_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let is_bootstrapped = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());

@@ -45,7 +45,8 @@ pub(crate) struct ActiveWatch {
     /// For each hash range that the watch covers, the number of consecutive stale responses. Keyed by the start of the
     /// range.
     behind: BTreeMap<u64, u32>,
-    /// Number of `HistoryLost` notifications that the watch received.
+    /// Number of times that the watch was notified that its position is no longer in the change history
+    /// (`HistoryLost`).
     pub(crate) losses: u32,
     pub(super) checker: WatchChecker,
 }

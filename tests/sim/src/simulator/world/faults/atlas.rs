@@ -25,7 +25,7 @@ pub struct Atlas {
     /// The nodes whose WALs were corrupted.
     logs: BTreeSet<usize>,
     /// The replicas whose files were corrupted, keyed by node and shard. Each value is the sequence number of the
-    /// process that was running or scheduled on that node at the time.
+    /// node's process at the time, whether running or about to start. Only a later process can verify the files.
     files: BTreeMap<(usize, ShardId), u64>,
     /// The replicas that had corrupt files when they were removed. A crash before the tombstone is synced brings such a
     /// replica back.
@@ -71,8 +71,8 @@ impl Atlas {
         self.keeps_quorum(shard, nodes)
     }
 
-    /// Stops counting a deleted replica's files as corrupt. If they were corrupt, records that fact under the replica's
-    /// id.
+    /// Removes a deleted replica from the set of replicas with corrupt files. If it was in that set, its id is
+    /// remembered for `was_removed_corrupt`.
     pub fn forget_files(&mut self, node: usize, shard: ShardId, replica: ReplicaId) {
         self.removed.extend(self.files.remove(&(node, shard)).map(|_| replica));
     }
@@ -107,9 +107,11 @@ impl Atlas {
         admitted
     }
 
-    /// Checks whether the simulator can corrupt a replica's state, in a way that a restart alone won't detect, and
-    /// still leave the shard a quorum of intact replicas. If so, records the replica as corrupt until its state is
-    /// known to be correct again and has been verified after a restart.
+    /// Checks whether the simulator can corrupt a replica's state and still leave the shard a quorum of intact
+    /// replicas. If so, marks the replica as corrupt.
+    ///
+    /// A restart alone doesn't detect this kind of corruption. The mark therefore stays until the state is known to be
+    /// correct again, and has then been verified after a restart.
     pub fn admits_wrong_state(&mut self, node: usize, shard: ShardId) -> bool {
         self.admits_files(node, shard, u64::MAX)
     }
@@ -167,8 +169,8 @@ impl Atlas {
         self.shards.iter().find(|(_, group)| group.replicas.contains_key(&replica)).map(|(shard, _)| *shard)
     }
 
-    /// Checks whether injecting corruption is currently allowed, and whether every voter set of `shard` that contains
-    /// `node` still has a quorum of intact replicas.
+    /// Checks whether the corruption recorded for the replica of `shard` on `node` is allowed. Corruption must not be
+    /// suspended, and each of the shard's voter sets that includes `node` must still have a quorum of intact replicas.
     fn admits_corruption(&self, node: usize, shard: ShardId) -> bool {
         let sets = self.shards.get(&shard).map_or(&[][..], |group| &group.voters);
         !self.is_closed

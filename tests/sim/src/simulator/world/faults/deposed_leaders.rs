@@ -47,8 +47,8 @@ const TRANSFER_DELAY_MICROS_MAX: u64 = 100_000;
 pub(crate) enum StaleLeaderEvent {
     /// A stale-leader episode starts for the leader of a random shard.
     Begin,
-    /// The leader that will be kept from learning of its successor receives a leadership transfer request. Reads may
-    /// already be in flight at that leader.
+    /// A shard's leader receives a leadership transfer request, but will not learn of the resulting election, which
+    /// makes it a stale leader. Reads may already be in flight at that leader.
     TransferLeadership {
         /// Sequence number of the stale-leader episode.
         number: u64,
@@ -83,8 +83,8 @@ enum DeposeMethod {
     /// The leader's Raft messages to its followers are dropped, as in [`DeposeMethod::FallsSilent`]. Later, its
     /// leadership confirmation (ReadIndex) requests are dropped too.
     IsCutOff,
-    /// The followers restart, and so lose their in-memory promise not to vote during the leader's read lease.
-    /// Afterwards they receive nothing from the leader.
+    /// The followers restart, which erases their in-memory promise not to elect another leader during the current
+    /// leader's read lease. Afterwards they receive no messages from that leader.
     VotersRestart,
     /// The leader receives a leadership transfer request, as in [`DeposeMethod::HandsOver`], but its `TimeoutNow`
     /// message only arrives after it has aborted the transfer.
@@ -116,7 +116,7 @@ const DEPOSE_METHODS_WITH_LEASES: [DeposeMethod; 7] = [
 #[derive(Debug)]
 struct Episode {
     number: u64,
-    /// Random number generator for all choices within this episode.
+    /// Random number generator for all choices within this stale-leader fault.
     rng: Rng,
     shard: ShardId,
     node: usize,
@@ -128,8 +128,8 @@ struct Episode {
     cut_off_at: u64,
     /// Extra delay of the leader's `TimeoutNow` message, in microseconds.
     timeout_now_late_micros: u64,
-    /// Whether messages that would reveal a newer term to the stale leader are delayed until the fault ends, instead of
-    /// being dropped.
+    /// Whether the network delays the messages that would reveal a newer term to the stale leader, instead of dropping
+    /// them. They are then delivered when the fault ends.
     is_held: bool,
     /// Maximum delay of the leader's leadership confirmation requests, in microseconds.
     confirmation_request_delay_micros: u64,
@@ -141,10 +141,10 @@ struct Episode {
     period: u64,
     /// Number of reads in flight at the stale leader.
     reads: usize,
-    /// Whether a write sent directly to the newest leader is in flight. Only one is sent at a time, so that few writes
-    /// have an unknown outcome.
+    /// Whether the simulator has a write in flight at the shard's newest leader. It sends only one at a time, so that
+    /// few writes have an unknown outcome.
     writes: bool,
-    /// Whether another leader was observed while the episode's node still considered itself the leader.
+    /// Whether the simulator saw a new leader while the stale leader still considered itself the leader.
     is_deposed: bool,
 }
 
@@ -353,8 +353,8 @@ impl World {
         leaders.max_by_key(|(_, term)| *term)
     }
 
-    /// Continues the stale leader fault `number` by sending a read to the stale leader and a write to the newest
-    /// leader. Ends the fault instead if its time is up or the stale leader has stepped down.
+    /// Runs the next step of the stale-leader fault with the given number: sends a read to the stale leader and a write
+    /// to the newest leader. Ends the fault instead if its time is up or the stale leader has stepped down.
     fn continue_episode(&mut self, number: u64) {
         let Some(episode) = self.stale_leaders.episode(number) else { return };
         let shard = episode.shard;

@@ -10,8 +10,8 @@ use super::injector::FaultKind;
 use crate::simulator::world::{Event, World};
 
 impl World {
-    /// Occasionally schedules a fault on the sender or receiver of a message in the protocol that takes a consistent
-    /// snapshot or backup of all shards. The fault hits just before or just after the receiver handles the message.
+    /// Occasionally schedules a fault if `message` belongs to the protocol that takes a consistent snapshot or backup
+    /// of all shards. The fault hits the sender or the receiver, just before or just after the message is handled.
     pub(crate) fn schedule_cut_fault(&mut self, from: usize, to: usize, message: &PeerMessage) {
         let PeerMessage::Cut(message) = message else { return };
         let is_renewal = matches!(message.step, CutStep::Renew(_) | CutStep::Renewed);

@@ -31,7 +31,7 @@ pub struct Injector {
     kinds: Vec<(FaultKind, f64)>,
     lasts_micros: u64,
     pub(crate) atlas: Atlas,
-    /// Number of generated faults that have come due so far, including any that the plan skips.
+    /// Number of randomly generated faults whose time has come, including those that the run's plan says to skip.
     drawn: u64,
 }
 
@@ -71,7 +71,8 @@ pub enum FaultKind {
     StoreAltered,
     /// A node receives a request to transfer the leadership of a random shard.
     Transfer,
-    /// A leader is paused and partitioned from its peers, but not from clients.
+    /// A leader is paused and partitioned from its peers, but not from clients. When it resumes, it may serve requests
+    /// without knowing that it was deposed.
     Zombie,
 }
 

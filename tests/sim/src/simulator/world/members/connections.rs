@@ -48,7 +48,8 @@ pub(super) struct Contacts {
 
 #[derive(Clone, Copy, Debug)]
 struct Contact {
-    /// Identifies the connecting process and the peer's process, each by its sequence number on its machine.
+    /// The processes at the two ends of the connection, as `(connecting, accepting)`. A machine numbers its processes
+    /// sequentially, so a restart changes the number.
     starts: (u64, u64),
     missed_polls: u32,
 }

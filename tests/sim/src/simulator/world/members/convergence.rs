@@ -132,8 +132,8 @@ impl World {
         leaders_placed::check(map, node.cluster_settings().of_cluster(), chosen, serves)
     }
 
-    /// Describes a record that a shard dropped after a split but that is still in the running node's files. Returns
-    /// `None` if there is no such record.
+    /// Looks for a key that a shard discarded after a split, but that is still in the running node's files. Returns a
+    /// description of it, or `None` if there is no such key.
     pub(crate) fn dropped_on_disk(&self, node: usize) -> Option<String> {
         let machine = &self.machines[node];
         // An injected read failure must hit the node, not the observer.

@@ -37,7 +37,7 @@ pub(super) struct Joiner {
     incarnation: Incarnation,
     /// The peer address of the member that the joining machine is to replace, if any.
     pub(super) claims: Option<String>,
-    /// The initial member whose host (server process) the joining node also runs in, if any.
+    /// The initial cluster member that shares its server process with the joining node, if any.
     host: Option<NodeId>,
     /// Number of join requests sent so far.
     attempts: usize,
@@ -135,8 +135,8 @@ impl World {
         self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
     }
 
-    /// Handles a rejected join request. The joining machine gives up permanently if its node, or the host that it was
-    /// to share, was removed from the cluster in the meantime.
+    /// Handles a rejected join request. The joining machine gives up permanently if it was removed from the cluster in
+    /// the meantime, or if the member whose server process it was to share was removed.
     pub(super) fn join_refused(&mut self, joiner: usize, error: &Error) {
         let here = &mut self.membership.joiners[joiner];
         let is_final =
@@ -197,16 +197,16 @@ impl World {
         }
     }
 
-    /// Makes joining machines give up permanently. Applies to those that have not joined yet, and to those that have
-    /// joined but for which `is_lost` returns true.
+    /// Permanently stops the join attempts of all machines that have not joined yet, and of the joined machines for
+    /// which `is_lost` returns true.
     pub(crate) fn give_up_joining(&mut self, is_lost: impl Fn(usize) -> bool) {
         for joiner in self.membership.joiners.iter_mut().filter(|joiner| joiner.node.is_none_or(&is_lost)) {
             joiner.was_removed = true;
         }
     }
 
-    /// Gives a node its own host if it shared one with an initial member for which `is_lost` returns true. The report
-    /// of a cluster recovery instructs the operator to do this.
+    /// Moves each joined node into its own server process, if it shared one with an initial member for which `is_lost`
+    /// returns true. This simulates what an operator is told to do after a cluster recovery.
     pub(crate) fn leave_lost_hosts(&mut self, is_lost: impl Fn(usize) -> bool) {
         for joiner in &mut self.membership.joiners {
             joiner.host.take_if(|host| is_lost(host.0 as usize - 1));

@@ -43,9 +43,9 @@ use crate::{
     },
 };
 
-/// Time after a topic partition's last command, in microseconds, by which every delivery must be due and the shard's
-/// leader must have noticed that. From then on, it counts as a missed wakeup if a consumer's wait times out although a
-/// message is available.
+/// How long a topic partition must be idle before the simulator checks it for missed wakeups, in microseconds. By then
+/// every delivery is due, and the shard's leader must have noticed. A missed wakeup is a consumer's long poll that
+/// times out although a message is available.
 const MISSED_WAKEUP_MICROS: u64 = 15_000_000;
 
 /// The state of all the simulated publishers, consumers, subscribers and operators of the topic.
@@ -181,7 +181,8 @@ impl World {
         }
     }
 
-    /// Passes the result of call `number` to the topic user that made it. Returns false if no topic user made the call.
+    /// Passes the result of call `number` to the simulated topic user, such as a publisher or consumer, that made it.
+    /// Returns false if the call did not come from a topic user.
     pub(super) fn topic_answered(
         &mut self,
         number: u64,
@@ -227,8 +228,8 @@ impl World {
         self.fail_on_violation(checked);
     }
 
-    /// Counts a topic command or expiry in the run's report if it wrote one of the rarer kinds of key, such as an
-    /// overflow page. If it wrote a message and `appended` is given, it is also counted under that label.
+    /// Updates the run's statistics for one topic command or expiry, counting the rarer kinds of key that it wrote,
+    /// such as overflow pages. If it wrote a message, that is counted under the label `appended`, if given.
     fn count_topic_writes(&mut self, step: &TopicStep, appended: Option<&'static str>) {
         let words = step.writes.iter().filter_map(|(key, _)| match Partition::of_key(key.as_bytes())?.1 {
             KeyKind::Message(_) => appended,
@@ -268,8 +269,9 @@ impl World {
         self.data.topics.is_draining = false;
     }
 
-    /// Returns the extra time, in microseconds, that draining the topic may take if a shard's limit on waiting requests
-    /// is too low for all consumers and subscribers to long-poll.
+    /// Returns how much longer consuming a topic's remaining messages may take because long polls are rejected, in
+    /// microseconds. This is 0 unless the shard's limit on waiting requests is too low for all consumers and
+    /// subscribers.
     ///
     /// A consumer whose long poll is rejected only claims messages after that poll's deadline. In an ordered topic, it
     /// then gets just one message.

@@ -23,8 +23,8 @@ pub(super) enum Role {
         may_have_more: bool,
         held: Vec<(u64, u64)>,
     },
-    /// A subscriber that reads messages in offset order. `head` caches the partition's metadata record, which lists the
-    /// stored offsets, until the subscriber has read all those messages.
+    /// A subscriber that reads messages in offset order. `head` is a cached copy of the partition's metadata, which
+    /// lists the stored offsets. The copy is kept until the subscriber has read all of those messages.
     Subscriber {
         next: u64,
         last_hash: u64,

@@ -43,7 +43,8 @@ pub enum BurstEvent {
         /// Simulated time at which the links stop flapping.
         until: u64,
     },
-    /// The given kind of fault burst stops losing, duplicating, corrupting or delaying messages.
+    /// A network fault burst of the given kind ends, so messages are no longer lost, duplicated, corrupted or delayed
+    /// by it.
     Clear(Burst),
     /// A random shard's leader receives a leadership transfer request. The event repeats every `period` microseconds
     /// until the time `until`.

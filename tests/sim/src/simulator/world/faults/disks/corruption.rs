@@ -93,7 +93,8 @@ impl World {
         self.schedule_start(node, after);
     }
 
-    /// Corrupts the WAL of a stopped node with `damage`, and checks what the next start will recover.
+    /// Corrupts the WAL of a stopped node with `damage`, and checks that the corruption is either harmless or detected
+    /// when the WAL is opened. If it looks like a torn write instead, the node is removed from the run.
     pub(crate) fn corrupt_log_and_check(
         &mut self,
         node: usize,
@@ -164,9 +165,9 @@ impl World {
         }
     }
 
-    /// Checks whether a replica has no quorum-confirmed checkpoint because a fault destroyed the file that recorded the
-    /// confirmation. A restart doesn't fix this: the replica has no Raft snapshot to send to a lagging peer until a
-    /// quorum confirms another checkpoint.
+    /// Checks whether a replica has no quorum-confirmed checkpoint because an injected fault destroyed the file that
+    /// recorded the confirmation. Such a replica can't send a Raft snapshot to a lagging peer, even after a restart,
+    /// until a quorum confirms another checkpoint.
     pub(crate) fn is_missing_confirmation(&self, node: usize, shard: ShardId) -> bool {
         self.machines[node].shard_status(shard).filter(|status| status.confirmed.is_none()).is_some_and(|status| {
             let directory = format!("r{}/", status.replica.0);
@@ -291,9 +292,10 @@ pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSett
     ))
 }
 
-/// Returns copies of the uncorrupted disk `before`, one for each WAL block at which the corruption in `after` is
-/// indistinguishable from a torn write. Each copy's WAL is truncated at that block. A block qualifies if the header of
-/// one of its sectors was destroyed, along with the headers of all sectors after the block.
+/// Returns the truncated WALs that a node could legitimately recover from the corrupted disk `after`, because the
+/// corruption looks like a torn write. Each is a copy of the uncorrupted disk `before`, truncated at one WAL block.
+///
+/// A block looks torn if one of its sectors, and every sector after the block, has lost its header.
 pub(crate) fn allowed_truncations(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk> {
     let mut sectors = written_sectors(before);
     // A recycled segment has older blocks after its own. They are not part of the WAL.

@@ -75,8 +75,9 @@ impl World {
         self.schedule_directory_fault();
     }
 
-    /// Randomly discards the latest writes to a node's key index when the node's process exits. If the machine also
-    /// lost power, sometimes truncates the on-disk indexes of about half of its checkpoint files as well.
+    /// Simulates the loss of unsynced data when a node's process exits, by randomly discarding the latest writes to its
+    /// key index. After a power loss, may also truncate the on-disk indexes of about half of the node's checkpoint
+    /// files.
     pub(crate) fn roll_back_tree(&mut self, node: usize, power: bool) {
         let Some(rng) = &mut self.directory_faults.trees else { return };
         if power && rng.u8(..4) == 0 {

@@ -34,32 +34,33 @@ use crate::{
     },
 };
 
-/// Sentinel log index for corruption injected into a replica's key index, which counts as repaired only once the
-/// replica reloads its state. A matching state digest proves nothing in this case: digests are updated incrementally,
-/// so only a scan of all records would detect the corruption.
+/// Sentinel log index that marks a replica as corrupt until it reloads its state. Used when the simulator corrupts a
+/// replica's key index. A matching state digest doesn't prove a repair in that case, because digests are updated
+/// incrementally instead of by scanning all records.
 const UNTIL_LOADED: LogIndex = LogIndex(u64::MAX);
 
 /// Injects divergence into replica states, and tracks the replicas that were altered.
 #[derive(Debug)]
 pub(crate) struct Divergence {
     rng: Rng,
-    /// Random number generator for altering key indexes, if the plan enables that.
+    /// Random number generator for corrupting key indexes, or `None` if the run's plan disables that fault.
     trees: Option<Rng>,
-    /// Average number of injected divergences per simulated minute, or 0 to disable them.
+    /// Average number of times per simulated minute that a replica's state is deliberately corrupted, or 0 to disable
+    /// this fault.
     per_minute: f64,
-    /// Number of divergences generated so far.
+    /// Number of faults generated so far that corrupt a replica's state.
     drawn: u64,
     /// The replicas whose state may have diverged, keyed by node and shard, each with its applied index at the time it
     /// was altered.
     altered: BTreeMap<(usize, ShardId), LogIndex>,
-    /// The replicas whose corrupted state is correct again, but whose checkpoint may still be wrong. A checkpoint that
-    /// is still being written may contain the corrupted record. Its digest may also be wrong, because overwriting the
-    /// corrupted record updated the digest incrementally from the wrong value.
+    /// The replicas whose deliberately corrupted state is correct again, but whose checkpoint may still be wrong. A
+    /// checkpoint in progress may still contain the corrupted record. Its digest may be wrong too, because the
+    /// incremental digest update for overwriting that record used the corrupted value.
     suspect: BTreeSet<(usize, ShardId)>,
     /// All replicas whose state was ever altered, by node and shard.
     ever_altered: BTreeSet<(usize, ShardId)>,
-    /// What deliberately corrupted replicas leave behind after they are repaired: the applied entries that were
-    /// withheld from the checkers, and the checkpoints that hold a wrong state.
+    /// Tracks the after-effects of deliberately corrupted replicas: the log entries that they applied but that were not
+    /// yet reported to the checkers, and the checkpoints that they wrote with a wrong state.
     pub(crate) repaired: RepairedStates,
 }
 
@@ -78,7 +79,7 @@ impl Divergence {
         }
     }
 
-    /// Checks whether a replica's state was altered and may still be wrong.
+    /// Checks whether the simulator corrupted a replica's state, and that state is not yet known to be correct again.
     pub(crate) fn is_altered(&self, node: usize, shard: ShardId) -> bool {
         self.altered.contains_key(&(node, shard))
     }
@@ -212,8 +213,8 @@ impl World {
         self.report_fact(&Fact::StateReset { place, index });
     }
 
-    /// Sends a write to each shard that has a replica whose state may be corrupted. The write is a request to open a
-    /// session.
+    /// Sends a write (a request to open a session) to each shard with a possibly corrupted replica. Replicas detect
+    /// corruption by comparing checkpoints, and an idle shard takes none.
     pub(crate) fn write_to_diverged_shards(&mut self) {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
@@ -265,8 +266,8 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    /// Returns a running three-node cluster with no random faults, a checkpoint mark every two seconds, and little Raft
-    /// log retention.
+    /// Returns a running three-node cluster with no random faults. Its shards take a checkpoint every two seconds and
+    /// retain little of their Raft logs.
     fn fault_free_world() -> World {
         let mut plan = Plan::draw(1, Options { light: true, ..Options::default() });
         plan.settings.checkpoint_ticks = 40;

@@ -16,10 +16,11 @@ use crate::simulator::{plan::Plan, world::World};
 /// Percentage chance that the node is killed after each step of its checkpoint thread, while it is fetching the
 /// checkpoint files again.
 const KILL_PERCENT: u32 = 15;
-/// Maximum number of times that the node is killed before its checkpoint files are allowed to arrive.
+/// Maximum number of times that a node is killed while it refetches a corrupted checkpoint. After that, the fetch is
+/// allowed to finish.
 const KILLS_MAX: u32 = 4;
-/// Percentage chance that the node loses power after each step of its checkpoint thread, once it has loaded the
-/// checkpoint that it had to fetch a second time.
+/// Percentage chance of a power loss after each step of a node's checkpoint thread. Applies once the node has loaded a
+/// checkpoint that it refetched because of injected corruption.
 const POWER_PERCENT: u32 = 25;
 /// Maximum delay before a killed node restarts, in microseconds.
 const RESTART_MICROS_MAX: u64 = 50_000;
@@ -31,13 +32,14 @@ enum RefetchPhase {
     Waiting,
     /// The replica received the checkpoint files and verified them.
     Received,
-    /// The replica switched to the received checkpoint files, so one of them can now be corrupted.
+    /// The replica has switched to the checkpoint that it received from a peer, so the simulator can now corrupt one of
+    /// its files.
     Switched,
-    /// A checkpoint file was corrupted, so the replica must fetch all the files again. `kills` is the number of times
-    /// that the node was killed since the corruption.
+    /// The simulator has corrupted a file of the received checkpoint, so the replica must fetch the whole checkpoint
+    /// again. `kills` is the number of times that the node was killed since then.
     Corrupt { kills: u32 },
-    /// The replica has loaded a checkpoint again since one of its files was corrupted, and the node is about to lose
-    /// power.
+    /// The replica has recovered from the injected file corruption by loading a checkpoint again. The next fault is a
+    /// power loss.
     Loaded,
 }
 

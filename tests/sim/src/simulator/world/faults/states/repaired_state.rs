@@ -26,11 +26,12 @@ pub(crate) struct UnreportedEntry {
     pub(crate) commands: Vec<AppliedCommand>,
 }
 
-/// What deliberately corrupted replicas leave behind, keyed by node and shard: the applied entries that were withheld
-/// from the checkers, and the checkpoints that hold a wrong state.
+/// Tracks the after-effects of deliberately corrupted replicas, by node and shard: the log entries that they applied
+/// but that were not yet reported to the checkers, and the checkpoints that they wrote with a wrong state.
 #[derive(Debug, Default)]
 pub(crate) struct RepairedStates {
-    /// For each replica, the applied entries that were withheld from the checkers, in ascending index order.
+    /// For each deliberately corrupted replica, the log entries that it applied but that were not yet reported to the
+    /// correctness checkers, in index order.
     unreported: BTreeMap<(usize, ShardId), Vec<UnreportedEntry>>,
     /// For each replica, the log index and digest of each checkpoint that holds a diverged state.
     bad_checkpoints: BTreeMap<(usize, ShardId), BTreeSet<(LogIndex, Digest)>>,
@@ -46,12 +47,14 @@ impl RepairedStates {
         unreported.push(applied);
     }
 
-    /// Removes and returns the withheld entries of a replica.
+    /// Removes and returns the log entries that a corrupted replica applied, and that were not yet reported to the
+    /// checkers.
     pub(crate) fn take(&mut self, node: usize, shard: ShardId) -> Vec<UnreportedEntry> {
         self.unreported.remove(&(node, shard)).unwrap_or_default()
     }
 
-    /// Discards the withheld entries and bad checkpoints of a deleted replica.
+    /// Stops tracking a corrupted replica that was deleted, discarding the records of its unreported log entries and
+    /// incorrect checkpoints.
     pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
         self.unreported.remove(&(node, shard));
         self.bad_checkpoints.remove(&(node, shard));
@@ -66,8 +69,8 @@ impl RepairedStates {
         self.bad_checkpoints.entry((node, shard)).or_default().insert((index, digest));
     }
 
-    /// Records that a restarted replica found the checkpoints in `found` and loaded the one at `index`. Returns whether
-    /// the loaded checkpoint holds a diverged state.
+    /// Returns whether the checkpoint at `index`, which a restarted replica loaded, was written while its state was
+    /// corrupted. Also stops tracking any such checkpoints that are not in `found`, the checkpoints still on disk.
     fn loads(&mut self, node: usize, shard: ShardId, found: &[(LogIndex, Digest)], index: LogIndex) -> bool {
         let Some(spoiled) = self.bad_checkpoints.get_mut(&(node, shard)) else { return false };
         spoiled.retain(|checkpoint| found.contains(checkpoint));
