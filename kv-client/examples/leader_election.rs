@@ -10,8 +10,8 @@ use std::time::Duration;
 use common::Failed;
 use kv_client::{Client, Leaders, LockGuard, Transaction};
 
-/// The key used for the leader election. Its hash tag (the part in braces) puts it in the same shard as the keys that
-/// the leader writes, so a write that is conditional on still being the leader costs no more than a plain put.
+/// The key used for the leader election. The part in braces is a hash tag, which puts the key in the same shard as the
+/// leader's data. A write that is conditional on still being the leader then costs no more than a plain put.
 const ELECTION: &str = "example/{scheduler}/leader";
 
 async fn run(client: &Client, name: &'static str) -> Result<(), Failed> {

@@ -19,8 +19,8 @@ const STOPPED_MAX: Duration = Duration::from_secs(60);
 /// A guard that freezes the client's tokio clock until it is dropped. Only `tokio::time::advance` moves the clock in
 /// the meantime.
 ///
-/// A paused runtime normally auto-advances to its next timer whenever it waits for a socket. It doesn't do that while a
-/// blocking task is running, so the guard keeps one alive.
+/// Pausing the clock is not enough, because tokio then auto-advances it whenever the runtime waits for a socket. A
+/// running blocking task prevents that, so the guard keeps one alive.
 struct StoppedClock {
     _ends_blocking_task: std::sync::mpsc::Sender<()>,
 }

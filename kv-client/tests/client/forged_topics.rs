@@ -12,8 +12,8 @@ use kv_core::{
 };
 
 const HEAD: &str = "topics/t/{t/0}head";
-/// The number of items that a maliciously crafted topic record claims to have. It exceeds what one admin call is
-/// allowed to process, but is small enough that the test would still terminate without that limit.
+/// The item count claimed by a maliciously crafted topic record. It exceeds the limit on how many items one admin call
+/// processes. It is still small enough for the test to terminate if that limit is broken.
 const MANY: u64 = 70_000;
 
 async fn start() -> (Client, Topic, Head) {

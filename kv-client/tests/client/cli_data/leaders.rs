@@ -34,8 +34,9 @@ fn leaders_of(status: &Value) -> Vec<u64> {
     leaders
 }
 
-/// Waits until the cluster has settled and the node ids of its shard leaders satisfy `holds`. `is_gathered` is the
-/// expected leader placement mode: true if leaders are concentrated on a few nodes, and false if they are spread out.
+/// Waits until rebalancing has finished, and the node ids of the shard leaders satisfy the predicate `holds`. The
+/// status must also report the expected leader placement: concentrated on a few nodes if `is_gathered` is true, and
+/// spread out otherwise.
 #[track_caller]
 fn until_settled(cluster: &Cluster, is_gathered: bool, holds: impl Fn(&[u64]) -> bool) {
     until(|| {

@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 
 use crate::cli_data::{Cluster, Running, json, until, words};
 
-/// Starts a single-node cluster with more data than a scan's read-ahead can hold.
+/// Starts a single-node cluster and fills it with more data than a scan prefetches.
 fn filled() -> Cluster {
     let cluster = Cluster::start();
     for number in 0..8 {

@@ -43,7 +43,7 @@ pub struct Members {
     pub unreached: Vec<v1::UnreachedPeer>,
     /// If set, planned replica moves stall once they reach this stage.
     pub stage_max: Option<Stage>,
-    /// Number of nodes that each server process claims to run in its status.
+    /// Number of nodes per server process that the fake nodes report in their status.
     pub on_each_host: u32,
     /// Whether the nodes report an upgrade hold, which keeps the cluster's feature level from rising.
     pub holds_level: bool,

@@ -22,8 +22,8 @@ fn answer(answer: SnapshotAnswer) -> Answer {
     Answer::Snapshot(snapshot_answer_to_wire(answer))
 }
 
-/// Returns the default response to a snapshot request. In this response, node 1 coordinates the snapshot, and node 2
-/// serves the data of its only shard.
+/// Returns the fake cluster's default response to a snapshot request. It describes a snapshot of a single shard,
+/// coordinated by node 1 and served by node 2.
 fn default_response(action: &Action) -> Answer {
     let id = SnapshotId { cut: CutName { coordinator: NodeId(1), number: 1 }, number: 1 };
     let parts = vec![SnapshotPart { shard: ShardId(1), node: NodeId(2), arc: Arc::RING, index: LogIndex(1) }];

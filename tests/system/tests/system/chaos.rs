@@ -8,8 +8,8 @@ use rustix::process::Signal;
 
 use crate::programs;
 
-/// Number of faults after which the run stops. Counting faults rather than time gives a busy machine the same coverage
-/// as an idle one.
+/// Number of injected faults after which the chaos run stops. A time limit would give a busy machine less coverage than
+/// an idle one.
 const FAULTS: u64 = 4;
 
 #[test]

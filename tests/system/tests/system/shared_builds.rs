@@ -17,9 +17,8 @@ fn dependencies(build: &[&str], edges: &str) -> BTreeSet<String> {
     packages
 }
 
-/// Checks that dev-dependencies enable no extra features in the binaries' dependencies. Extra features would make the
-/// dependencies compile twice: once for the tests, and once for the tutorial's `cargo build`, which one of the tests
-/// runs.
+/// Checks that dev-dependencies enable no extra features in the binaries' dependencies. One of the tests runs
+/// `cargo build`, so extra features would make those dependencies compile twice.
 #[test]
 fn tests_enable_no_feature_that_the_workspace_binaries_do_not() {
     let programs = compiled(&["--workspace", "-e", "normal,build"]);

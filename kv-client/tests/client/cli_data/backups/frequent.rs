@@ -20,8 +20,8 @@ use super::{
 };
 use crate::cli_data::{Running, TIMEOUT, words};
 
-/// Takes over a running command's stderr, and returns a closure that blocks until a line contains one of the given
-/// strings.
+/// Captures a running command's stderr. Returns a closure that takes a list of strings, and blocks until the command
+/// prints a line that contains one of them.
 fn log_of(running: &mut Running) -> impl Fn(&[&str]) + use<> {
     let log = BufReader::new(running.child.stderr.take().unwrap());
     let (sender, lines) = mpsc::channel();

@@ -25,8 +25,8 @@ impl CommandOutput {
         found.and_then(|command| command.strip_prefix("kv ")).unwrap_or_else(|| panic!("no `{part}`: {self:?}"))
     }
 
-    /// Extracts the command-line options that stderr suggests after `phrase`, up to the end of that line. Option values
-    /// are kept only if they are backup ids.
+    /// Extracts the command-line options that a hint on stderr suggests, from the text between `phrase` and the end of
+    /// its line. Only flags and backup ids are kept.
     #[track_caller]
     fn options(&self, phrase: &str) -> String {
         let (_, rest) = self.err.split_once(phrase).unwrap_or_else(|| panic!("no {phrase:?}: {self:?}"));

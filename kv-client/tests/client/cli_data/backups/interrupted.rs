@@ -97,8 +97,8 @@ async fn the_steps_of_a_backup_never_reach_a_new_cluster_at_the_same_address() {
     assert!(error.message().contains("another cluster"), "{error}");
 }
 
-/// Returns the first S3 request that a restore makes for the files of `shard`, assuming that the store holds only one
-/// backup. A restore makes this request twice: once to verify the shard, and once to restore it.
+/// Returns the first S3 request that a restore makes for the files of `shard`. The store must hold only one backup. A
+/// restore makes this request twice: once to verify the shard, and once to restore it.
 fn lookup_of_shard(s3: &S3, shard: usize) -> String {
     let manifest = json(&String::from_utf8(s3.read(&s3.names("backups/")[0])).unwrap());
     format!("HEAD files/{}", manifest["shards"][shard]["files"][0]["name"].as_str().unwrap())
@@ -257,7 +257,8 @@ fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
     cluster.fill(100, 10);
 }
 
-/// Records restore progress in just one shard of a single-node cluster, leaving the other shards untouched.
+/// Sets the restore progress stored in one shard of a single-node cluster, by calling the backup API directly. The
+/// other shards are left untouched.
 fn record_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let address = cluster.nodes.url().replace("kv://", "http://");

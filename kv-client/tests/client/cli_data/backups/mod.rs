@@ -26,8 +26,8 @@ use kv_server::testing::TestCluster;
 
 use super::{Cluster, json, until};
 
-/// Alphabet for random values, made of characters that need no escaping. Random alphanumerics alone would compress by
-/// about 25%, which is just the threshold at which a node stores a block compressed.
+/// Alphabet for random test values that should not compress. None of the characters needs escaping. Letters and digits
+/// alone would not do: they compress by about 25%, which is right at a node's threshold for storing a block compressed.
 const CHARACTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&()*+,.:;<=>?[]^_{|}";
 
 impl Cluster {

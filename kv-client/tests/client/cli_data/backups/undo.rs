@@ -6,11 +6,11 @@ use super::{Cluster, files, flip_a_bit, json, pruning::redate};
 
 /// A scenario for `kv undo`: between two backups, a mistake deleted `key-1`, overwrote `key-2` and created `key-x`.
 pub(super) struct Mistake {
-    /// The cluster's contents before the mistake.
+    /// The cluster's contents before the bad writes that the test undoes.
     pub(super) content: Vec<String>,
-    /// Ids of the backups taken before and after the mistake.
+    /// Ids of the two backups, taken before and after the bad writes that the test undoes.
     ids: [String; 2],
-    /// The `kv undo` command that reverts the mistake.
+    /// The `kv undo` command that reverts the test's bad writes.
     pub(super) undo: String,
 }
 

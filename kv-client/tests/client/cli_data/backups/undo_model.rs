@@ -30,8 +30,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Stored {
     value: String,
     has_ttl: bool,
-    /// The sequence number of the test operation that wrote the value. The model uses it in place of the key's
-    /// revision.
+    /// The sequence number of the test operation that wrote the value. It stands in for the key's revision in the
+    /// test's reference model.
     step: usize,
 }
 
@@ -116,8 +116,8 @@ impl Writer<'_> {
 /// The sequence of states that the writer produced, and the two backups taken while it ran.
 struct History {
     states: Vec<State>,
-    /// Each backup's id, and the indexes of the entries in `states` that the backup could have captured. The exact
-    /// state is unknown, because backups run concurrently with writes.
+    /// Each backup's id, and the range of indexes into `states` that it could have captured. Backups run concurrently
+    /// with writes, so the exact state is unknown.
     backups: [(String, RangeInclusive<usize>); 2],
 }
 
@@ -165,11 +165,11 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
     History { states: writer.states, backups }
 }
 
-/// Computes the expected contents of the store after `kv undo`, given its states at the two backups and now.
+/// Computes the expected contents of the store after `kv undo`, from its states at the two backups (`earlier` and
+/// `later`) and just before the undo (`present`).
 ///
-/// A key under `PREFIX` that differs between `earlier` and `later` reverts to its state in `earlier`, with two
-/// exceptions: keys that changed again after `later`, and keys that have a TTL in the first of the two backups that
-/// contains them.
+/// Each key under `PREFIX` that differs between the backups reverts to its state in `earlier`. A key is skipped if it
+/// changed again after `later`, if it has a TTL in `earlier`, or if it was created with a TTL between the backups.
 fn expected_after_undo(earlier: &State, later: &State, present: &State) -> Contents {
     let seen = |stored: &Stored| (stored.value.clone(), stored.has_ttl);
     let result = (0..KEYS).map(key).filter_map(|name| {
@@ -182,8 +182,8 @@ fn expected_after_undo(earlier: &State, later: &State, present: &State) -> Conte
     result.collect()
 }
 
-/// Runs `kv undo` and kills it after a random number of writes. As soon as the command starts writing, this function
-/// concurrently overwrites about a sixth of the keys. Returns the overwritten keys.
+/// Runs `kv undo` and kills it after a random number of writes. As soon as the undo starts writing, about a sixth of
+/// the keys are overwritten concurrently. Returns the overwritten keys.
 async fn undo_with_concurrent_writer(cluster: &Cluster, client: &Client, undo: &str, rng: &mut Rng) -> Vec<String> {
     let mut changes = client.watch_prefix(PREFIX).await.unwrap();
     let mut running = cluster.spawn(undo, None);

@@ -17,8 +17,7 @@ use super::{
     topics_and_blobs::{check_blob, check_queue},
 };
 
-/// Number of keys outside of topics in each old release's backup fixture: 81 plain keys, plus the keys that store
-/// blobs.
+/// Number of non-topic keys in each old release's backup fixture: 81 plain keys and 6 keys that store blobs.
 const OTHER_KEYS: usize = 81 + 6;
 /// Number of unrevoked WebSocket tickets in the backups from release 0.1.4 and later.
 const TICKETS: usize = 2;
@@ -48,8 +47,8 @@ async fn connect(cluster: &TestCluster, token: &str) -> Client {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect().await.unwrap()
 }
 
-/// Restores a backup into a new, empty cluster, and checks the test data that the backup fixtures of all releases
-/// contain. Returns the cluster.
+/// Restores an old release's backup into a new, empty cluster, and returns the cluster. Checks the test data that is
+/// common to the fixtures of all releases.
 async fn restore_and_check(folder: &Path, verified: &Verified, further_keys: usize) -> TestCluster {
     let cluster = empty_cluster().await;
     let admin = connect(&cluster, "").await;

@@ -14,8 +14,9 @@ use serde_json::Value;
 
 use super::data::{WAIT, check, unpack, until_newest_level};
 
-/// Returns the hash tags of the keys in the two cross-shard transactions that the old release left in the fixture
-/// `folder`, one committed and one undecided. There is one tag for each of the three shards involved.
+/// Returns the hash tags (key prefixes that select a shard) used by the cross-shard transactions in the fixture
+/// `folder`, one for each of three shards. The old release that created the fixture left two such transactions: one
+/// committed and one undecided.
 fn tags(folder: &Path) -> Vec<String> {
     let keys = listed(folder).into_keys().filter_map(|key| key.strip_suffix("undecided").map(str::to_owned));
     keys.collect()
@@ -25,8 +26,8 @@ fn text(folder: &Path, name: &str) -> String {
     fs::read_to_string(folder.join(name)).unwrap().trim().to_owned()
 }
 
-/// Returns the expected entries of the fixture in `folder`, indexed by key. The old release that created the fixture
-/// scanned them before making its final writes.
+/// Returns the entries that the fixture in `folder` is expected to contain, indexed by key. They come from a scan on
+/// the old release that created the fixture, and don't include the few writes made after that scan.
 fn listed(folder: &Path) -> BTreeMap<String, Value> {
     let lines = text(folder, "keys.jsonl");
     let entries = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -37,8 +38,8 @@ fn builder(cluster: &TestCluster, token: &str) -> ClientBuilder {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT)
 }
 
-/// Checks that all values, revisions and TTLs match those recorded by the old release that created the fixture in
-/// `folder`. Also checks that the cross-shard transaction which that release committed was fully applied.
+/// Checks that all values, revisions and TTLs match those recorded in `folder`, a fixture created by an old release.
+/// Also checks that the fixture's committed cross-shard transaction was fully applied.
 async fn check_keys(client: &Client, folder: &Path) {
     check(client, "the cluster").await;
     let scan = client.scan(..).await.unwrap().into_iter();
@@ -98,9 +99,9 @@ async fn check_users(cluster: &TestCluster, client: &Client, folder: &Path) {
     }
 }
 
-/// Checks that a watch misses no changes when it resumes from a token issued by the old release. The writes of the
-/// fixture's committed transaction must arrive, either as change events or in the listing of all keys that follows
-/// `HistoryLost`.
+/// Checks that a watch misses no changes when it resumes from a token issued by an old release. The watch must deliver
+/// the writes of the fixture's committed transaction. They may arrive as change events or, if the change history is
+/// lost, in a new listing of all keys.
 async fn check_watch(client: &Client, folder: &Path) {
     let mut unseen: Vec<_> = tags(folder).iter().map(|tag| format!("{tag}committed")).collect();
     let mut watching = client.watch(..).after(text(folder, "watch.token").parse().unwrap()).await.unwrap();
@@ -120,8 +121,8 @@ async fn check_all(cluster: &TestCluster, folder: &Path) -> Client {
     client
 }
 
-/// Commits a transaction that writes to every shard. Its preconditions cover the keys of a transaction that the old
-/// release left undecided, so it can only commit once the locks on those keys are released.
+/// Commits a transaction that writes to every shard. This also checks that the locks of the fixture's undecided
+/// transaction get released, because the new transaction has preconditions on the locked keys.
 async fn write(client: &Client, folder: &Path) {
     let listed = listed(folder);
     let mut transaction = Transaction::new();

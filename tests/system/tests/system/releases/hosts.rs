@@ -17,9 +17,8 @@ use super::{
 
 const HOST: u64 = 3;
 
-/// Starts a cluster from an old release's data directories in `folder`, and checks the test data that the fixtures of
-/// all releases contain. Returns the cluster, its server process that runs several nodes, and a client for further
-/// checks.
+/// Starts a cluster from an old release's data directories in `folder`, and checks the test data that is common to the
+/// fixtures of all releases. Returns the cluster, its multi-node server process, and a client for further checks.
 async fn open_and_check(folder: &Path) -> (TestCluster, Host, Client) {
     let mut config_of_host = None;
     let start = TestCluster::start_with(3, Some(folder.to_owned()), |config| {

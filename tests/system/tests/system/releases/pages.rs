@@ -13,8 +13,8 @@ use super::timers::{job, take};
 
 const JOBS: Range<u64> = 7_900..8_500;
 
-/// Asserts that `keys`, as written by the old release, include the extra records (pages) into which the `paged` queue's
-/// list of offsets overflowed. The old release's keys are checked because a later build may store the pages
+/// Asserts that the `paged` fixture queue has overflow pages, the extra records that store a long list of message
+/// offsets. `keys` must be the keys as the old release wrote them, because a later build may store the pages
 /// differently.
 pub(super) fn check_stored_pages(keys: &[String]) {
     for record in ["index", "s/00000000000000000000", "s/00000000000000000001"] {
@@ -22,7 +22,8 @@ pub(super) fn check_stored_pages(keys: &[String]) {
     }
 }
 
-/// Checks the contents of the two fixture queues named `paged` and `skipped`, and consumes all their messages.
+/// Checks and consumes the messages of two queues in an old release's fixture: `paged`, whose list of offsets overflows
+/// into extra records, and `skipped`, in which one consumer group skipped a message.
 pub(super) async fn check_pages_and_skip(client: &Client) {
     check_pages(client).await;
 

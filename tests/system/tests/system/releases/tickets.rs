@@ -55,8 +55,8 @@ async fn check_rights(client: &Client, folder: &Path) {
     check_outcomes(&mut ada, calls).await;
 }
 
-/// Checks that the WebSocket login ticket of user `ada` grants access to exactly the individual keys that it names.
-/// Only the fixtures from release 0.1.5 and later have such permissions.
+/// Checks that the WebSocket ticket of the fixture's user `ada` grants access to the individual keys that it names, and
+/// to no similar keys. Only the fixtures from release 0.1.5 and later have per-key permissions.
 pub(super) async fn check_single_keys(client: &Client, folder: &Path) {
     let calls = [
         ("get", json!({"key": "score/7"}), "ok"),

@@ -22,8 +22,8 @@ use kv_client::{
 
 use super::data::{WAIT, until_newest_level};
 
-/// Number of messages in each of the fixture's queues with pending retries. The `workers` consumer group has failed to
-/// process each message once.
+/// Number of messages in each fixture queue that tests retries. The `workers` consumer group has failed each message
+/// once, so all of them await a retry.
 const RETRIES: usize = 140;
 /// Number of pending message retries that are stored inline in the consumer group's record. The record holds the
 /// retries with the lowest offsets.
@@ -36,8 +36,8 @@ const SET_ASIDE: usize = RETRIES - IN_RECORD;
 #[derive(Clone, Copy)]
 pub(super) enum Origin {
     Directories,
-    /// The queues were restored from a backup. After a restore, the retries stored inline in a consumer group's record
-    /// may be delivered without waiting for their backoff.
+    /// The queues were restored from a backup. Some message retries may then be delivered before their backoff has
+    /// elapsed: those that are stored in the consumer group's own record.
     Backup,
 }
 
@@ -86,8 +86,8 @@ async fn check_counts(queue: &Topic) {
     assert_eq!(workers.pending, RETRIES as u64, "the retries of {}", queue.name());
 }
 
-/// Checks that publishing with a deduplication id that the old release already used returns the original publish's
-/// result. `check_delays` later confirms that no new message was stored.
+/// Checks that deduplication ids stored by an old release still work: publishing with such an id must return the result
+/// of the original publish. `check_delays` later confirms that no new message was stored.
 async fn check_ids(mails: &Topic) {
     let welcome = mails.publish("welcome again").id("welcome-ada").await.unwrap();
     assert!(welcome.is_duplicate);
@@ -98,7 +98,8 @@ async fn check_ids(mails: &Topic) {
     assert!(reminder.is_delayed);
 }
 
-/// Consumes every job in the queue, asserting that each is delivered exactly once and with the given attempt number.
+/// Consumes all messages of a fixture queue, asserting that each is delivered exactly once and with the given attempt
+/// number.
 async fn take_jobs(queue: &Topic, group: &str, attempt: u32) {
     let mut jobs = take(queue, group, RETRIES, attempt).await;
     jobs.sort();
@@ -146,8 +147,8 @@ async fn check_delays(client: &Client) {
     assert_eq!((timer.ttl.unwrap().as_secs_f64() / 86_400.0).round() as u64, 300);
 }
 
-/// Checks that the messages whose retries are postponed by 300 days still exist. A test can't wait that long, so this
-/// looks for the messages in the raw key-value entries that store the queue.
+/// Checks that the fixture's messages with a 300-day retry delay still exist. The test can't wait for their delivery,
+/// so it looks for them in the raw key-value entries that store the queue.
 async fn check_postponed(client: &Client, origin: Origin) {
     let postponed = client.topic("postponed");
     let entries = client.scan_prefix("topics/postponed/").await.unwrap();
