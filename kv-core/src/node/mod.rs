@@ -125,16 +125,19 @@ pub struct Node {
 impl Node {
     /// Runs one turn of the event loop, draining `inputs` and appending the resulting effects to `outputs`.
     ///
-    /// `now` should never decrease.
-    ///
-    /// Invariant: a detectable clock jump never causes an incorrect response. After a backward jump, the ages of
-    /// replica states and of uncommitted async writes are treated as unknown, and deadlines keep their remaining time.
-    /// After a forward jump, replica states count as stale and deadlines expire. A backward jump smaller than the time
-    /// since the last turn can't be detected, and makes all ages too small by the size of the jump. Ages are only
-    /// measured on this node's clock, and elections are timed in ticks.
-    ///
     /// The caller must limit each turn to 4,096 inputs and 4 MiB. A turn only applies a bounded amount of committed
     /// entries, so the caller should run another turn if [`Node::has_more`] returns true.
+    ///
+    /// `now` should never decrease. The node uses it for deadlines, and to measure the staleness of its replicas and
+    /// the age of uncommitted async writes. It never compares `now` with another node's clock, and it times elections
+    /// in ticks.
+    ///
+    /// Invariant: a detectable clock jump never causes an incorrect response.
+    ///
+    /// - After a forward jump, replicas count as stale and deadlines expire.
+    /// - After a backward jump, staleness and ages are treated as unknown, and deadlines keep their remaining time.
+    /// - A backward jump that is smaller than the time since the last turn can't be detected. Staleness and ages are
+    ///   then underestimated by the size of the jump.
     pub fn turn(&mut self, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         if now < self.environment.clock.now() {
             self.clock_went_back(self.environment.clock.now().micros_since(now));

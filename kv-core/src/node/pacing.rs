@@ -37,8 +37,8 @@ use crate::{
 /// Maximum time for which a write is throttled, in microseconds. It is well below the one-second timeout after which a
 /// client resends a write.
 const WAIT_MICROS_MAX: u64 = 400_000;
-/// Sets the admission rate for throttled writes: at that rate, the remaining memory budget would last this many
-/// microseconds.
+/// Period over which the remaining memory budget is spread while writes are throttled, in microseconds. Each tick
+/// admits its proportional share of that budget.
 const HORIZON_MICROS: u64 = 400_000;
 /// Maximum size of a write that counts as small, in bytes. Larger writes may be throttled in the lower-priority queue
 /// for bulk writes.
@@ -52,8 +52,8 @@ const BULK_TICKS: u64 = 100;
 pub(super) struct Pacer {
     ordinary: Lane,
     bulk: Lane,
-    /// Credit in bytes that is earned by small writes. A large write can spend it to avoid the lower-priority queue for
-    /// bulk writes. The credit is capped at the size of the largest possible write.
+    /// Credit for large writes, in bytes. Each small write adds its size, up to the size of the largest possible write.
+    /// A large write that the credit covers spends it, and avoids the lower-priority queue for bulk writes.
     small_write_bytes: usize,
     bulk_ticks_left: u64,
     /// Whether a tick or a checkpoint may have freed memory budget since the queues of throttled writes were last
@@ -73,8 +73,8 @@ struct Lane {
     shards: BTreeMap<ShardId, ShardPace>,
     /// Total size in bytes of the bulk (large) writes that were passed to their replicas in the current tick.
     passed_bytes: usize,
-    /// For each shard, the size in bytes of the bulk (large) writes that were passed to its replica in the current
-    /// event loop turn. These writes only reach the Raft log at the end of the turn.
+    /// For each shard, the total size of the bulk (large) writes that its replica received in this event loop turn but
+    /// has not proposed to Raft yet, in bytes.
     unproposed: BTreeMap<ShardId, usize>,
 }
 
@@ -257,9 +257,8 @@ impl Lane {
         self.shards.values_mut().for_each(|shard| shard.admitted_bytes = 0);
     }
 
-    /// Shrinks the queue of throttled writes to at most `bytes_max` bytes. Writes are released from the front while
-    /// there is memory for them. Whenever the oldest write doesn't fit, it keeps its place and the newest write is
-    /// removed instead.
+    /// Removes throttled writes from the queue until it holds at most `bytes_max` bytes. Each step removes the oldest
+    /// write if there is enough memory to run it, and the newest write otherwise.
     fn shed(
         &mut self,
         bytes_max: usize,
@@ -387,8 +386,9 @@ fn is_paced(operation: &Operation) -> bool {
     }
 }
 
-/// Returns how long a write may be throttled, in microseconds. Half of the time until the request's deadline is
-/// reserved for the commit. One more tick is subtracted, because the end of the wait is only detected on the next tick.
+/// Returns how long a write may be throttled, in microseconds. This is half of the time until the request's deadline,
+/// which leaves the other half for the commit, but at most `WAIT_MICROS_MAX`. One tick is subtracted, because the end
+/// of the wait is only detected on the next tick.
 fn wait_micros(request: &Request, node: &NodeEnvironment) -> u64 {
     let left_micros = request.deadline.micros_since(node.clock.now());
     (left_micros / 2).min(WAIT_MICROS_MAX).saturating_sub(node.settings.tick_micros)

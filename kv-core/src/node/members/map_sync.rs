@@ -162,8 +162,9 @@ impl MapSync {
         newer.is_some_and(|state| self.install_map(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
     }
 
-    /// Returns the bootstrap shard map, updated with the node descriptions from the meta shard's state. The meta shard
-    /// records no other map changes until the cluster's feature level allows membership changes.
+    /// Returns the bootstrap shard map, updated with the node descriptions from the meta shard's state. Until the
+    /// cluster's feature level allows membership changes, those descriptions are the only part of the map that can
+    /// change.
     fn initial_map_as_of(&self, meta: &ShardState) -> ShardMap {
         let mut map = self.initial_map.clone();
         map.version = MapVersion(meta.revision().0);

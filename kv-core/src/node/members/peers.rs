@@ -73,11 +73,11 @@ impl Peers {
         self.contacts.get(&peer).map(|contact| contact.level)
     }
 
-    /// Returns the highest feature level that every member's build supports. Unreachable members whose removal was
-    /// requested are ignored.
+    /// Returns the highest feature level that every member's build supports, or `None` if a member is disconnected.
+    /// Unreachable members whose removal was requested are ignored.
     ///
-    /// Returns `None` if any of the remaining members is disconnected. Once a peer with an older build has been seen,
-    /// also returns `None` until every peer has run its current build for `raise_ticks` ticks.
+    /// During a rolling upgrade, that is, once a peer with an older build has been seen, this also returns `None` until
+    /// every peer has run its current build for `raise_ticks` ticks.
     pub(super) fn agreed_level(&self, view: NodeView<'_>) -> Option<Level> {
         debug_assert!(
             self.excluded_from_upgrade.iter().all(|node| !self.contacts.contains_key(node)),
@@ -116,12 +116,10 @@ impl Peers {
         }
     }
 
-    /// Returns the error for a cluster change that was requested before the cluster's feature level allows membership
-    /// changes.
+    /// Returns the error for a membership change that the cluster's feature level doesn't allow yet.
     ///
-    /// A rejected request to remove an unreachable node still has an effect: that node stops blocking the feature level
-    /// increase, provided that every shard has a quorum without it. Without this exception, a permanently lost node
-    /// would block its own removal.
+    /// If the request was to remove an unreachable node, that node no longer blocks raising the feature level, provided
+    /// that every shard has a quorum without it. Otherwise a permanently lost node could never be removed.
     pub(crate) fn refuse_change(&mut self, command: &ClusterCommand, view: NodeView<'_>) -> Error {
         debug_assert!(view.level() < Level::MEMBERS, "from this level on, the meta shard judges changes");
         let is_upgraded = |node: NodeId| node == self.own || self.level_of(node) >= Some(Level::MEMBERS);

@@ -176,7 +176,7 @@ impl Pings {
     }
 
     /// Every few ticks, re-evaluates whether this node is slow, and pings the nodes with which it shares a shard.
-    /// Returns `true` on the ticks on which it does so.
+    /// Returns whether it did so on this tick.
     pub(crate) fn tick(&mut self, peers: &Peers, settings: &SettingSync, cx: &mut Context<'_>) -> bool {
         let view = NodeView::of(cx);
         self.ticks += 1;
@@ -243,8 +243,8 @@ impl Pings {
 
     /// Marks the peers that are so far away that distance alone explains why this node looks slow to them.
     ///
-    /// A slow link or CPU on this node would delay all of its round trips. If one peer's round trip is much longer than
-    /// the nearest peer's, the latency lies between two sites instead, and affects that peer as much as this node.
+    /// A slow link or CPU on this node would delay its round trips to all peers. So if one peer's round trip is much
+    /// longer than the nearest peer's, the cause is the distance between two sites, and this node is not at fault.
     fn find_distant_partners(&mut self, margin_micros: u64) {
         let has_all_samples = self.partners.values().all(|partner| partner.samples.len() == SAMPLES);
         let recent = self.partners.values().map(Partner::recent_round_trips);

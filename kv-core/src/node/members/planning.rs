@@ -45,7 +45,7 @@ pub(crate) struct PlannerDriver {
     /// The shard map version for which the planner last found no preferred leaders to change, or `None` if its last run
     /// changed some. The version also covers the cluster settings, since changing a setting produces a new map version.
     leaders_placed_in: Option<MapVersion>,
-    /// The shards for which an operator requested a placement plan that may not be in the shard map yet.
+    /// The shards whose replicas an operator asked to move. The shard map may not reflect these requests yet.
     requested: BTreeSet<ShardId>,
 }
 
@@ -59,7 +59,7 @@ pub struct PlannerStatus {
     pub hold: Option<RepairHold>,
     /// The shard size in bytes above which a shard is split, or 0 to never split by size.
     pub split_bytes: u64,
-    /// The shards that are larger than `split_bytes`.
+    /// The shards that are larger than the split threshold, `split_bytes`.
     pub oversized: Vec<ShardId>,
     /// The minimum shard count. The planner splits shards until it is reached.
     pub shards_min: usize,

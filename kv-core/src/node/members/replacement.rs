@@ -21,9 +21,9 @@ use crate::{
     node::{environment::view::NodeView, replicas::Replicas},
 };
 
-/// Minimum time for which a joining node must keep claiming a member's address, in microseconds. This guards against a
-/// delayed request from a node that no longer exists, and against the brief period before the leader has connected to a
-/// member.
+/// Minimum time for which a joining node must keep asking to take over a member's address before that member is
+/// replaced, in microseconds. The delay prevents two mistakes: acting on a late request from a node that no longer
+/// exists, and replacing a healthy member that the leader just hasn't connected to yet.
 const CLAIM_MICROS_MIN: u64 = 3_000_000;
 /// The time after which a claim on a member's address expires, in microseconds.
 const CLAIM_MICROS_MAX: u64 = 60_000_000;

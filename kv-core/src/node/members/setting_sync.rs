@@ -41,8 +41,8 @@ impl SettingSync {
         &self.cluster
     }
 
-    /// Returns the cluster-wide value of `setting`, falling back to the node's local value and then to 0. The logging
-    /// level has no local value here, because only the IO layer around the core knows it.
+    /// Returns the cluster-wide value of `setting`, falling back to the node's local value and then to 0. There is no
+    /// local fallback for the logging level, because the core doesn't know the server's logging configuration.
     #[must_use]
     pub fn value(&self, setting: Setting) -> u64 {
         self.cluster.get(setting).or(self.own.get(setting)).unwrap_or(0)

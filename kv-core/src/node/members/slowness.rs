@@ -15,8 +15,8 @@
 
 use crate::{model::types::Time, turn::message::SlowReason};
 
-/// How long a node stays marked as slow after a majority of the nodes that share its shards last reported it, in
-/// microseconds. The period grows if the node repeatedly becomes slow again.
+/// How long a node stays marked as slow, in microseconds. The period starts when a majority of the nodes that share its
+/// shards last reported it as slow, and grows if the node keeps becoming slow again.
 const RECOVERY_MICROS: u64 = 15_000_000;
 /// Maximum number of times that the recovery period is doubled for a node that keeps becoming slow again. This caps the
 /// period at 16 minutes.

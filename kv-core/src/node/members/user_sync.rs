@@ -35,8 +35,8 @@ const GOSSIP_TICKS: u64 = 10;
 pub(crate) struct UserSync {
     /// The user table that the node enforces, or `None` while authentication is disabled.
     users: Option<Arc<Users>>,
-    /// The WAL block that must be synced before the current user table is written to disk, or `None` if no such write
-    /// is pending.
+    /// The WAL block that must be synced before the current user table may be written to disk, or `None` if no write is
+    /// pending. The block keeps builds without authentication support from starting on this data directory.
     fence: Option<BatchNumber>,
     ticks: u64,
 }
@@ -127,8 +127,10 @@ impl UserSync {
         outputs.push(Output::Send { to: from, message });
     }
 
-    /// Adopts `users` if it is newer than the node's user table. If the node's stored table was corrupt, the node
-    /// doesn't know which version it had before, and only accepts a table for which `is_current` is set.
+    /// Adopts `users` if it is newer than the node's user table.
+    ///
+    /// If the node's stored table was corrupt, there is no version to compare with. The node then only accepts a table
+    /// for which `is_current` is set, meaning that it comes from an up-to-date meta shard replica.
     pub(crate) fn adopt(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_newer(&users) && (is_current || !is_locked) {
@@ -144,8 +146,8 @@ impl UserSync {
         }
     }
 
-    /// Rejects a change to the users with a retryable error if this node leads the meta shard, and the meta shard's
-    /// user table is older than the node's own.
+    /// Rejects a command that modifies users if this node leads the meta shard but has a newer user table than that
+    /// shard. This can happen after a cluster recovery. The error is retryable.
     pub(crate) fn check_change(&self, command: &ClusterCommand, replicas: &Replicas) -> Result<(), Error> {
         if matches!(command, ClusterCommand::UserStore(_)) && self.leads_older_meta(replicas) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the meta shard does not have the newest users yet")

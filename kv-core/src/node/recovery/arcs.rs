@@ -25,7 +25,7 @@ use crate::{
     storage::log::record::{EntryKind, LogEntry},
 };
 
-/// The ring positions for which a replica has the records, as of the end of its Raft log.
+/// The ranges of the hash ring for which a replica will hold the data once it has applied its whole Raft log.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
     /// The range of the hash ring that the replica's shard owns.
@@ -50,8 +50,8 @@ pub(super) fn commands_for_plan(entry: &LogEntry) -> Bytes {
     if commands.is_empty() { Bytes::new() } else { encode_batch(&commands) }
 }
 
-/// Returns the commands in a Raft entry, or none if the entry can't be decoded. Applying an undecodable entry takes the
-/// replica out of service, so it can't change the shard's hash range.
+/// Returns the commands in a Raft entry, or an empty list if the entry can't be decoded. Recovery planning can ignore
+/// such an entry: a replica that reaches it goes out of service instead of applying it.
 pub(super) fn commands(entry: &LogEntry) -> Vec<Command> {
     if entry.kind == EntryKind::Commands { decode_batch(&entry.data).unwrap_or_default() } else { Vec::new() }
 }
@@ -88,8 +88,8 @@ impl Extent {
         Self { arc, kept, splits }
     }
 
-    /// Returns the hash ring position at which the replica's contiguous records end. This includes the records that it
-    /// still holds for adjacent shards that were split off from it.
+    /// Returns the end of the contiguous hash range for which the replica holds data. The range starts with the shard's
+    /// own, and extends over adjacent shards that were split off from it, if the replica still has their data.
     pub(super) fn last_complete_position(&self) -> Position {
         let mut last = self.arc.last;
         while let Some(next) =
@@ -101,8 +101,8 @@ impl Extent {
     }
 }
 
-/// Computes the hash range of every shard after a cluster recovery. A lost shard that is not in `map` is assigned a new
-/// id above `highest`.
+/// Computes the hash range of every shard after a cluster recovery. A range that no surviving replica covers becomes an
+/// empty shard. That shard gets a new id above `highest`, unless `map` has a shard that starts at the same position.
 pub(super) fn divide_ring<'a>(
     map: &ShardMap,
     kept: impl Iterator<Item = (ShardId, &'a Extent)>,

@@ -46,9 +46,11 @@ use crate::{
 /// The amount by which a cluster recovery bumps Raft terms. It is far more than the number of elections that the lost
 /// nodes could have held, and far less than the largest term jump that a new replica accepts.
 const TERM_BUMP: u64 = 1 << 24;
-/// The revision bump per cluster recovery for a shard whose data is lost, used when there is no reliable wall clock.
-/// The shard restarts at this value times the number of recoveries. The bump is large because the shard's last revision
-/// is unknown.
+/// The amount by which each cluster recovery raises the revision of a shard whose data is lost. Only used if there is
+/// no reliable wall clock to derive a revision from.
+///
+/// The shard restarts at this value times the number of recoveries. The value is large because the shard's last
+/// revision is unknown.
 const REVISIONS_PER_RECOVERY: u64 = 1 << 48;
 
 /// The placeholder shard id for the tombstone of a removed replica, if the shard that it belonged to is no longer
@@ -72,7 +74,7 @@ pub struct SurvivingNode {
     /// The shards whose [Raft logs were truncated](crate::checkpoint::CheckpointVerification::is_log_truncated) because the disk lost
     /// synced entries.
     pub truncated: BTreeSet<ShardId>,
-    /// The history of node starts that is stored in the directory.
+    /// The startup history stored in the data directory, which is used to detect that a directory is an outdated copy.
     pub starts: Starts,
     /// Whether the node's WAL is missing or corrupt, in which case `recovered` was [reconstructed from its
     /// checkpoints](read_checkpoints).
@@ -107,8 +109,9 @@ pub struct Recovery {
     pub copies: Vec<NodeId>,
     /// The shard map with which the recovered cluster starts.
     pub map: ShardMap,
-    /// Every replica that a shard map assigned to a node, along with its shard. The node might create such a replica
-    /// automatically or have files for it, even if its WAL has no record of the replica.
+    /// Every replica that a shard map assigned to a node, mapped to its shard. The recovery needs these to write
+    /// tombstones, because a node may create such a replica at startup, or have files for it, even if its WAL has no
+    /// record of it.
     pub placed: BTreeMap<ReplicaPlace, ShardId>,
     /// Number of shards that the cluster was bootstrapped with.
     pub founded_shards: u32,
@@ -133,8 +136,8 @@ pub enum Left {
         /// Number of Raft log entries that weren't known to be committed, but that the recovery commits.
         undecided: u64,
     },
-    /// The shard's data survives up to the last log entry of the replica that the recovery keeps. Any later entries
-    /// that the other replicas committed are lost.
+    /// The shard's data survives up to the end of the best surviving replica's Raft log. Any later entries that the
+    /// other replicas committed are lost.
     UpTo {
         /// The index of the last Raft log entry of the replica that the recovery keeps.
         last: LogIndex,
@@ -243,8 +246,8 @@ impl Recovery {
         Self { shards, lost, copies, map, placed, founded_shards: record.shards }
     }
 
-    /// Makes the recovery advance the shard map's version by the clock-based `bump`, instead of by a constant. Every
-    /// shard's revision bump is derived from the resulting version.
+    /// Makes the recovery advance the shard map's version by `bump`, which is based on the wall clock, instead of by a
+    /// constant. This also determines how far each shard's revision advances.
     #[must_use]
     pub fn at(mut self, bump: Leap) -> Self {
         self.map.version.0 = bump.past(self.map.version.0 - RECOVERY_BUMP);
@@ -287,8 +290,8 @@ impl Recovery {
         self.map.recoveries()
     }
 
-    /// Computes how far a cluster recovery bumps the revision of `shard`. `term` is the last Raft term known to the
-    /// replica that the recovery keeps.
+    /// Computes how far a cluster recovery advances the revision of `shard`, to get past any revision that the lost
+    /// nodes may have issued. `term` is the last Raft term of the replica from which the shard is recovered.
     fn revision_bump_for(&self, shard: ShardId, term: Term, least_revision: u64) -> Leap {
         let Leap { floor, step } = Leap::behind(self.map.version.0);
         if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
@@ -456,8 +459,8 @@ fn configuration_of(recovered: &RecoveredShard) -> Configuration {
     changes.fold(recovered.boundary.configuration.clone(), |present, change| present.after(&change).unwrap_or(present))
 }
 
-/// Checks whether the data directory `left` is an outdated copy. That is the case if the node start histories in the
-/// surviving directories show that its node ran again after the copy was made.
+/// Checks whether the data directory `left` is an outdated copy, such as an old disk snapshot. It is if the startup
+/// histories in the surviving directories show that its node ran again after the copy was made.
 fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
     let refuses = |other: &SurvivingNode| other.starts.clone().meet(left.node, left.starts.own(), false).is_err();
     left.starts.refused_by().is_some() || survivors.iter().filter(|other| other.node != left.node).any(refuses)
@@ -512,7 +515,8 @@ fn sole_voter_changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<Con
     changes
 }
 
-/// Returns the starting point of the Raft log of a replica that is recreated empty, as if it had a snapshot there.
+/// Returns the initial Raft log position and configuration for a replica that a cluster recovery recreates empty. The
+/// replica starts as if it had a snapshot at that position.
 fn first_boundary(place: ReplicaPlace, recoveries: u64) -> Boundary {
     let configuration = Configuration {
         voters: vec![place.replica],

@@ -151,7 +151,7 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
 
 const NO_CLOCK: Leap = Leap { floor: 0, step: 1 << 31 };
 
-/// Returns the term and revision at which the shard resumes after the recovery, assuming that its revision was 7.
+/// Returns the shard's Raft term and revision after `recovery`, assuming that the revision was 7 before it.
 fn resumes_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
     let records = recovery.records(survivor).concat().concat();
     let found = records.iter().find_map(|record| {

@@ -24,16 +24,15 @@ const READS_MAX: usize = 32;
 /// Maximum time for which a backup can retain files, even with renewals: one day, in microseconds.
 const KEEP_MICROS_MAX: u64 = 24 * 3_600 * 1_000_000;
 
-/// Identifies one shard's part of a backup, by the shard id and the id of the backup's consistent cut across all
-/// shards.
+/// Identifies one shard's part of a backup, by the shard id and the id of the backup attempt.
 type BackupKey = (ShardId, CutId);
 
 /// The checkpoints that a node retains for backups in progress.
 #[derive(Debug, Default)]
 pub(crate) struct BackupFiles {
     retained: BTreeMap<BackupKey, RetainedCheckpoint>,
-    /// Maps each stream number to its backup. The checkpoint thread uses these numbers to identify the sets of files
-    /// that it retains.
+    /// The backup that each set of retained checkpoint files belongs to, keyed by the id under which the checkpoint
+    /// thread tracks that set.
     streams: BTreeMap<u64, BackupKey>,
     /// Number of disk reads in flight across all backups.
     reads: usize,
@@ -42,8 +41,8 @@ pub(crate) struct BackupFiles {
 #[derive(Debug, Default)]
 struct RetainedCheckpoint {
     index: LogIndex,
-    /// The number by which the checkpoint thread identifies the files that it retains for this backup. It is assigned
-    /// once a quorum of replicas has confirmed the checkpoint.
+    /// The id under which the checkpoint thread tracks this backup's retained files. `None` until a quorum of replicas
+    /// has confirmed the checkpoint.
     stream: Option<u64>,
     /// The latest unanswered request for the checkpoint's file list, and the time at which it arrived.
     pending_request: Option<(RequestId, Time)>,
@@ -144,8 +143,8 @@ impl BackupFiles {
         Ok(())
     }
 
-    /// Renews a backup on one shard, so that its files stay retained and the leader keeps postponing other checkpoints.
-    /// Fails if the replica is doing neither for this backup.
+    /// Extends the time for which a replica retains a backup's files and, if it is the leader, postpones its regular
+    /// checkpoints for the backup. Fails if the replica is doing neither.
     fn renew(&mut self, (shard, id): BackupKey, replicas: &mut Replicas, cx: &mut Context<'_>) -> Result<(), Error> {
         // Check before calling `work_on`, which wakes the replica. Renewals keep arriving for as long as files are
         // being copied.

@@ -6,11 +6,12 @@
 
 use crate::model::types::{NodeId, ShardId};
 
-/// Number of ticks without a request from the receiver after which the move of a large replica gives up the node's move
-/// bandwidth. This is longer than the receiver needs to install a snapshot.
+/// Number of idle ticks after which a large replica move loses its exclusive use of the node's bandwidth for moves. A
+/// move is idle while its receiver sends no requests. The timeout is longer than the receiver needs to install a
+/// snapshot.
 const IDLE_TICKS_MAX: u64 = 60;
-/// Number of snapshot transfers after which the move of a large replica gives up the node's move bandwidth, so that a
-/// move that never catches up can't block others.
+/// Maximum number of snapshot transfers for which one large replica move has exclusive use of the node's bandwidth for
+/// moves. The limit keeps a move that never catches up from blocking the others.
 const STREAMS_MAX: u32 = 16;
 
 /// Tracks which large replica, if any, currently has exclusive use of the node's bandwidth for replica moves.

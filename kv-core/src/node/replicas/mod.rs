@@ -84,7 +84,8 @@ impl Replicas {
         self.get(shard).filter(|replica| replica.leads())
     }
 
-    /// Returns the state of `shard`, if there is a local replica with a live state.
+    /// Returns the state machine of the local replica of `shard`, or `None` if there is no such replica or its state is
+    /// not loaded and verified.
     pub(super) fn state(&self, shard: ShardId) -> Option<&ShardState> {
         self.get(shard)?.state()
     }
@@ -217,8 +218,9 @@ impl Replicas {
         self.memtable_bytes
     }
 
-    /// Corrupts a record in a replica's state for fault injection, and returns whether it did. The memtable grows if
-    /// the record was frozen for a snapshot.
+    /// Corrupts the in-memory state of the replica of `shard` for fault injection, and returns whether it did. Also
+    /// updates the node's total memtable size, because the corrupted record may be stored as a new copy while a
+    /// snapshot still uses the original.
     pub(super) fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
         let bytes_before = replica.table_bytes();

@@ -10,16 +10,16 @@ pub(super) struct PieceWindow {
     ahead: u32,
     /// The offset of the next chunk to send from the requested snapshot file, or `None` at the end of the file.
     next: Option<u64>,
-    /// The size of the most recently sent piece, in bytes. All pieces of a file have the same size, except for the last
-    /// one.
+    /// The size of the most recently sent chunk of the snapshot file, in bytes. All chunks of a file have the same
+    /// size, except for the last one.
     piece_bytes: u64,
-    /// The file offset just past the most recently sent piece.
+    /// The offset in the snapshot file just past the most recently sent chunk.
     sent: u64,
 }
 
 impl PieceWindow {
-    /// Handles the receiver's request for a chunk of a snapshot file, which also allows the next `ahead` chunks to be
-    /// sent. A request that doesn't advance the offset means that chunks were lost, so they are resent.
+    /// Handles the receiver's request for a chunk of a snapshot file. The sender may then send that chunk and the next
+    /// `ahead` chunks. If the requested offset didn't advance, chunks were lost, and sending restarts from that offset.
     pub(super) fn request(&mut self, file: u32, offset: u64, ahead: u32) {
         // A request for a piece that is already in flight only advances the window. Any other request makes the sender
         // resume from that piece.
@@ -32,14 +32,15 @@ impl PieceWindow {
         self.ahead = ahead.min(PIECES_AHEAD_MAX);
     }
 
-    /// Returns the file and offset of the next piece to read, or `None` if the window is full or the file is finished.
+    /// Returns the file and offset of the next snapshot chunk to read and send, or `None` if the flow control window is
+    /// full or the whole file was sent.
     pub(super) fn next(&self) -> Option<(u32, u64)> {
         let (file, wanted) = self.wanted;
         let last = wanted.saturating_add(u64::from(self.ahead) * self.piece_bytes);
         self.next.filter(|next| *next <= last).map(|next| (file, next))
     }
 
-    /// Records that a piece of `bytes` bytes was sent. An empty piece means that the read failed.
+    /// Records that a snapshot chunk of `bytes` bytes was sent. An empty chunk means that reading the file failed.
     pub(super) fn record_sent(&mut self, file: u32, offset: u64, bytes: u64, file_bytes: u64) {
         // Ignore the piece if a request that arrived during the read moved the window elsewhere.
         if (file, Some(offset)) == (self.wanted.0, self.next) {

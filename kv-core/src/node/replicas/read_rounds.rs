@@ -54,11 +54,11 @@ pub(crate) fn handle_request(
     }
 }
 
-/// Makes the replicas of `shards` promise not to help elect another leader. These promises back the current leader's
-/// read lease. Returns their duration in microseconds.
+/// Makes the replicas of `shards` promise not to help elect another leader, which grants the current leader a read
+/// lease. Returns the duration of the promise in microseconds.
 ///
-/// No promise is made while the node could still be downgraded to release 0.1.0, because that release would break it by
-/// voting immediately after a restart.
+/// No promise is made while the node could still be downgraded to release 0.1.0. That release votes immediately after a
+/// restart, which would break the promise.
 fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64 {
     let micros = cx.settings.promise_micros();
     if micros == 0 || NodeView::of(cx).level() < Level::MEMBERS {
