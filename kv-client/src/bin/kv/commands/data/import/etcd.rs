@@ -127,7 +127,7 @@ pub(super) struct Dump {
     tagged: u64,
     reserved: u64,
     /// Error messages for the first few etcd keys that were skipped because the key or its value violates kv's size
-    /// limits. Any further skipped keys are only counted, in `further_refusals`.
+    /// limits. The rest are only counted, in `further_refusals`.
     refusals: Vec<String>,
     further_refusals: u64,
 }
