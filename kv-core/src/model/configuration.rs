@@ -68,8 +68,8 @@ pub enum ConfigurationStep {
     Leave,
     /// Removes a learner from the Raft group.
     Remove(ReplicaId),
-    /// Records the id of a placement plan without changing any replica, so that changes from earlier plans are rejected
-    /// from now on. Used to complete a plan that needs no actual membership change.
+    /// Records the id of a replica placement plan without changing the membership. Membership changes from earlier
+    /// plans are rejected from then on. Used to complete a plan whose replicas are already in place.
     Note,
 }
 

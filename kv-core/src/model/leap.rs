@@ -11,41 +11,46 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The start of 2026, in microseconds since the Unix epoch. Clock-based revision floors are measured from this time.
+/// The start of 2026, in microseconds since the Unix epoch. A recovery from quorum loss usually advances revisions to
+/// the number of microseconds since this time.
 const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
-/// Exclusive upper bound on the clock-based value to which a recovery may advance revisions. A clock that yields this
-/// value or more is considered wrong. JSON numbers are exact up to twice this value.
+/// Exclusive upper bound on a plausible clock reading, in microseconds since the start of 2026. A recovery from quorum
+/// loss never advances revisions to a reading this high, since the clock must be wrong. JSON numbers are exact up to
+/// twice this value.
 const FLOOR_MAX: u64 = 1 << 52;
-/// Lower bound on the clock-based value to which a recovery may advance revisions. It corresponds to a time in
-/// January 2026. A smaller value is ignored, since it could be the sum of the random increments from earlier recoveries
-/// rather than a time.
+/// Lower bound on a plausible clock reading, in microseconds since the start of 2026 (a time in that January). A
+/// recovery from quorum loss advances revisions to the clock reading, but ignores a smaller one. Such a value may not
+/// be a time at all, but the sum of the random increments from earlier recoveries.
 const FLOOR_MIN: u64 = 1 << 40;
-/// Minimum distance that a counter must jump for a recovery to advance it to the clock-based [`Leap::floor`]: one
-/// minute in microseconds. If the floor is closer than this, the replica adds [`Leap::step`] instead.
+/// The smallest jump that a revision counter makes in a recovery from quorum loss: one minute in microseconds. The
+/// counter normally jumps to the clock reading, [`Leap::floor`]. If that would be a smaller jump than this,
+/// [`Leap::step`] is added to the counter instead.
 pub const LEAP_MIN: u64 = 60_000_000;
 
 /// Describes how far a recovery from quorum loss advances revisions and shard map versions, to get past any values that
 /// the lost nodes may have issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leap {
-    /// The clock-based value to which a recovery advances a counter, provided that the counter is at least [`LEAP_MIN`]
-    /// below it.
+    /// The wall clock reading, in microseconds since the start of 2026. A recovery from quorum loss advances a revision
+    /// counter to this value, provided that the counter is at least [`LEAP_MIN`] below it.
     pub floor: u64,
-    /// The random amount that a recovery adds to a counter that is already close to, or above, the clock-based
-    /// [`Self::floor`].
+    /// The random amount that a recovery from quorum loss adds to a revision counter as a fallback. It is used if the
+    /// counter is already close to, or above, the clock reading in [`Self::floor`].
     pub step: u64,
 }
 
 impl Leap {
-    /// Creates the counter jump for a recovery at the wall clock time `unix_micros`. `random` selects the fallback
-    /// increment, which is between 2^31 and 2^32.
+    /// Creates the revision jump for a recovery from quorum loss that runs at the wall clock time `unix_micros`.
+    /// `random` selects an increment between 2^31 and 2^32, which is used for counters that can't jump to the clock
+    /// reading.
     #[must_use]
     pub fn new(unix_micros: u64, random: u64) -> Self {
         Self::with_floor(unix_micros.saturating_sub(EPOCH_MICROS), random)
     }
 
-    /// Derives a `Leap` from a counter that a recovery has already advanced, such as the shard map version. If `bumped`
-    /// is a plausible clock value, it becomes the new [`Self::floor`]. Its hash selects the new [`Self::step`].
+    /// Derives a revision jump from `bumped`, a counter that a recovery from quorum loss has already advanced, such as
+    /// the shard map version. If `bumped` is a plausible clock reading, it becomes the jump's target, [`Self::floor`].
+    /// A hash of `bumped` selects the fallback increment, [`Self::step`].
     #[must_use]
     pub fn behind(bumped: u64) -> Self {
         Self::with_floor(bumped, xxh3_64(&bumped.to_le_bytes()))
@@ -56,15 +61,16 @@ impl Leap {
         Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
 
-    /// Advances the counter `number` to [`Self::floor`] if the floor is higher, even slightly. If not, adds
-    /// [`Self::step`].
+    /// Returns the value that the counter `number` jumps to: the clock reading in [`Self::floor`] if that is higher,
+    /// even slightly. Otherwise returns `number` plus the random increment [`Self::step`].
     #[must_use]
     pub fn past(self, number: u64) -> u64 {
         if number < self.floor { self.floor } else { number.saturating_add(self.step) }
     }
 
-    /// Advances the counter `number` as replicas do when they apply a recovery command. Returns [`Self::floor`] if that
-    /// is at least [`LEAP_MIN`] above `number`, and `number` plus [`Self::step`] if not.
+    /// Returns the value that a replica's counter `number` jumps to in a recovery from quorum loss. That is the clock
+    /// reading in [`Self::floor`], if it is at least [`LEAP_MIN`] above `number`. Otherwise it is `number` plus the
+    /// random increment [`Self::step`].
     #[must_use]
     pub fn from(self, number: u64) -> u64 {
         if self.floor.saturating_sub(number) >= LEAP_MIN { self.floor } else { number.saturating_add(self.step) }

@@ -35,31 +35,32 @@ pub struct Level(pub u32);
 impl Level {
     /// The feature level of release 0.1.0, which predates levels. It is the default wherever no level is specified.
     pub const FIRST: Self = Self(1);
-    /// The first level that supports membership changes.
+    /// The first feature level that supports membership changes.
     pub const MEMBERS: Self = Self(2);
 
     /// The feature level of release 0.1.2. To check for a specific feature, use that feature's constant instead.
     pub const THIRD: Self = Self(3);
-    /// The first feature level with *generations*: random ids in sessions and watch tokens that reveal when a shard was
-    /// rolled back to a copy of its disks.
+    /// The first feature level at which sessions and watch tokens contain a random *generation* id. The id lets a shard
+    /// that was restored from a disk copy reject those issued after the copy was made.
     pub const GENERATIONS: Self = Self(3);
-    /// The first level at which shards keep a record of backups and restores.
+    /// The first feature level at which shards keep a record of backups and restores.
     pub const BACKUP_NOTES: Self = Self(3);
-    /// The first level at which a user can be granted the permission to take backups.
+    /// The first feature level at which a user can be granted the permission to take backups.
     pub const BACKUP_RIGHT: Self = Self(3);
     /// The first feature level at which the meta shard stores the administrators' cluster policy, such as whether the
     /// feature level may rise.
     pub const POLICY: Self = Self(3);
-    /// The first level at which the cluster policy includes cluster-wide settings.
+    /// The first feature level at which administrators can store cluster-wide settings in the cluster policy.
     pub const CLUSTER_SETTINGS: Self = Self(3);
-    /// The first feature level at which the user store also records audit events that the cluster itself initiated,
-    /// rather than a user.
+    /// The first feature level at which the audit log that is stored with the users also records events that no user
+    /// request caused.
     pub const CLUSTER_EVENTS: Self = Self(3);
     /// The first feature level at which one server process (host) can run several cluster members.
     pub const HOSTS: Self = Self(3);
-    /// The first level at which a cluster can have more than 100 members and 4,096 shards.
+    /// The first feature level at which a cluster can have more than 100 members and 4,096 shards.
     pub const LARGE_CLUSTERS: Self = Self(3);
-    /// The first level at which bootstrap and the planner spread each shard's replicas across zones.
+    /// The first feature level at which each shard's replicas are spread across zones, both at bootstrap and when
+    /// replica moves are planned.
     pub const ZONE_PLACEMENT: Self = Self(3);
     /// The first feature level at which cancelling a node's drain or removal also withdraws the replica moves that were
     /// planned for it.
@@ -70,9 +71,10 @@ impl Level {
     /// The first feature level at which the `Recover` command, which follows a quorum loss, specifies how far to
     /// advance revisions.
     pub const RECOVERY_LEAPS: Self = Self(3);
-    /// The first level at which a node with too many sessions evicts old sessions instead of rejecting new ones.
+    /// The first feature level at which a node with too many sessions evicts old sessions instead of rejecting new
+    /// ones.
     pub const SESSION_TRIMMING: Self = Self(3);
-    /// The first level at which a write can keep or remove a key's expiry deadline.
+    /// The first feature level at which a write can keep or remove a key's expiry deadline.
     pub const KEPT_DEADLINES: Self = Self(3);
     /// The first feature level at which replicas exchange their estimates of the shard's clock, which drives key
     /// expiry.
@@ -80,11 +82,12 @@ impl Level {
     /// The first feature level at which a two-phase commit `Prepare` can be marked as read-only, so that writers get
     /// priority over it.
     pub const READ_ONLY_PREPARES: Self = Self(3);
-    /// The first level at which a transaction can increment counters.
+    /// The first feature level at which a transaction can increment counters.
     pub const TRANSACTION_INCREMENTS: Self = Self(3);
-    /// The first level at which a third node can relay requests to a leader that the sender can't reach directly.
+    /// The first feature level at which a third node can relay requests to a leader that the sender can't reach
+    /// directly.
     pub const DETOURS: Self = Self(3);
-    /// The first level that supports topics.
+    /// The first feature level that supports topics.
     pub const TOPICS: Self = Self(3);
 
     /// The feature level of release 0.1.3. To check for a specific feature, use that feature's constant instead.
@@ -94,19 +97,19 @@ impl Level {
     pub const TOPIC_TIMERS: Self = Self(4);
     /// The first feature level at which key expiry is suspended while a backup is being restored.
     pub const RESTORES_WITHOUT_EXPIRY: Self = Self(4);
-    /// The feature level of the first build whose followers start an election as soon as their leader is lost, without
-    /// waiting for the election timeout. This behaviour depends only on a node's build, not on the cluster's feature
-    /// level.
+    /// The first feature level at which followers start an election as soon as their leader is lost, without waiting
+    /// for the election timeout. This behaviour depends on the level of a node's build, not on the cluster's level.
     pub const QUICK_ELECTIONS: Self = Self(4);
-    /// The first level at which nodes measure each other's latency, and a slow node transfers its leaderships away.
+    /// The first feature level at which nodes measure each other's latency, and a slow node transfers its leaderships
+    /// away.
     pub const SLOW_NODES: Self = Self(4);
     /// The first feature level at which the cluster assigns preferred leaders automatically, and records which of them
     /// an operator chose.
     pub const LEADER_PLACEMENT: Self = Self(4);
-    /// The first level at which checkpoint files use format 2, and may contain compressed blocks.
+    /// The first feature level at which checkpoint files use format 2, and may contain compressed blocks.
     pub const COMPRESSION: Self = Self(4);
 
-    /// The first level at which a topic message stays in its partition while it waits for a retry.
+    /// The first feature level at which a topic message stays in its partition while it waits for a retry.
     pub const LISTED_RETRIES: Self = Self(5);
     /// The first feature level at which transaction locks and topic timers can't delay the expiry of other keys.
     pub const FAIR_EXPIRY: Self = Self(5);

@@ -88,7 +88,7 @@ pub struct SnapshotPart {
     pub node: NodeId,
     /// The shard's hash range at the time of the snapshot. Later splits don't affect it.
     pub arc: Arc,
-    /// The index of the last Raft log entry included in the pinned state.
+    /// The index of the shard's last Raft log entry that is included in the snapshot.
     pub index: LogIndex,
 }
 
@@ -100,8 +100,8 @@ impl SnapshotTable {
         self.parts.get(at).filter(|part| part.arc.contains(position))
     }
 
-    /// Checks that `keys` lies within the snapshot's range. The pinned state may contain more keys than that, because
-    /// snapshots can share it.
+    /// Checks that `keys` lies within the snapshot's range. Several snapshots can share the same retained shard state,
+    /// so that state may also contain keys outside the range.
     ///
     /// # Errors
     /// Returns `Invalid` if any of the keys are outside the snapshot's range.
@@ -120,14 +120,15 @@ pub fn out_of_range_error() -> Error {
 /// The response to a snapshot request, other than the result of a successful read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotAnswer {
-    /// The response to `Open`, `Renew` or `GiveWay`, which lists the node that holds each shard's part of the snapshot.
+    /// The snapshot was opened or renewed. The table lists the node that holds each shard's part of the snapshot.
     Table(SnapshotTable),
-    /// The snapshot can't be opened on a single shard. Either cross-shard transactions keep keys in its range locked,
-    /// or the range is not within one hash tag. Send the `Open` request to the meta shard's leader instead.
+    /// The shard can't open the snapshot on its own, so send the `Open` request to the meta shard's leader, which
+    /// coordinates across shards. This happens if the range is not within one hash tag, or if cross-shard transactions
+    /// keep keys in the range locked.
     NeedsCut,
     /// Acknowledges a `Close` request, even if the snapshot had already ended.
     Closed,
-    /// The snapshot is permanently gone, for the given reason. Sent in response to `Renew`, `GiveWay`, `Get` or `Page`.
+    /// The snapshot is permanently gone, for the given reason. Sent in response to a renewal or a read.
     Lost(Loss),
 }
 

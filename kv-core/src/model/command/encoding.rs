@@ -49,7 +49,8 @@ const FLAG_REVISION: u8 = 4;
 const FLAG_PREVIOUS: u8 = 8;
 const FLAG_SESSION: u8 = 16;
 const FLAG_USER: u8 = 32;
-/// Write flag for an action that didn't exist in release 0.1.0. A byte after the key identifies the action.
+/// Flag in an encoded write, set if its action is neither a plain put nor a delete. A byte after the key then
+/// identifies the action. Such actions didn't exist in release 0.1.0.
 const FLAG_EXTENDED: u8 = 64;
 
 const ACTION_PUT_WITH_TTL: u8 = 1;

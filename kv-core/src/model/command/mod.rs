@@ -60,9 +60,9 @@ pub enum Command {
     /// Raises the feature level of the shard's state. Not valid in the meta shard, which uses
     /// [`ClusterCommand::RaiseLevel`] instead.
     RaiseLevel(Level),
-    /// Starts a new *generation*: a random id that is embedded in sessions and watch tokens, so that a shard that was
-    /// rolled back to a copy of its disks rejects them. Also raises the shard's feature level to the one that supports
-    /// generations. Not valid in the meta shard.
+    /// Starts a new *generation*: a random id that is embedded in sessions and watch tokens. If the shard is later
+    /// restored from an older disk copy, it doesn't know the id, and so rejects those sessions and tokens. Also raises
+    /// the shard's feature level to the one that supports generations. Not valid in the meta shard.
     BeginGeneration(Generation),
     /// Evicts the least recently used client sessions until the rest fit within the given memory limit, in bytes.
     TrimSessions(u64),
@@ -87,13 +87,13 @@ pub enum Command {
     /// Deletes records that a split left behind in the parent shard. The records are given by their internal storage
     /// keys.
     Discard(Vec<Bytes>),
-    /// Records that the parent shard has deleted all leftover records of the splits that had completed by the given log
-    /// index.
+    /// Records that this shard has finished cleaning up after its splits: it deleted the records left behind by every
+    /// split that had completed by the given log index.
     Swept(LogIndex),
     /// Changes cluster membership or replica placement plans. Only valid in the meta shard.
     Cluster(Box<ClusterCommand>),
-    /// Combines [`Self::Settle`] with the cleanup after a split: records that the child shard now runs independently,
-    /// and removes all its records from the parent in one step.
+    /// Finishes a shard split in one step. Records that the child shard now runs independently, like [`Self::Settle`],
+    /// and removes all of the child's records from the parent.
     Drop(Box<DroppedChild>),
     /// Records a completed backup, or the progress of a restore.
     Note(Box<NotesUpdate>),
@@ -177,8 +177,8 @@ impl Command {
         }
     }
 
-    /// Returns whether this command triggers a checkpoint. Every replica then freezes its state immediately after the
-    /// command's log entry.
+    /// Returns whether this command triggers a checkpoint. Every replica takes that checkpoint immediately after
+    /// applying the command's log entry.
     #[must_use]
     pub fn is_mark(&self) -> bool {
         matches!(self, Self::Mark | Self::Split(_) | Self::Drop(_))
@@ -371,7 +371,8 @@ pub enum CommandOutcome {
     /// The outcome of any command that splits the shard or cleans up after a split. The command may have had no effect,
     /// for example because it was a duplicate.
     Divided,
-    /// The shard's record of its last backup and restore was updated. Any outdated parts of the update were ignored.
+    /// The shard recorded a completed backup or the progress of a restore. Any outdated information in the command was
+    /// ignored.
     Noted(Box<Noted>),
     /// The command was not applied, because a restore from a backup is blocking client access to the shard. This
     /// outcome is not cached in the client's session.

@@ -32,7 +32,7 @@ impl BucketIndex {
         Self { numbers, starts, shift }
     }
 
-    /// Returns the index of the largest number that is less than or equal to `number`, if any.
+    /// Returns the index in the sorted list of the largest number that is less than or equal to `number`, if any.
     pub(super) fn at_most(&self, number: u64) -> Option<usize> {
         let number = number.min(*self.numbers.last()?);
         let bucket = (number >> self.shift) as usize;

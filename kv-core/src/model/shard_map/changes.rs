@@ -96,7 +96,7 @@ impl MapHistory {
 
     /// Returns the diff from version `since` to `map`, which must be the newest shard map. Returns `None` if the
     /// history doesn't reach back that far, or if the cluster is at feature level 1. Also returns `None` if `since` is
-    /// 0, because a receiver that has no map reports that version too.
+    /// 0, which may mean that the receiver has no map at all.
     pub(super) fn changes(&self, map: &ShardMap, since: MapVersion) -> Option<MapChanges> {
         if since < self.first || since == MapVersion(0) || map.members.level < Level::MEMBERS {
             return None;

@@ -26,17 +26,17 @@ pub struct CheckedMap {
     map: ShardMap,
     index: MapIndex,
     history: MapHistory,
-    /// The original shard map rows that `take_row` has replaced with newer ones from error responses. The value is
-    /// `None` if the map originally didn't have the shard.
+    /// The original rows of the shards whose routing information has since been updated from an error response (see
+    /// `take_row`). The value is `None` if the shard map originally didn't have the shard.
     replaced: BTreeMap<ShardId, Option<ShardRow>>,
 }
 
 /// An index for looking up a shard map's rows and nodes in constant time.
 #[derive(Clone, Debug)]
 struct MapIndex {
-    /// Indexes into the map's rows, sorted by the start of each row's arc.
+    /// Indexes into the shard map's rows, sorted by the start of each shard's hash range.
     by_arc: Vec<usize>,
-    /// The first ring position of each arc, in the same order as `by_arc`.
+    /// The start of each shard's hash range, in the same order as `by_arc`.
     firsts: BucketIndex,
     shards: BucketIndex,
     nodes: BucketIndex,
@@ -80,8 +80,8 @@ impl CheckedMap {
         &self.map
     }
 
-    /// Returns the row of the shard that owns a hash ring position. Returns `None` only if `take_row` left a gap in the
-    /// ring by inserting a row with a different hash range. The next full map closes the gap.
+    /// Returns the row of the shard that owns a hash ring position. Returns `None` only if the position has no known
+    /// owner, because `take_row` changed one shard's hash range and left a gap. The next full shard map closes the gap.
     #[must_use]
     pub fn row_at(&self, position: Position) -> Option<&ShardRow> {
         let row = &self.map.shards[self.index.by_arc[self.index.firsts.at_most(position.0)?]];
@@ -165,8 +165,8 @@ impl CheckedMap {
         Ok(fresh)
     }
 
-    /// Returns the diff from version `since` to this map, or `None` if the full map must be sent instead. Only for use
-    /// on servers, since clients patch individual rows of their map with `take_row`.
+    /// Returns the diff from version `since` to this shard map, or `None` if the full map must be sent instead. Only
+    /// call this on servers. A client's map may contain rows patched in with `take_row`, which the diff doesn't track.
     #[must_use]
     pub fn changes_since(&self, since: MapVersion) -> Option<MapChanges> {
         self.history.changes(&self.map, since)
@@ -246,11 +246,11 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 
-/// Returns the rows' hash ranges in ascending order, each paired with the index of its row.
+/// Returns the hash ranges of the shard map's rows in ascending order, each paired with the index of its row.
 ///
-/// Stale rows can overlap newer ones. A row is omitted if its range starts inside the range of a row with a higher
-/// epoch. A row that only overlaps such a range at its end is kept, because a shard retains the beginning of its range
-/// when it is split.
+/// After a split, a stale row can overlap a newer one (with a higher epoch). The stale row is omitted if its range
+/// starts inside the newer range. It is kept if only its end overlaps, because a shard retains the beginning of its
+/// range when it is split.
 fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     let mut arcs: Vec<_> = rows.iter().enumerate().filter_map(|(index, row)| Some((row.arc?, index))).collect();
     arcs.sort();

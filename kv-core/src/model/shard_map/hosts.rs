@@ -29,8 +29,8 @@ impl Hosts {
         Vec::from_iter(nodes.into_iter().map(|node| self.of(node)).collect::<BTreeSet<_>>())
     }
 
-    /// Returns the members that `id` represents, in ascending order. A host's first member represents all members on
-    /// that host, and any other member only represents itself.
+    /// If `id` is the first node of a server process (host), returns all nodes in that process, in ascending order. For
+    /// any other node, returns only `id`.
     #[must_use]
     pub fn members(&self, id: NodeId) -> Vec<NodeId> {
         let additional = self.0.iter().filter(|(_, host)| **host == id).map(|(member, _)| *member);

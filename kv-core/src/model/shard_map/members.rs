@@ -54,8 +54,8 @@ pub struct Plan {
     pub number: MapVersion,
     /// The target voters, with the preferred leader first. Once the plan is complete, the shard has no other replicas.
     pub replicas: Vec<ReplicaPlace>,
-    /// The shard's replicas that the plan removes, and that may still exist until the plan is complete. This can
-    /// include replicas that the shard map doesn't list for the shard.
+    /// The replicas that the placement plan removes from the shard. They may still exist until the plan is complete,
+    /// and some of them may not be listed in the shard map.
     pub others: Vec<ReplicaPlace>,
 }
 
@@ -77,7 +77,7 @@ pub struct Members {
     /// Whether the cluster was upgraded from feature level 1, and is waiting for an operator to approve automatic node
     /// replacement and shard splits. It does neither until then.
     pub awaits_acceptance: bool,
-    /// Which members run on the same host.
+    /// Records which nodes run in the same server process (host).
     pub hosts: Hosts,
 }
 

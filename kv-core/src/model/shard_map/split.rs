@@ -74,8 +74,8 @@ impl Split {
 /// them all in one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedChild {
-    /// The child shard's id. The client sessions that the parent copied for the child are stored under keys that
-    /// contain this id.
+    /// The id of the child shard that was split off. It also identifies the copies of client sessions that the parent
+    /// made for the child, whose storage keys contain this id.
     pub shard: ShardId,
     /// The child shard's hash range at the time of the split.
     pub arc: Arc,

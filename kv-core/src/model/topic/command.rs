@@ -61,8 +61,8 @@ pub enum TopicAction {
     /// Requeues a consumer group's dead-lettered messages at the given offsets, and resets their attempt counts. Stops
     /// once the group reaches its limit on pending messages. Offsets that are not dead-lettered are ignored.
     RetryDead(Name, Vec<u64>),
-    /// Discards a consumer group's dead-lettered messages at the given offsets, marking them as settled. Offsets that
-    /// are not dead-lettered are ignored.
+    /// Discards a consumer group's dead-lettered messages at the given offsets, so that the group is done with them.
+    /// Offsets that are not dead-lettered are ignored.
     DiscardDead(Name, Vec<u64>),
     /// Removes a consumer group if it exists. A queue then deletes the messages that were only retained for this group.
     RemoveGroup(Name),
@@ -73,8 +73,9 @@ pub enum TopicAction {
     /// Rewinds a consumer group to an earlier offset. The group drops its pending and dead-letter records from that
     /// offset onwards.
     Rewind(Name, u64),
-    /// Marks all of a consumer group's messages below the given offset as done, except those that are dead-lettered or
-    /// held by a consumer. Retries that are already scheduled, whether still delayed or due, need a separate `Cancel`.
+    /// Makes a consumer group skip its messages below the given offset, by marking them as done. Messages that are
+    /// dead-lettered or held by a consumer are not affected. Retries that are already scheduled, whether or not they
+    /// are due yet, must be removed separately with `Cancel`.
     Skip(Name, u64),
     /// Deletes the oldest stored messages below the given offset, up to [`OFFSETS_MAX`] per command.
     Purge(u64),
@@ -82,10 +83,10 @@ pub enum TopicAction {
     Cancel {
         /// Only the retries of messages below this offset are cancelled.
         end: u64,
-        /// Identifies the keys that store the delayed messages and scheduled retries to delete.
+        /// The delayed messages and scheduled retries to delete, each identified by its storage key.
         slots: Vec<Slot>,
     },
-    /// Continues deleting the messages that all consumer groups are done with, and does nothing else. Every other topic
+    /// Deletes more of the messages that all consumer groups are done with, and does nothing else. Every other topic
     /// command begins with the same cleanup.
     Sweep,
     /// Deletes the partition's main metadata record, after which the partition rejects every command. The client is
@@ -148,7 +149,7 @@ pub enum TopicResult {
     Appended(u64),
     /// The result of a `Publish` action.
     Published(Publication),
-    /// The result of `Claim`: the claimed deliveries, which may be empty.
+    /// The messages that a `Claim` delivered to the consumer, if any.
     Claimed(Box<Claimed>),
     /// The result of any action other than `Append`, `Publish` or `Claim`.
     Done {
@@ -179,8 +180,8 @@ pub struct Publication {
 pub struct Claimed {
     /// The claim token, which identifies these deliveries in an `Ack`. Never 0.
     pub token: u64,
-    /// An exclusive upper bound on the revisions of the claimed messages. If a message at a claimed offset has a later
-    /// revision, it belongs to a different topic with the same name.
+    /// A revision higher than that of every claimed message. If the message read from a claimed offset is not below
+    /// this revision, it belongs to a different topic with the same name.
     pub revision: Revision,
     /// The offset of each claimed message, with its delivery count including this delivery.
     pub deliveries: Vec<(u64, u32)>,
@@ -258,7 +259,7 @@ impl TopicAction {
 }
 
 impl TopicCommand {
-    /// Returns an upper bound on the command's encoded size in bytes, excluding the partition's head key.
+    /// Returns an upper bound on the command's encoded size in bytes, excluding the key that identifies the partition.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let group = self.action.group().map_or(0, |group| group.as_str().len());

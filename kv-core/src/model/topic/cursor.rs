@@ -28,9 +28,9 @@ impl Cursor {
         self.next.checked_sub(1).filter(|_| self.last_hash != 0)
     }
 
-    /// Returns whether the cursor is still valid for the partition: it is not past the end, and the last message that
-    /// it read is unchanged. `message` is the message now stored at [`Self::last`]. If that message was deleted, it
-    /// can't be compared and doesn't count as a mismatch.
+    /// Returns whether the cursor is still valid for the partition. It must not be past the partition's end, and the
+    /// last message that was read must be unchanged. Pass the message now stored at the offset [`Self::last`] as
+    /// `message`. If that message was deleted, only the first condition is checked.
     #[must_use]
     pub fn fits(self, head: &Head, message: Option<&Entry>) -> bool {
         self.next <= head.next

@@ -53,8 +53,8 @@ pub enum Step {
     Resolve(Resolve),
     /// Releases the given locks, and commits or discards each lock's pending write.
     Finish(Vec<(LockId, Resolution)>),
-    /// Removes released locks from the primary shard's list of committed locks. Each lock id is paired with the hash
-    /// ring position of its transaction's primary key.
+    /// Cleans up after a commit: removes locks that were already released from the primary shard's list of committed
+    /// locks. Each lock id comes with the hash ring position that identifies its transaction's primary shard.
     Forget(Vec<(Position, LockId)>),
 }
 
@@ -102,7 +102,7 @@ pub struct TransactionId {
     pub digest: u64,
 }
 
-/// The arguments of [`Step::Prepare`].
+/// The arguments of [`Step::Prepare`], the two-phase commit step that locks a transaction's keys in one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepare {
     /// The id of the transaction that will own the locks.
@@ -116,7 +116,7 @@ pub struct Prepare {
     pub is_read_only: bool,
 }
 
-/// The arguments of [`Step::Decide`].
+/// The arguments of [`Step::Decide`], the two-phase commit step that commits a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decide {
     /// The transaction's idempotency key: a sequence number within a client session on the primary shard.
@@ -130,7 +130,8 @@ pub struct Decide {
     pub granted: Vec<GrantedLock>,
 }
 
-/// The arguments of [`Step::Resolve`].
+/// The arguments of [`Step::Resolve`], the two-phase commit step that aborts a transaction unless it is already
+/// decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolve {
     /// The id of the transaction to resolve.
@@ -140,7 +141,8 @@ pub struct Resolve {
     pub floor: Sequence,
     /// The abort reason to record if the transaction is still undecided.
     pub reason: AbortReason,
-    /// The locks whose outcome the sender needs. The primary shard responds with those that are committed.
+    /// The transaction locks for which the sender needs to know whether to commit or abort. The response lists those
+    /// that are committed.
     pub locks: Vec<LockId>,
 }
 
@@ -198,25 +200,26 @@ pub enum Decision {
 /// The response to a two-phase commit step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepAnswer {
-    /// `Prepare` locked all of its keys. The locks are sorted by key.
+    /// The `Prepare` step of a two-phase commit locked all of its keys. Contains the locks, sorted by key.
     Granted(Vec<GrantedLock>),
-    /// `Prepare` failed and locked nothing. The index of an unmet requirement is relative to this shard's part of the
-    /// transaction.
+    /// The `Prepare` step of a two-phase commit failed and locked nothing. If a precondition failed, the reason gives
+    /// its index among the preconditions that were sent to this shard.
     NotGranted(AbortReason),
-    /// A read-only transaction's `Prepare` was rejected so that writers can go first. The given key is reserved for
-    /// them for the given number of microseconds. The leader sends this response without appending a log entry.
+    /// A read-only transaction was not allowed to lock its keys, so that writers can go first. The given key is
+    /// reserved for the writers for the given number of microseconds. The leader sends this response without appending
+    /// a log entry.
     YieldToWriters(Key, u64),
-    /// The response to `Decide` or `Resolve`: the transaction's decision, and which of the locks in the request the
-    /// primary shard lists as committed.
+    /// The transaction's final decision, in response to a commit (`Decide`) or abort (`Resolve`) step. Also lists which
+    /// of the request's locks are committed.
     Decided(Decision, Vec<LockId>),
-    /// Acknowledges a `Finish` or `Forget` step.
+    /// Acknowledges a cleanup step of a two-phase commit (`Finish` or `Forget`).
     Done,
 }
 
 /// The outcome of applying a two-phase commit step to a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepOutcome {
-    /// The response for the node that sent the step.
+    /// The response for the node that sent the two-phase commit step.
     pub answer: StepAnswer,
     /// The key changes that the step made in this shard, to be delivered to watches.
     pub changes: Vec<Change>,
@@ -232,9 +235,9 @@ pub struct Change {
     pub value: Option<Value>,
     /// The revision of the write that changed the key.
     pub revision: Revision,
-    /// The shard's revision after the change, which is the change's position in the watch stream. A write that was held
-    /// in a transaction lock gets a new position when the lock is released, so that watches that are already past the
-    /// write's own revision still receive it.
+    /// The change's position in the watch stream: the shard's revision after the change. A cross-shard transaction's
+    /// write only gets its position when its lock is released. That way, watches that are already past the write's own
+    /// revision still receive it.
     pub place: Revision,
 }
 
@@ -257,8 +260,8 @@ impl TransactionId {
         Self { primary: transaction.position(), session, sequence, user, digest: xxh3_64(&bytes) }
     }
 
-    /// Returns the transaction's session and sequence number as a `SessionStamp`. The stamp's `floor` is 0, so it never
-    /// allows the session to discard any cached outcomes.
+    /// Returns the transaction's idempotency key: its session and sequence number. The result's `floor` is 0, so it
+    /// acknowledges no earlier responses, and the session keeps them all cached.
     #[must_use]
     pub fn stamp(&self) -> SessionStamp {
         SessionStamp { session: self.session, sequence: self.sequence, floor: Sequence(0), user: self.user }
@@ -266,8 +269,8 @@ impl TransactionId {
 }
 
 impl Resolve {
-    /// Returns the session and sequence number under which this step records the transaction's outcome. The stamp's
-    /// `floor`, below which the session may discard outcomes, is capped at that sequence number.
+    /// Returns the idempotency key (session and sequence number) of the transaction being resolved. The result's
+    /// `floor`, the lowest sequence number whose outcome the session must keep, is never above the transaction's own.
     #[must_use]
     pub fn stamp(&self) -> SessionStamp {
         SessionStamp { floor: self.floor.min(self.owner.sequence), ..self.owner.stamp() }
@@ -332,7 +335,8 @@ impl Step {
         }
     }
 
-    /// Splits the step into one step per group, where `group_of` assigns each of the step's ring positions to a group.
+    /// Splits a two-phase commit step into several, each covering some of the original's hash ring positions. Positions
+    /// for which `group_of` returns the same value go into the same step.
     #[must_use]
     pub fn divide<G: Ord + Copy>(self, group_of: impl Fn(Position) -> G) -> BTreeMap<G, Self> {
         let groups: BTreeSet<G> = self.positions().into_iter().map(&group_of).collect();
