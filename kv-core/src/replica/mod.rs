@@ -115,8 +115,8 @@ impl Replica {
         self.handle_if_failed(admitted, cx);
     }
 
-    /// Checks that this replica would accept `transaction` if its shard were the primary shard, which decides whether
-    /// the transaction commits.
+    /// Checks that this replica could accept `transaction` as its primary shard, the shard that makes the commit
+    /// decision in two-phase commit.
     pub(crate) fn check_transaction(&self, transaction: &Transaction, cx: &Context<'_>) -> Result<(), Error> {
         requests::backups::check_open(&self.machine)?;
         self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
@@ -240,7 +240,7 @@ impl Replica {
         }
     }
 
-    /// Proposes all queued commands, unless a snapshot or backup is holding back writes. Also starts a ReadIndex
+    /// Proposes all queued commands, unless writes are paused for a read snapshot or a backup. Also starts a ReadIndex
     /// confirmation for all waiting reads.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {

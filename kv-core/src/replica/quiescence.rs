@@ -21,8 +21,8 @@ pub(crate) struct Quiescence {
     /// Number of times that the periodic check for a due checkpoint was skipped while the replica was idle. The check
     /// normally runs once in each event loop turn that includes a tick.
     skipped_checks: u64,
-    /// The value of `skipped_checks` at which a checkpoint may become due. The idle replica must be woken instead of
-    /// skipping that check.
+    /// Limits how many periodic checks for a due checkpoint an idle replica may skip. When `skipped_checks` would reach
+    /// this value, a checkpoint may be due, so the replica must be woken.
     check_due: u64,
     /// Memory used by the replica's client sessions, in bytes.
     pub(crate) sessions_bytes: usize,
@@ -46,8 +46,8 @@ impl Replica {
         !(self.has_no_work(cx) && self.consensus.is_idle())
     }
 
-    /// Sends raft's pending messages if they are all heartbeats or heartbeat responses and the replica has no other
-    /// work. Returns false if the replica needs a full processing pass instead.
+    /// A fast path for a replica whose only work is to send heartbeats or heartbeat responses. Sends them and returns
+    /// true, or returns false if the replica has other work and must be processed normally.
     pub(crate) fn pass_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
         self.has_no_work(cx) && self.consensus.send_heartbeats(cx)
     }

@@ -247,8 +247,8 @@ impl Machine {
             && !consensus.log().is_snapshot_wanted()
     }
 
-    /// If the state machine is idle, so that ticks would only advance its counters, returns the number of ticks until a
-    /// checkpoint may be due. Otherwise returns `None`.
+    /// Returns the number of ticks until a checkpoint may be due, or `None` unless the state machine is idle. It is
+    /// idle if ticks would do nothing but advance its counters.
     ///
     /// Several ticks in the same event loop turn count as one, both here and in [`Self::advance_ticks`].
     pub(crate) fn quiesce(&self, consensus: &Consensus, cx: &Context<'_>) -> Option<u64> {

@@ -29,12 +29,13 @@ pub(crate) struct SnapshotRetention {
     installed: Option<LogIndex>,
     /// Number of ticks since this replica last received or loaded checkpoint files.
     idle_ticks: u64,
-    /// The log index of the newest checkpoint whose files the checkpoint thread was last told to protect from
-    /// compaction.
+    /// The checkpoint thread must not compact the files up to the checkpoint at this log index. The value that was last
+    /// sent to that thread is kept here, so that only changes are sent.
     pinned: Option<LogIndex>,
 }
 
-/// The Raft log entries and checkpoint files that a leader retains for one snapshot receiver.
+/// The Raft log entries and checkpoint files that a leader retains for one replica that is catching up from a Raft
+/// snapshot.
 #[derive(Debug, Default)]
 struct ReceiverRetention {
     log_above: Option<LogIndex>,
@@ -56,7 +57,8 @@ impl SnapshotRetention {
         needs.ticks_left = ticks;
     }
 
-    /// Retains the files up to the checkpoint at `index` for `replica`. The retention expires after `ticks` ticks.
+    /// Protects the checkpoint files up to log index `index` from compaction, while `replica` catches up from a Raft
+    /// snapshot. The protection expires after `ticks` ticks.
     pub(crate) fn keep_files_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         let needs = self.receivers.entry(replica).or_default();
         needs.files_up_to = Some(index);
@@ -74,7 +76,8 @@ impl SnapshotRetention {
         self.receivers.entry(replica).and_modify(|needs| needs.log_above = None);
     }
 
-    /// Stops retaining log entries for every receiver that still needs entries covered by `checkpoint`.
+    /// Stops retaining Raft log entries for any snapshot receiver that has not yet caught up to the log index
+    /// `checkpoint`.
     pub(super) fn release_logs_below(&mut self, checkpoint: Option<LogIndex>) {
         for needs in self.receivers.values_mut() {
             let released = needs.log_above.take_if(|above| Some(*above) < checkpoint);

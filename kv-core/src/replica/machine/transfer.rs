@@ -44,7 +44,8 @@ pub(crate) struct SnapshotReceiver {
     shard: ShardId,
     replica: ReplicaId,
     transfer: Option<Transfer>,
-    /// The staged files of an interrupted transfer, kept so that a later stream can resume it.
+    /// The files received so far in an interrupted snapshot transfer, kept so that a later attempt can resume the
+    /// transfer.
     partial: Option<PartialTransfer>,
     /// Number of ticks that the replica has spent without a readable checkpoint.
     stateless_ticks: u64,
@@ -102,12 +103,13 @@ impl SnapshotReceiver {
         self.transfer.is_some()
     }
 
-    /// Returns whether the files of an interrupted stream are being kept for the next stream to resume.
+    /// Returns whether the files of an interrupted snapshot transfer are being kept, so that the transfer can be
+    /// resumed.
     pub(super) fn has_partial(&self) -> bool {
         self.partial.is_some()
     }
 
-    /// Drops the current transfer because the replica is being taken out of service.
+    /// Drops the incoming snapshot transfer, because the replica is being taken out of service.
     pub(super) fn abandon(&mut self) {
         self.transfer = None;
     }
@@ -258,7 +260,8 @@ impl SnapshotReceiver {
         cx.start_job(CheckpointJob::WritePiece { replica: self.replica, staging: *staging, file, offset, bytes });
     }
 
-    /// Records that a piece was written to the staging directory, and moves on to the next piece.
+    /// Records that a piece of an incoming snapshot was written to the staging directory, and moves on to the next
+    /// piece.
     pub(crate) fn piece_written(&mut self, staging: StagingId, file: u32, next_offset: u64, cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         let bytes = transfer.manifest.files.get(file as usize).map_or(0, |file| file.bytes);
@@ -305,9 +308,10 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Passes the snapshot to raft, now that the staged files have been verified against the manifest. If the replica
-    /// requested the checkpoint itself after losing its state, raft is bypassed, and the caller must perform the
-    /// returned `Install`.
+    /// Passes a received snapshot to raft, now that its files have been verified against the manifest.
+    ///
+    /// If the replica requested these files because it lost its own state, raft is not involved. This then returns an
+    /// `Install`, with which the caller must replace the state.
     ///
     /// # Errors
     /// Fails if the snapshot shows that this replica's Raft log has diverged from the group's log.
@@ -356,22 +360,23 @@ impl SnapshotReceiver {
         Ok(None)
     }
 
-    /// Ends the transfer after raft ignored the snapshot because the log caught up in the meantime. Reports success to
-    /// the sender.
+    /// Ends a snapshot transfer that turned out to be unnecessary, and reports success to the sender. Called when raft
+    /// ignores the snapshot because the log caught up during the transfer.
     pub(crate) fn snapshot_refused(&mut self, cx: &mut Context<'_>) {
         point!(SnapshotOvertaken);
         self.drop_transfer(StreamEnd::Complete, cx);
     }
 
-    /// Reports success to the sender, now that the WAL block with the snapshot install is synced.
+    /// Reports success to the sender of a Raft snapshot, now that the WAL record of the snapshot's installation is
+    /// durable.
     pub(super) fn install_synced(&mut self, cx: &mut Context<'_>) {
         if let Some(transfer) = self.transfer.take() {
             self.end_stream(transfer.from, transfer.stream, StreamEnd::Complete, cx);
         }
     }
 
-    /// Accepts a peer's checkpoint as the replacement for this replica's lost state, and returns the `Install` for the
-    /// caller to perform. Fails the transfer if the replica's Raft log does not continue from that checkpoint.
+    /// Accepts a peer's checkpoint as the replacement for this replica's lost state, and returns the details that the
+    /// caller needs to install it. Fails the transfer if the replica's Raft log does not continue from that checkpoint.
     fn accept_checkpoint(
         &mut self,
         configuration: Configuration,

@@ -8,8 +8,8 @@ use crate::{model::types::ShardId, turn::Context};
 /// snapshots has to wait before it is written to disk.
 const JOB_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// The rate at which a received snapshot is verified, as a multiple of the transfer rate. The sender waits during
-/// verification, and everything written to the shard in that time makes the follow-up snapshot larger.
+/// The rate at which a received Raft snapshot is verified, as a multiple of the transfer rate. Verification should be
+/// quick, because the receiver falls further behind in the meantime, which makes any follow-up snapshot larger.
 const RATE_FACTOR: u64 = 4;
 
 /// Minimum number of ticks over which a snapshot's arrival rate is averaged. The first piece is not rate-limited, so a
@@ -22,7 +22,7 @@ pub(super) struct VerificationPacer {
     /// allowance.
     debt_bytes: u64,
     is_running: bool,
-    /// Average number of bytes received per tick during the transfer.
+    /// Average number of bytes received per tick during the snapshot transfer.
     arrival_bytes: u64,
 }
 

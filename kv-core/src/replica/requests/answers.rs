@@ -117,11 +117,11 @@ impl Requests {
         looked_up
     }
 
-    /// Returns the key's current entry, to be included in the error for a conditional write that failed and had
-    /// `return_previous` set. Returns `None` if the key is no longer at revision `current`.
+    /// Returns the key's current entry, for the conflict error of a failed conditional write that had `return_previous`
+    /// set. Returns `None` if the key is no longer at revision `current`.
     ///
-    /// Invariant: the entry is read when the response is built. It is neither stored in the session nor included in the
-    /// digest, so that replicas running different builds have identical states.
+    /// Invariant: the entry is only read when the response is built. It is neither cached in the client's session nor
+    /// included in the state digest, so that replicas running different builds have identical states.
     fn conflicting_entry(
         &self,
         command: &Command,
@@ -313,8 +313,8 @@ impl Requests {
         self.answer_from(state, read, age_micros, consensus, machine, cx)
     }
 
-    /// Serves a read from `state`, after checking the request's key and epoch against the shard's hash range and epoch
-    /// in that state.
+    /// Serves a read from `state`, after checking that the shard owns the key and that the client's routing epoch is
+    /// current.
     ///
     /// Invariant: each event loop turn reads a bounded number of bytes for responses. Beyond that, reads are rejected
     /// as overloaded. The limit is needed because a small request can read a large value, and a response only counts
@@ -387,8 +387,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Responds to the durability waits whose write is known to be committed or lost, or whose outcome can no longer be
-    /// determined.
+    /// Responds to the requests that are waiting for an async write to become durable. Each gets its response once the
+    /// write is known to be committed or lost, or its outcome can no longer be determined.
     pub(super) fn answer_durable_waits(&mut self, state: &ShardState, cx: &mut Context<'_>) {
         self.durable_waits.retain(|wait| {
             let result = match tagged_durability(state.header(), *cx.cluster, wait.token) {

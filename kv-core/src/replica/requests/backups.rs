@@ -23,8 +23,8 @@ const RESTORING: &str =
 pub(super) const RESTORE_OVER: &str =
     "another `kv restore` has ended this restore, or a recovery has; `kv restore --cancel` opens all shards";
 
-/// Rejects a client write if a restore is in progress. If the state lags and doesn't reflect the restore yet, the write
-/// is rejected when it is applied instead.
+/// Rejects a client write if a backup is being restored. A lagging replica may not have applied the start of the
+/// restore yet. In that case the write passes this check, and is rejected when it is applied.
 #[inline]
 pub(crate) fn check_open(machine: &Machine) -> Result<(), Error> {
     if machine.state().is_some_and(|state| state.header().is_closed()) { Err(restoring_error()) } else { Ok(()) }
@@ -40,7 +40,8 @@ pub(super) fn check_readable(machine: &Machine) -> Result<(), Error> {
     }
 }
 
-/// Rejects a client's read or write if a restore in progress has closed the shard to that kind of operation.
+/// Rejects a client's read or write if a backup is being restored, and the restore currently blocks that kind of
+/// operation.
 #[inline]
 pub(super) fn check_for_client(operation: &Operation, machine: &Machine) -> Result<(), Error> {
     use Operation::{Changes, Get, GetTtl, Page, Transact, Write};

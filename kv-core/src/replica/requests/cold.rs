@@ -28,10 +28,11 @@ pub(super) struct ColdGets {
 #[derive(Debug)]
 pub(super) struct ColdGet {
     pub(super) read: Read,
-    /// The log index that the state must have applied before the read is served. The state may be lost and reloaded at
-    /// an older index while the read waits.
+    /// The log index that the replica must have applied before the read is served. It is checked again after the disk
+    /// fetch, because the replica may have reloaded its state from an older checkpoint in the meantime.
     pub(super) index: LogIndex,
-    /// The time as of which the state at `index` was current, if known.
+    /// The time at which the replica's state as of log index `index` was known to be up to date, if any. Used to
+    /// compute the read's staleness.
     pub(super) as_of: Option<Time>,
 }
 

@@ -369,8 +369,8 @@ impl Requests {
         self.reads.record_round_ack(from, number, lease_micros, self.proposals.acknowledged_up_to(), consensus)
     }
 
-    /// Returns whether this follower must probe the leader, because reads or watches need a more recent confirmation
-    /// that its state is fresh.
+    /// Returns whether this follower must send the leader a ReadIndex request, because reads or watches need a more
+    /// recent confirmation that the follower is up to date.
     fn needs_probe(&self, now: Time) -> bool {
         !self.reads.follower.waiting.is_empty() || self.ranges.watches.needs_probe(self.reads.fresh_as_of, now)
     }
@@ -387,9 +387,9 @@ impl Requests {
         }
     }
 
-    /// Returns whether [`Self::propose`] has a message to send on behalf of a follower's watches: a commit index
-    /// broadcast on the leader, or a ReadIndex request on the follower. Without that message, the watches would have to
-    /// wait for the next heartbeat.
+    /// Returns whether [`Self::propose`] must send a message to keep the watches on a follower up to date. On the
+    /// leader, that message is a commit index broadcast. On the follower, it is a ReadIndex request. Without it, the
+    /// watches would have to wait for the next heartbeat.
     #[inline]
     pub(crate) fn has_message_for_watches(&self, consensus: &Consensus) -> bool {
         let watches = &self.ranges.watches;

@@ -30,12 +30,13 @@ use crate::{
     },
 };
 
-/// Number of pending commands in a shard at which a node stops queueing its own internal commands, and retries later
-/// instead. Without this limit, internal commands would pile up while a leader has no quorum: the leader reissues them
-/// repeatedly, and every node keeps reporting its address to the meta shard.
+/// A node stops queueing its own internal commands for a shard once this many commands are pending there, and retries
+/// later.
 ///
-/// Outside the meta shard, only maintenance commands (those that a leader reissues until they are applied) count
-/// towards the limit, and each counts double.
+/// Without this limit, internal commands would pile up while a leader has no quorum. The leader keeps reissuing its
+/// maintenance commands until they are applied, and every node keeps reporting its address to the meta shard.
+///
+/// Outside the meta shard, only maintenance commands count towards the limit, and each counts double.
 pub const INTERNAL_COMMANDS_MAX: usize = 16;
 
 impl Requests {
@@ -214,11 +215,11 @@ impl Requests {
         }
     }
 
-    /// Reserves space in this event loop turn's response budget for the values that a write or transaction would
-    /// currently return. If the budget is exhausted, rejects the request and returns false.
+    /// Reserves memory for the values that a write or transaction will return, estimated from their current sizes. Each
+    /// event loop turn has a budget for response bytes. If that is exhausted, rejects the request and returns false.
     ///
-    /// The check happens at admission because it can't be done later. Once a write is applied it must get its response,
-    /// no matter how far behind the client is in reading responses.
+    /// This must be checked when the request is admitted. Once a write is applied it must get its response, no matter
+    /// how far behind the client is in reading responses.
     ///
     /// # Errors
     /// Fails if the key index fails. The request still receives a response.

@@ -15,12 +15,12 @@ use crate::model::types::{Key, Time};
 /// How long readers may block a key's writers before the key is reserved for the writers, in microseconds. This grace
 /// period keeps a single conflict from locking readers out.
 const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
-/// Time window in which conflicts on a key count as the same period of contention, in microseconds. It must cover the
-/// gap between one writer's conflicts on the key: the writer backs off for up to 250 ms, and its next attempt may fail
-/// in a different shard instead.
+/// Conflicts on a key within this many microseconds count as one period of contention. The window must be longer than
+/// the gap between one writer's conflicts on the key. A writer backs off for up to 250 ms after each conflict, and its
+/// next attempt may conflict in a different shard instead.
 const CONFLICT_WINDOW_MICROS: u64 = 500_000;
-/// How long a contended key stays reserved for writers, in microseconds. A transaction that writes to two shards needs
-/// nearly half of this time, spent in backoffs, to acquire both keys. This value must not exceed the transaction
+/// How long a contended key stays reserved for writers, in microseconds. With its backoffs, a transaction that writes
+/// to two shards needs nearly half of this time to lock both keys. This value must not exceed the transaction
 /// coordinator's `RESERVED_MICROS_MAX`, or readers would retry too early.
 const RESERVED_MICROS: u64 = 1_000_000;
 /// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.

@@ -64,9 +64,9 @@ pub(super) struct BlockedRequests {
 /// The requests that are blocked on one transaction lock.
 #[derive(Debug, Default)]
 struct Waiters {
-    /// The applied index at the time that a request last blocked on the lock. If the state is reloaded from an older
-    /// checkpoint, the lock may be missing without having been released, so it only counts as released once this index
-    /// is applied again.
+    /// The replica's applied index when a request last blocked on the lock. The lock only counts as released if it is
+    /// absent from a state that has reached this index. A state reloaded from an older checkpoint may simply predate
+    /// the lock.
     index: LogIndex,
     reads: Vec<BlockedRead>,
     writes: Vec<QueuedCommand>,
@@ -82,8 +82,8 @@ pub(super) struct BlockedRead {
 }
 
 impl BlockedRead {
-    /// Returns another lock that the read has to wait for, if any. Locks granted after the read's first attempt are
-    /// ignored.
+    /// Returns the next transaction lock that the blocked read has to wait for, if any. Locks granted after the read's
+    /// first attempt are ignored.
     pub(super) fn next_lock(&self, state: &ShardState) -> Option<LockId> {
         lock_before(&self.read, self.revision, state)
     }
@@ -164,9 +164,11 @@ impl BlockedRequests {
         Ok(())
     }
 
-    /// Returns the rejection for a two-phase commit `Prepare` if other requests have priority on one of its keys, or
-    /// `None` if it can proceed. Writers have priority over a read-only transaction. A command or key expiry that is
-    /// already waiting for the key has priority over any transaction.
+    /// Decides whether a cross-shard transaction must be refused its locks because other requests have priority on one
+    /// of the keys. Returns the rejection, or `None` if the transaction can proceed.
+    ///
+    /// Writers have priority over a read-only transaction. A command or key expiry that is already waiting for the key
+    /// has priority over any transaction.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| {
             let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
@@ -201,7 +203,8 @@ impl BlockedRequests {
         prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(AbortReason::Aborted))
     }
 
-    /// Records contention on the keys where a writing command was blocked by a read lock.
+    /// If `command` is a write that was blocked by another transaction's read locks, records the locked keys as
+    /// contended.
     pub(super) fn record_blocked_writer(
         &mut self,
         command: &Command,

@@ -17,14 +17,15 @@ use crate::{
     topics::ExpiredKey,
 };
 
-/// The expired keys that a lock has kept from being deleted, and that new transactions therefore may not lock. Each
-/// maps to the start time of this reservation. The map is bounded, because all keys come from the latest search for
-/// expired keys.
+/// Expired keys that could not be deleted because a transaction had locked them. New transactions may not lock these
+/// keys. Each key maps to the time at which this restriction began. The map's size is bounded, because all keys come
+/// from the latest search for expired keys.
 #[derive(Debug, Default)]
 pub(crate) struct OverdueKeys(BTreeMap<Key, LogTime>);
 
 impl OverdueKeys {
-    /// Updates the set of keys that are reserved for expiry, given the result of the latest search for expired keys.
+    /// Updates the set of expired keys that new transactions may not lock, given the result of the latest search for
+    /// expired keys.
     pub(crate) fn update(&mut self, due: &DueKeys, now: LogTime) {
         if self.0.is_empty() && due.locked.is_empty() {
             return;

@@ -91,9 +91,11 @@ impl Proposals {
         (consensus.last_index() == index).then_some(index)
     }
 
-    /// Proposes a new generation ahead of the first command in this term, if the cluster's feature level supports
-    /// generations. A generation is a random id that lets a shard restored from a disk copy reject sessions and watch
-    /// tokens issued after the copy was made. Returns false if raft has no capacity for the proposal.
+    /// Proposes a `BeginGeneration` command ahead of the first command in this term, if the cluster's feature level
+    /// supports it. Returns false if raft has no capacity for the proposal.
+    ///
+    /// The command sets a new random id that is embedded in sessions and watch tokens. A shard restored from a disk
+    /// copy can then reject those issued after the copy was made.
     fn propose_generation(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) -> bool {
         let level = cx.map.map().members.level.max(machine.state().map_or(Level::FIRST, ShardState::level));
         let proposed = OwnGeneration::Proposed(consensus.term());

@@ -11,8 +11,8 @@ use crate::model::{
 
 /// Maximum total size in bytes of the commands in one Raft entry. A single larger command gets an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Extra bytes that count towards a Raft entry's size limit for each key that a write, expiry or transaction may have
-/// to read when it is applied.
+/// Number of extra bytes charged against a Raft entry's size limit for each key lookup that its commands may need when
+/// they are applied. This applies to writes, key expiries and transactions.
 const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
 
 /// Returns how many of `commands` fit into one Raft entry. The result is always at least one. `held_bytes_max` limits

@@ -96,9 +96,11 @@ struct EntryTotals {
     early_bytes: usize,
 }
 
-/// A replica's progress in starting a new generation, a random id that lets a shard restored from a disk copy reject
-/// newer sessions and watch tokens. After being opened, a replica must start a generation before it proposes its first
-/// command. See [`crate::state::record::generations`].
+/// Tracks whether a replica has started a new *generation* since it was opened, which it must do before it proposes any
+/// other command.
+///
+/// A generation is a random id embedded in sessions and watch tokens. It lets a shard restored from a disk copy reject
+/// those issued after the copy was made. See [`crate::state::record::generations`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OwnGeneration {
     #[default]
@@ -110,8 +112,8 @@ enum OwnGeneration {
 /// The commands of one replica that are queued or proposed, but not yet applied.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// Commands waiting to be proposed. They either arrived in this event loop turn, or are held back by a leadership
-    /// transfer, a snapshot or a backup.
+    /// Commands waiting to be proposed. They either arrived in this event loop turn, or writes are paused for a
+    /// leadership transfer, a read snapshot or a backup.
     queued: Vec<QueuedCommand>,
     /// Estimated encoded size of the commands in `queued`, in bytes.
     queued_bytes: usize,
@@ -142,8 +144,9 @@ pub(super) struct Proposals {
     maintenance: usize,
     marks: usize,
     expiries: usize,
-    /// For each client session with unapplied commands, the commands' sequence numbers and the highest floor among
-    /// them. A command's floor is the lowest sequence number for which the client still awaited a response.
+    /// The unapplied commands of each client session, as a pair. The first part counts the commands with each sequence
+    /// number. The second is the highest *floor* that they carry: the sequence number below which the client has
+    /// received all responses.
     open: BTreeMap<SessionId, (SequenceMap<u32>, Sequence)>,
     generation: OwnGeneration,
 }
@@ -252,9 +255,9 @@ impl Proposals {
         self.early_commands > 0
     }
 
-    /// Counts a command of the entry at `index` towards the totals for unapplied commands, and towards `totals`, that
-    /// entry's share of them. `early` is the time at which the command was acknowledged, if that happened before it
-    /// committed.
+    /// Adds a proposed command to the running totals over all unapplied commands. Also adds it to `totals`, the
+    /// subtotals for its log entry at `index`. If the command is an async write that was acknowledged before
+    /// committing, `early` is the time of that acknowledgement.
     fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, totals: &mut EntryTotals) {
         // Each amount is added both to the totals and to the entry's share, which `take` subtracts when the entry is
         // applied.
@@ -378,8 +381,8 @@ impl Proposals {
         self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting)
     }
 
-    /// Marks all proposed commands as answered, and returns the requests that the caller must respond to. The running
-    /// totals are unchanged.
+    /// Marks all proposed commands as answered, and returns the requests that the caller must respond to. The commands
+    /// themselves are still tracked as unapplied.
     pub(super) fn end_waits(&mut self) -> Vec<RequestId> {
         let ended = self.waiting_mut().filter_map(|waiting| {
             let request = waiting.unanswered();

@@ -73,10 +73,10 @@ pub(super) struct RangeReads {
 #[derive(Debug)]
 struct RangeRead {
     read: Read,
-    /// The log index that the state must have applied before the read is served. The state may be lost and reloaded at
-    /// an older index while the read waits.
+    /// The log index that the replica must have applied before the read is served. This matters if the replica reloads
+    /// its state from an older checkpoint while the read waits.
     index: LogIndex,
-    /// The time as of which the state at `index` was current, if known.
+    /// The time at which the replica's state as of log index `index` was known to be up to date, if any.
     as_of: Option<Time>,
     /// Number of ticks that the watch request has spent waiting for changes.
     ticks: u64,
@@ -86,9 +86,9 @@ struct RangeRead {
     confirmation: ConfirmationState,
 }
 
-/// Tracks whether the replica's state is confirmed to be current for a scan or watch request. A watch only needs this
-/// confirmation if it resumes from a revision that is ahead of the state. In that case, either the replica is lagging
-/// or a restore has discarded that revision.
+/// Tracks whether the replica is confirmed to be up to date for a scan or watch request. A watch only needs this
+/// confirmation if it resumes from a revision that the replica hasn't reached. The confirmation shows whether the
+/// replica is just lagging, or a restore has discarded that revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConfirmationState {
     NotNeeded,
@@ -155,8 +155,8 @@ impl RangeReads {
         }
     }
 
-    /// Advances the range reads' timers by one tick. `fresh_as_of` is the last time as of which a follower's state was
-    /// confirmed to be current.
+    /// Advances the timers of pending scans and watches by one tick. On a follower, `fresh_as_of` is the last time at
+    /// which its state was confirmed to be up to date.
     pub(super) fn tick(
         &mut self,
         fresh_as_of: Option<Time>,
@@ -178,8 +178,8 @@ impl RangeReads {
         self.queue.extend(self.watches.quiet.take_overdue(now));
     }
 
-    /// Retains only the reads for which `keep` returns true. This runs on every tick, so it skips quiet (parked)
-    /// watches. Any that should be checked must be requeued first.
+    /// Retains only the reads for which `keep` returns true. This runs on every tick, so to stay cheap it skips the
+    /// watches that are parked waiting for changes. To filter those too, move them back to the queue first.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.queue.retain(|range| keep(&range.read));
         self.cold.retain(|_, range| keep(&range.read));
@@ -374,7 +374,8 @@ impl RangeReads {
 }
 
 /// Adds the changes after revision `after` to a watch response. If they don't all fit, lowers the response's revision
-/// to match those that do. Returns false if `history` no longer reaches back to `after`.
+/// so that the next request continues with the first omitted change. Returns false if `history` no longer reaches back
+/// to `after`.
 fn add_changes(
     response: &mut Changes,
     request: &ChangesRequest,

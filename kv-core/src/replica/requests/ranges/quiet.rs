@@ -95,8 +95,8 @@ impl QuietWatches {
         self.take(due.copied().collect())
     }
 
-    /// Removes and returns up to `count_max` parked watch requests that predate `arrivals`, a value that
-    /// [`Self::arrivals`] returned earlier.
+    /// Removes and returns up to `count_max` of the first `arrivals` watch requests that were ever parked. Pass an
+    /// earlier result of [`Self::arrivals`] to select the requests parked before then.
     pub(super) fn take_earlier(&mut self, arrivals: u64, count_max: usize) -> Vec<RangeRead> {
         let earlier = self.requests.keys().filter(|ticket| ticket.arrival < arrivals);
         self.take(earlier.take(count_max).copied().collect())

@@ -59,7 +59,8 @@ pub(in crate::replica::requests) struct Watches {
     /// Watch requests that are caught up with the state's revision.
     pub(super) quiet: QuietWatches,
     /// Watch requests that resume from a revision that this replica has not reached. They wait until the replica
-    /// catches up, or until a ReadIndex confirmation shows that the revision was lost.
+    /// catches up. If a ReadIndex request shows that the replica is already up to date, the revision was lost and the
+    /// wait ends.
     pub(super) ahead: Vec<RangeRead>,
     /// The shard's arc (hash range) when the watches were last checked against the state.
     seen_arc: Option<Arc>,
@@ -67,16 +68,15 @@ pub(in crate::replica::requests) struct Watches {
     /// Whether this follower has told the current leader, in its last ReadIndex request, that it has watches.
     pub(in crate::replica::requests) is_announced: bool,
     /// On the leader, the number of remaining ticks during which each commit is broadcast to followers immediately
-    /// instead of with the next heartbeat. `told_commit` tracks the last broadcast.
+    /// instead of with the next heartbeat.
     eager_ticks: u64,
     told_commit: u64,
     expected_ticks: u64,
-    /// The shard's revision at the last tick. The next field, `renewed`, is the revision at which the replica last
-    /// started sending newer resume tokens to all parked watches.
+    /// The shard's revision at the last tick, used to measure how quickly the change history turns over.
     ticked: Revision,
     renewed: Revision,
-    /// Set while parked watches are being sent newer resume tokens. Holds the value of `QuietWatches::arrivals` at the
-    /// start, because only the requests that arrived earlier need a new token.
+    /// Set while parked watches are being sent newer resume tokens. Holds the total number of requests that had been
+    /// parked when this began. Requests parked later don't need a new token.
     renewing: Option<u64>,
 }
 
@@ -124,8 +124,8 @@ impl Watches {
         queue.extend(oldest.into_iter().map(|range| RangeRead { ticks_max: range.ticks, ..range }));
     }
 
-    /// Returns whether a follower must probe the leader for its watches, given that its state was last confirmed to be
-    /// current at `fresh_as_of`.
+    /// Returns whether a follower must send the leader a ReadIndex request to keep its watches up to date.
+    /// `fresh_as_of` is the last time at which the follower's state was confirmed to be current.
     pub(in crate::replica::requests) fn needs_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
         self.is_unannounced()
             || (!self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS))
@@ -153,8 +153,8 @@ impl Watches {
         self.watched_ticks = WATCHED_TICKS;
     }
 
-    /// Records that a watch has read from this shard, so the replica should expect it to resume from that revision
-    /// later.
+    /// Records that this shard is being watched, so that the replica expects watches to resume here for the next
+    /// `EXPECTED_TICKS` ticks.
     pub(super) fn record_possible_resume(&mut self) {
         self.expected_ticks = EXPECTED_TICKS;
     }
