@@ -225,7 +225,7 @@ impl Copier {
         Ok(())
     }
 
-    /// Sets or clears the map's error without notifying readers, since no entry changes.
+    /// Sets or clears the error that a `WatchedMap` reports. Readers are not notified, since no entry changes.
     fn set_error(&self, error: Option<Error>) {
         self.published.send_if_modified(|state| {
             state.error = error;

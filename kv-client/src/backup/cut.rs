@@ -23,9 +23,9 @@ use super::{
     round::{CopyTime, Round, Rounds, STRAGGLER_WAIT},
 };
 
-/// Maximum number of failed attempts to checkpoint the cluster for a backup that may each restart the retry timeout. An
-/// attempt restarts the timeout if it got as far as pausing writes. The limit keeps a failing backup from pausing
-/// writes over and over.
+/// Limits how often a backup may extend its retry timeout. A failed attempt to checkpoint the cluster restarts the
+/// timeout if the attempt got as far as pausing writes. The limit keeps a failing backup from pausing writes over and
+/// over.
 const HELD_ATTEMPTS_MAX: usize = 8;
 
 /// A completed backup cut: a consistent checkpoint of every shard. The nodes retain its files for one minute.
@@ -37,13 +37,14 @@ pub(super) struct CompletedCut {
     pub(super) parts: BTreeMap<ShardId, ShardCut>,
 }
 
-/// Creates and releases the cuts (consistent checkpoints of all shards) for one backup.
+/// Has the nodes take a consistent checkpoint of all shards (a *cut*) for one backup, and releases that checkpoint
+/// afterwards.
 #[derive(Default)]
 pub(super) struct CutDriver {
-    /// The id of the latest backup cut (a consistent checkpoint of all shards), and the requests that make the nodes
-    /// release it.
+    /// The id of this backup's latest attempt to checkpoint all shards, and the requests that make the nodes release
+    /// those checkpoints.
     releases: Mutex<Option<(CutId, Vec<Call>)>>,
-    /// Nodes that failed to respond in time to a round of requests during the latest attempt to checkpoint the cluster.
+    /// Nodes that failed to respond in time during the backup's latest attempt to checkpoint the cluster.
     stragglers: Mutex<BTreeSet<NodeId>>,
     longest_hold: Mutex<Duration>,
 }
@@ -109,8 +110,7 @@ impl CutDriver {
         }
     }
 
-    /// Asks the nodes to release everything that they retain for the latest backup cut (a consistent checkpoint of all
-    /// shards).
+    /// Asks the nodes to release everything that they retain for this backup's latest attempt to checkpoint all shards.
     pub(super) async fn release(&self, nodes: &Nodes) {
         let Some((id, calls)) = lock(&self.releases).take() else { return };
         let stragglers = std::mem::take(&mut *lock(&self.stragglers));

@@ -91,9 +91,8 @@ pub struct Preview {
     pub overwritten: u64,
     /// Up to ten of the keys that would be overwritten.
     pub examples: Vec<Bytes>,
-    /// Number of selected keys for which the restore may only change the time to live. Each has the same value in the
-    /// cluster and the backup, and a time to live in at least one of the two. The backup's time to live replaces the
-    /// cluster's.
+    /// Number of selected keys whose value already matches the backup, but whose time to live the restore may change.
+    /// These keys have a time to live in the cluster, in the backup or in both. The restore applies the backup's.
     pub other_ttls: u64,
     /// Messages that explain what the restore would skip: one for each selected topic or blob that can't be restored in
     /// full, and one for any WebSocket access tickets.
@@ -196,8 +195,7 @@ impl Verified {
     }
 
     /// Scans `shards` of the backup to find the topics and blobs within `keys` that can be restored in full. If
-    /// `yields_others` is set, the ordinary entries within `keys`, which belong to no topic or blob, are passed to
-    /// `work` in batches.
+    /// `yields_others` is set, also passes all other entries within `keys` to `work`, in batches.
     pub(super) async fn catalog<F: Future<Output = Result<()>>>(
         &self,
         shards: Range<usize>,

@@ -73,8 +73,8 @@ impl Pacing {
 /// Waiting batches are admitted in FIFO order.
 #[derive(Default)]
 struct Gate {
-    /// Keeps the write batches that are waiting to be sent in FIFO order. The first batch in line holds this mutex, so
-    /// only that batch waits on `permit_released`, which is notified whenever an in-flight batch finishes.
+    /// Makes waiting write batches proceed in FIFO order. The first batch in line holds this mutex while it waits for
+    /// an in-flight batch to finish, and the others wait for the mutex.
     queue: tokio::sync::Mutex<()>,
     permit_released: Notify,
     state: Mutex<State>,

@@ -43,8 +43,8 @@ use super::{
     verify::Verified,
 };
 
-/// Concurrency limit for a full restore. It applies separately to the requests that record the restore's progress on
-/// the cluster's shards, and to the in-flight write batches for each shard read from the backup.
+/// Concurrency limit for a full restore. It is used in two places: for the requests that record the restore's progress
+/// on each shard, and for the write batches in flight per shard of the backup.
 const CONCURRENCY_MAX: usize = 16;
 
 /// Checks that the cluster would currently accept a full restore of `backup`, without modifying anything. This is
@@ -184,9 +184,11 @@ impl Verified {
         Ok(restore)
     }
 
-    /// Raises a live cluster's revisions, so that its revisions and async write tokens can't collide with those of the
-    /// cluster that was backed up. Shards raise their revisions when they record a restore, so this records a dummy
-    /// restore, already marked as finished, on every shard.
+    /// Raises a live cluster's revisions above those of the cluster that was backed up. This keeps the two clusters'
+    /// revisions, and their tokens for async writes, from colliding.
+    ///
+    /// A shard raises its revisions whenever it records a restore, so this records an already finished dummy restore on
+    /// every shard.
     pub(super) async fn bump_revisions(&self, nodes: &Nodes) -> Result<()> {
         let mut restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         restores.push(last_restore(nodes).await?);
@@ -365,8 +367,8 @@ async fn record_on_shard(
     }
 }
 
-/// Fails if `batch` contains topic records that need a higher cluster feature level than the cluster has. For example,
-/// an older cluster would silently drop delayed messages when they become due.
+/// Fails if the cluster's feature level is too low for the topic records in `batch`. Restoring them anyway could lose
+/// data: for example, an older cluster would silently drop delayed messages when they become due.
 fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
     let needs = batch.iter().filter_map(|entry| Some((needed_level(&entry.key, &entry.value)?, &entry.key)));
     let Some((needed, key)) = needs.max() else { return Ok(()) };

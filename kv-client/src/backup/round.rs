@@ -19,8 +19,8 @@ use kv_core::{
 };
 use tokio::time::{Instant, timeout};
 
-/// Minimum time for which a backup keeps waiting for the remaining nodes once every shard has responded through some
-/// replica. The first response may have come from a deposed leader, while the current leader is simply further away.
+/// Minimum time for which a backup waits for slower nodes, once at least one replica of every shard has responded. The
+/// first response may have come from a deposed leader, while the current leader is simply further away.
 pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 
 /// A function that estimates how long a backup would take to copy a shard from a given replica, counting only the
@@ -39,7 +39,7 @@ pub(super) struct Rounds<'a> {
     offered: BTreeMap<ShardId, Duration>,
 }
 
-/// The results of one completed round of backup requests.
+/// The results of one batch of backup requests that were sent to the nodes concurrently.
 pub(super) struct Round {
     /// The result of each request in the round. Requests to nodes that hadn't responded by the end of the round are
     /// omitted.
@@ -108,8 +108,9 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// Returns how long it is worth waiting for the nodes that haven't responded yet. This is a fixed minimum, plus the
-    /// copy time that would be saved if the backup store already had all of those nodes' files.
+    /// Returns how long a backup should wait for the nodes that haven't responded yet. The store may already have those
+    /// nodes' files, in which case their shards wouldn't need to be copied. The wait is therefore the estimated time to
+    /// copy those shards, plus a fixed minimum.
     fn straggler_timeout(&self, stragglers: &BTreeSet<NodeId>, calls: &[Call]) -> Duration {
         let open = calls.iter().filter(|call| stragglers.contains(&call.node) && call.step != BackupStep::Renew);
         let shards: BTreeSet<_> = open.map(|call| call.shard).collect();

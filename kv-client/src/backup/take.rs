@@ -139,15 +139,15 @@ struct State {
     failed: BTreeSet<(ShardId, NodeId)>,
     /// Shards that were completely copied in any attempt of this backup.
     copied: BTreeSet<ShardId>,
-    /// The earliest time at which the rate limit allows the next read.
+    /// The earliest time at which the backup's rate limit allows the next read from a node.
     next_read: Option<Instant>,
     sent_bytes: u64,
     /// The highest manifest format required by any file that was read from a node.
     manifest_format: Option<u32>,
 }
 
-/// The replica from which a backup copies a shard, with the shard's applied state and the replica's list of checkpoint
-/// files.
+/// The replica from which a backup copies a shard. Includes a summary of the shard's state at the backed-up log index,
+/// and the replica's list of checkpoint files.
 struct Source {
     cut: CutId,
     shard: ShardId,
@@ -404,9 +404,9 @@ impl BackupRun<'_> {
 
     /// Copies one file from a node to the backup store, restarting the upload after a timeout or a broken connection.
     ///
-    /// A lost upload looks just like a slow one until the store's timeout expires, so each attempt gets a fresh
-    /// timeout. If the whole store is unresponsive, the backup doesn't wait for all attempts, because renewing the
-    /// store's lock fails first.
+    /// Each attempt gets the store's full timeout, because a stalled upload can't be distinguished from a slow one any
+    /// earlier. If the whole store is unresponsive, renewing the store's lock fails and aborts the backup before all
+    /// attempts are used up.
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
         for _ in 1..UPLOAD_ATTEMPTS {
             match self.upload(source, number, file).await? {

@@ -38,8 +38,9 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct PartitionScheduler {
     ready: VecDeque<usize>,
-    /// Long polls to start on the next call to `next`. They are started lazily, because the leader only wakes some of
-    /// the waiting consumers, and an unneeded poll could be woken instead of another consumer's.
+    /// Long polls to start on the next call to `next`. They are only started once they are needed, because the leader
+    /// wakes just some of the waiting consumers. An unneeded poll could take the wakeup that another consumer is
+    /// waiting for.
     planned: Vec<(usize, Backend, Wait)>,
     waits: JoinSet<(usize, Result<Option<Vec<Entry>>>)>,
     /// Messages that arrived in long poll responses and haven't been read yet, by partition number.
@@ -96,8 +97,8 @@ impl PartitionScheduler {
         self.ready.push_back(number);
     }
 
-    /// Schedules a long poll for a partition that currently has no messages. If `last_hash`, the hash of the last
-    /// message that was read, is given, the response may include the new messages.
+    /// Schedules a long poll for a partition that currently has no messages. `last_hash` is the hash of the last
+    /// message that was read. If it is given, the response may include the new messages.
     pub(super) fn wait(
         &mut self,
         topic: &Topic,

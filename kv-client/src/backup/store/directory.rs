@@ -92,8 +92,8 @@ impl Directory {
         self.metadata.mode() & OTHERS_EXECUTE != 0
     }
 
-    /// If root created `inner` in a backup directory that belongs to another user, transfers its ownership to that
-    /// user. The user's own backups would fail without this. Returns `false` if root isn't permitted to chown, for
+    /// When running as root in another user's backup directory, makes that user the owner of the root-owned path
+    /// `inner`. The user's own backups would fail without this. Returns `false` if root isn't permitted to chown, for
     /// example in a container without that capability.
     pub(super) fn chown_to_owner(&self, inner: &str) -> io::Result<bool> {
         if self.metadata.uid() == 0 || !rustix::process::geteuid().is_root() {

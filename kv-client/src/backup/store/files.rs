@@ -21,9 +21,9 @@ const CONCURRENT_LOOKUPS_MAX: usize = 32;
 /// Where a backup looks for already stored files that it can reuse instead of uploading.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Search {
-    /// Search a listing of all files in the store, which grows with the number of backups.
+    /// Look for reusable files in a listing of the whole backup store. That listing grows with the number of backups.
     WholeStore,
-    /// Search only the manifest of the previous backup.
+    /// Look for reusable files only in the manifest of the previous backup.
     Predecessor,
 }
 
@@ -98,8 +98,8 @@ impl Files {
         self.seems_intact(file) && self.hashes.contains_key(&hash_name(file))
     }
 
-    /// Returns all stored files that a new backup can reuse. Their `bytes` field is 0, because the size on the node
-    /// isn't known here.
+    /// Returns all stored files that a new backup can reuse. Their `bytes` field is 0, because the store's listing
+    /// doesn't include their original, unencrypted size.
     pub(super) fn usable(&self) -> impl Iterator<Item = File> {
         self.hashes.keys().filter_map(|name| file_of_hash(name)).filter(|file| self.seems_intact(file))
     }

@@ -130,9 +130,9 @@ impl Store {
         Ok(all)
     }
 
-    /// Ensures that a new backup sorts last in the store's listing, even under clock skew. If the backup's `time` is
-    /// not later than `highest`, the latest sort time of any existing backup, this records a sort time just after
-    /// `highest` for it.
+    /// Ensures that a new backup sorts last in the store's listing, even under clock skew. `highest` is the latest time
+    /// by which any existing backup is sorted. If the new backup's `time` is not later than that, records that it must
+    /// be sorted just after `highest` instead.
     pub(super) async fn rank_above(&self, highest: Option<SystemTime>, id: &str, time: SystemTime) -> Result<()> {
         let Some(highest) = highest.filter(|highest| *highest >= time) else { return Ok(()) };
         let millis = highest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() + 1;

@@ -32,8 +32,8 @@ const VALID_FOR: Duration = Duration::from_secs(45);
 /// Number of attempts to acquire the lock, with random backoff in between, because two backups that start together may
 /// each find the other's marker.
 const ATTEMPTS: usize = 3;
-/// The contents written to a lock's marker object to release the lock, if the holder has no permission to delete the
-/// object. All other lock markers are empty.
+/// A backup store's lock is normally an empty object, which is deleted to release the lock. A holder without delete
+/// permission releases the lock by writing this text to the object instead.
 const RELEASED: &str = "released";
 
 /// Identifies a period during which the store lock was held without interruption.
@@ -45,8 +45,8 @@ pub(crate) struct StoreLock<'a> {
     store: &'a Store,
     name: String,
     path: Path,
-    /// Whether the lock may be held without writing its marker object if the backup store is full. No other backup can
-    /// start while the store is too full for a marker.
+    /// Whether the lock can be acquired even if the backup store is too full to write the lock object. That is safe,
+    /// because no other backup can start in such a store.
     frees_space: bool,
     /// Serializes renewals of the lock.
     renewing: tokio::sync::Mutex<()>,
@@ -58,9 +58,10 @@ struct State {
     term: Term,
     /// When the last successful renewal started.
     renewed: Option<DualClockTimestamp>,
-    /// Whether this lock's marker may exist in the store, and so must be deleted on release.
+    /// Whether this holder's lock object may exist in the backup store, and so must be deleted on release.
     is_written: bool,
-    /// Whether the lock is currently held without a marker object, because the backup store was too full to write one.
+    /// Whether the lock is currently held without a lock object in the backup store, because the store was too full to
+    /// write one.
     is_unmarked: bool,
 }
 
@@ -108,7 +109,8 @@ impl<'a> StoreLock<'a> {
         }
     }
 
-    /// Renews the lock for another minute, or reacquires it if it may have lapsed. Returns the lock's current term.
+    /// Renews the backup store's lock for another minute, or reacquires it if it may have lapsed. Returns a `Term` that
+    /// identifies the current period of uninterrupted ownership.
     pub(crate) async fn renew(&self) -> Result<Term> {
         let _alone = self.renewing.lock().await;
         let began = DualClockTimestamp::now();
@@ -167,8 +169,8 @@ impl<'a> StoreLock<'a> {
         Err(Error::Store(refusal))
     }
 
-    /// Writes the marker object that represents this lock in the backup store. Returns `false` if the store is full and
-    /// this lock is allowed to proceed without a marker.
+    /// Writes the object that represents this lock to the backup store. Returns `false` if the store is full and this
+    /// lock may be held without its object.
     async fn write_marker(&self) -> Result<bool> {
         let was_written = std::mem::replace(&mut lock(&self.state).is_written, true);
         let Err(failure) = self.store.put(RUNNING, &self.name, "").await else { return Ok(true) };
@@ -201,8 +203,8 @@ impl<'a> StoreLock<'a> {
         state.term
     }
 
-    /// Returns the current time on the store's clock, taken from this lock's marker in `markers`. It lags by up to one
-    /// renewal interval.
+    /// Returns the current time on the backup store's clock, taken from the modification time of this lock's object in
+    /// `markers`. It lags by up to one lock renewal interval.
     pub(super) fn now(&self, markers: &BTreeMap<String, ObjectMeta>) -> SystemTime {
         now_of(markers.get(&self.name))
     }
@@ -222,7 +224,8 @@ impl<'a> StoreLock<'a> {
     }
 }
 
-/// Returns the store's current time from a marker that was just written, or the local time if there is no marker.
+/// Returns the current time on the backup store's clock, taken from the modification time of `marker`, a lock object
+/// that was just written. Falls back to the local time if `marker` is `None`.
 fn now_of(marker: Option<&ObjectMeta>) -> SystemTime {
     marker.map_or_else(SystemTime::now, written_at)
 }

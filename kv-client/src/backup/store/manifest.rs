@@ -51,8 +51,8 @@ pub(crate) struct Manifest {
     pub(crate) cluster: Hex,
     /// A lower bound on the point in time that the backup captures, in milliseconds since the Unix epoch.
     pub(crate) millis: u64,
-    /// The maximum number of milliseconds by which the backup's point in time can be later than `millis`. Releases up
-    /// to 0.1.5 don't write this field.
+    /// The backup captures a point in time between `millis` and this many milliseconds later. Releases up to 0.1.5
+    /// don't write this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) span_millis: Option<u64>,
     /// The `age` public keys that the backup's files are encrypted to. Empty if the backup is unencrypted.
@@ -228,9 +228,9 @@ impl ListedManifest {
 }
 
 impl Backup {
-    /// Returns an upper bound on the backup's point in time: it contains no write that started later. This uses the
-    /// same clock as [`Self::time`]. Returns `None` for backups taken by release 0.1.5 or earlier, which may contain
-    /// writes from many seconds after their `time`.
+    /// Returns the latest time that the backup can reflect: it contains no write that started after this time. This
+    /// uses the same clock as [`Self::time`]. Returns `None` for backups taken by release 0.1.5 or earlier, which may
+    /// contain writes from many seconds after their `time`.
     #[must_use]
     pub fn end_time(&self) -> Option<SystemTime> {
         self.time.checked_add(Duration::from_millis(self.manifest.span_millis?))

@@ -24,8 +24,8 @@ pub(crate) struct Predecessor {
     /// The latest sort time of any backup in the store. A backup's sort time is its timestamp, unless that was
     /// overridden because of clock skew.
     pub(super) rank: Option<SystemTime>,
-    /// Identifies the uninterrupted period of holding the store's lock during which `backup` and `rank` were read. If
-    /// the lock has lapsed since, both may be out of date.
+    /// Identifies the acquisition of the backup store's lock under which `backup` and `rank` were read. If the lock has
+    /// lapsed since, both may be out of date.
     pub(super) term: Term,
 }
 

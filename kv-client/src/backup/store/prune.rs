@@ -65,9 +65,10 @@ pub(crate) struct PruneOptions {
     pub(crate) cluster: Option<ClusterId>,
     /// Names of backup files that the prune must keep even though no manifest references them.
     pub(crate) spared: BTreeSet<String>,
-    /// Whether to prune even if the store has no manifests, because the caller knows why they are missing.
+    /// Whether to prune even if the backup store has files but no manifests. That is normally an error, because the
+    /// manifests may have been lost.
     pub(crate) allows_no_manifest: bool,
-    /// Whether to also delete the files that are listed as [orphans](super::orphans).
+    /// Whether to also delete [orphaned files](super::orphans): backup files whose manifests went missing.
     pub(crate) removes_orphans: bool,
 }
 
@@ -429,8 +430,8 @@ impl Store {
 struct Pin {
     backup: String,
     object: Path,
-    /// Whether the pin, which a restore wrote to protect its backup from pruning, is still in effect. Pins expire after
-    /// two days.
+    /// Whether the backup is still protected from pruning on behalf of a restore. This protection (a *pin*) expires
+    /// after two days.
     is_active: bool,
 }
 

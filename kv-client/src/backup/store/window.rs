@@ -30,8 +30,8 @@ const CHOOSE_BY_ID: &str = "give --from and --to the ids of two backups of `kv b
 pub enum WindowEnd {
     /// Use this specific backup as one end of the window.
     Backup(At),
-    /// Use the nearest backup outside this time range: the last one before it for the start of the window, or the first
-    /// one after it for the end.
+    /// Use the nearest backup outside this time range. For the start of a [`Window`], that is the last backup before
+    /// the range. For the end, it is the first backup after the range.
     Time(RangeInclusive<SystemTime>),
 }
 
@@ -125,8 +125,8 @@ fn of_cluster(found: Result<Backup>, cluster: ClusterId, option: &str) -> Result
     }
 }
 
-/// Returns the number of backups dated before `time`. `all` is in the order in which the backups were taken, so those
-/// backups should come first. Fails if they don't, since a clock must have been wrong.
+/// Returns the number of backups dated before `time`. `all` must list the backups in the order in which they were
+/// taken. Fails if a backup dated before `time` was taken after one that isn't, since a clock must have been wrong.
 fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     if !all.is_sorted_by_key(|listed| listed.time >= time) {
         return Err(Error::Invalid(format!("a clock was wrong for a backup around that time; {CHOOSE_BY_ID}")));
@@ -134,8 +134,8 @@ fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     Ok(all.partition_point(|listed| listed.time < time))
 }
 
-/// Returns an upper bound on when the manifest was written to the store. For backups from release 0.1.5 or earlier,
-/// this is the only upper bound on the point in time that the backup captures.
+/// Returns the latest time at which a backup's manifest can have been written to the store. Backups from release 0.1.5
+/// or earlier don't record an end time, so this is the only upper bound on the writes that they contain.
 fn stored_by(listed: &ListedManifest) -> SystemTime {
     let modified = listed.object.last_modified;
     // Some stores round modification times down to whole seconds.
@@ -145,7 +145,7 @@ fn stored_by(listed: &ListedManifest) -> SystemTime {
 
 impl Window {
     /// Matches each shard of the later backup with the shard that owned its keys in the earlier backup. Returns pairs
-    /// of manifest indexes, `(earlier, later)`. Fails if the backups are from different histories.
+    /// of manifest indexes, `(earlier, later)`. Fails if the cluster was recovered or restored between the two backups.
     pub(crate) fn pairs(&self) -> Result<Vec<(usize, usize)>> {
         let Self { earlier, later } = self;
         let parents: Vec<_> = earlier.manifest.shards.iter().map(|shard| shard.to_backup_shard()).collect();
@@ -167,13 +167,13 @@ impl Window {
     }
 }
 
-/// Returns whether the growth of a shard's revision between two backups can be explained by ordinary writes. The
-/// alternative is a cluster recovery or restore, which makes revisions jump ahead, usually to a value derived from the
-/// clock in microseconds.
+/// Returns whether ordinary writes can explain how much a shard's revision grew between two backups. If not, the
+/// cluster was recovered or restored in between. Both make revisions jump ahead, usually to a clock reading in
+/// microseconds.
 ///
-/// The size of the increase isn't enough to decide, because a busy shard can grow by the smallest jump, [`LEAP_MIN`],
-/// in an hour. But no shard sustains one write per microsecond, so a revision can only catch up with the clock-derived
-/// value through a jump.
+/// The size of the increase isn't enough to decide, because an hour of heavy writes can equal the smallest jump,
+/// [`LEAP_MIN`]. But no shard sustains one write per microsecond, so a revision that caught up with the clock must have
+/// jumped.
 fn is_one_history(began: SystemTime, first: u64, ended: SystemTime, last: u64) -> bool {
     let micros = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     let smallest_bump = Leap::new(micros(began), 0);
@@ -182,7 +182,8 @@ fn is_one_history(began: SystemTime, first: u64, ended: SystemTime, last: u64) -
     !has_caught_up && last.checked_sub(first).is_some_and(|writes| writes < writes_max)
 }
 
-/// Parses the same syntax as [`At`], except that a time given to the day, minute or second means that entire period.
+/// Parses the same syntax as [`At`], but treats a time as a range. For example, a date without a time means that whole
+/// day, and a time without seconds means that whole minute. A time with whole seconds means that whole second.
 impl FromStr for WindowEnd {
     type Err = Error;
 

@@ -55,12 +55,13 @@ pub(super) struct JobContext {
     pub(super) retries_outages: bool,
     /// Fires when the worker stops claiming new messages.
     pub(super) stop: Signal,
-    /// Fires when running jobs must be cancelled, because the drain period is over or was cut short.
+    /// Fires when the worker must cancel its running jobs, because the time allowed for a graceful shutdown is over or
+    /// was cut short.
     pub(super) cancel: Signal,
     pub(super) report: Box<dyn Fn(Trouble<'_>) + Send + Sync>,
 }
 
-/// How a job finished, which determines the counter it adds to in the worker's totals.
+/// How a job finished. The worker counts its jobs by this outcome.
 pub(super) enum JobOutcome {
     Done,
     Failed,
@@ -72,9 +73,9 @@ pub(super) enum JobOutcome {
 enum HandlerOutcome {
     Succeeded,
     Failed(Nack),
-    /// The worker is shutting down, so the attempt doesn't count against the message.
+    /// The worker is shutting down, so the message is released without using up one of its delivery attempts.
     Stopped,
-    /// The worker lost its lease, because the group reclaimed the message.
+    /// The worker lost its lease on the message, because the consumer group reclaimed the message.
     Lost,
 }
 
@@ -114,8 +115,8 @@ pub(super) async fn run(delivery: Arc<Delivery>, context: Arc<JobContext>) -> Re
     settle(delivery, &disposition, end, &context).await
 }
 
-/// Adjusts a `Nack` to the closest equivalent that the cluster accepts. Otherwise, a rejection for one message would
-/// terminate the whole worker.
+/// Adjusts a negative acknowledgement (`Nack`) to the closest equivalent that the cluster supports. Otherwise the
+/// cluster could reject it, which would terminate the whole worker.
 async fn supported_nack(nack: Nack, delivery: &Delivery) -> Result<Nack> {
     let level = delivery.group.topic.client().backend.level().await?;
     let pause = nack.pause.map(|pause| pause.min(Duration::from_millis(Ttl::MILLIS_MAX)));
