@@ -14,17 +14,17 @@ use crate::{
     support::stop::{Ending, Failure},
 };
 
-/// A group of one or more nodes (members) running in this process, each with its own event loop, WAL and ports. No
-/// shard gets two voting replicas on the same host. Dropping the host kills its nodes.
+/// One or more cluster nodes (members) running in this process, each with its own event loop, WAL and ports. A shard
+/// never has voting replicas on two of these nodes. Dropping the `Host` kills its nodes.
 #[derive(Debug)]
 pub struct Host {
     members: Vec<Server>,
 }
 
 impl Host {
-    /// Starts a host with at least `members` members, which share the memory budget. The first member is the node
-    /// described by `config`. Member K joins that node's cluster, listens on ports that are K - 1 higher, and stores
-    /// its data in the subdirectory `member-K`.
+    /// Starts at least `members` cluster nodes in this process, which share the memory budget. The first node is the
+    /// one described by `config`, and the others join its cluster. Node number K listens on the first node's ports plus
+    /// K - 1, and stores its data in the subdirectory `member-K`.
     ///
     /// # Errors
     /// Fails if the configuration is invalid, an address can't be bound, or a data directory can't be used.
@@ -62,8 +62,8 @@ impl Host {
     }
 
     /// Waits until all of this process's nodes have stopped, and returns the reason. When one node stops, the others
-    /// are shut down too. The exception is a node other than the first that stopped because it was removed from the
-    /// cluster.
+    /// are shut down too. However, they keep running if the node stopped because it was removed from the cluster,
+    /// unless it is the process's first node.
     pub async fn ended(&self) -> Ending {
         let endings = join_all(self.members.iter().enumerate().map(|(index, member)| async move {
             let ending = member.ended().await;

@@ -34,8 +34,8 @@ pub(super) fn log_settings(last: Option<RunLimits>, shared: &Shared) -> LogSetti
     }
 }
 
-/// Builds the startup error for a WAL whose entries need more memory (`entry_bytes`) than the node's budget. The
-/// message gives its figures for all nodes of the process together, since that is what `--memory-bytes` sets.
+/// Builds the startup error for a WAL whose entries need more memory (`entry_bytes`) than the node's budget. The sizes
+/// in the message are totals over all nodes in the process, to match the `--memory-bytes` flag.
 pub(super) fn budget_too_small(entry_bytes: usize, shared: &Shared) -> Failure {
     let members = shared.host.count();
     let budget_mib = (shared.memory.budget_bytes * members).div_ceil(MIB);

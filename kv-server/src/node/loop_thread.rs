@@ -17,7 +17,7 @@ use super::{
 };
 use crate::support::stop::{Failure, Trouble};
 
-/// A callback that opens the core's node at startup. It returns `None` if the data directory doesn't belong to a
+/// A callback that opens the kv-core `Node` at startup. It returns `None` if the data directory doesn't belong to a
 /// cluster yet.
 pub(super) type OpenAtStart = Box<dyn FnOnce() -> Result<Option<OpenedNode>, Failure> + Send>;
 

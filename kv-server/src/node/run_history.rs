@@ -37,7 +37,7 @@ impl Run {
         Some(Self { start_seconds: start.parse().ok()?, ending: ending.to_owned() })
     }
 
-    /// Returns why the node restarted after this run of the process, as a cause and a description.
+    /// Returns how this earlier run of the process ended, as a restart cause and a description.
     fn cause(&self) -> (Cause, String) {
         match self.ending.strip_prefix(FAILED) {
             Some(message) => (Cause::Failed, format!("it exited with an error: {message}")),

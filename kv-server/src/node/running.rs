@@ -121,8 +121,8 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
     Ok(closed)
 }
 
-/// Spawns the background tasks that run for the lifetime of the node. `own` is the request with which the node would
-/// join its cluster.
+/// Spawns the background tasks that run for the lifetime of the node. `own` is this node's join request, which one of
+/// the tasks uses when it searches for lost peers.
 fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     if let Some(tls) = shared.security.tls.clone() {
         shared.spawn("the certificate monitor", |shared| async move { tls.watch_files(&shared.metrics).await });

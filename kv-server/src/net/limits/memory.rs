@@ -51,8 +51,9 @@ pub(crate) const UNREAD_BYTES_MIN: usize = 8 * 1024 * 1024;
 pub(super) const LARGE_MESSAGE_BYTES: usize = 64 * 1024;
 /// Values smaller than this never wait for memory, since the call itself already uses about as much.
 pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
-/// Even when a port's memory is full, it admits one get response per this interval. That pushes the port over its
-/// limit, which disconnects the clients that never read their responses. Otherwise they could block all large gets.
+/// Even when a port's memory is full, it lets one get response through per this interval. This deliberately pushes the
+/// port over its limit, so that it disconnects the clients that never read their responses. Those clients could
+/// otherwise block all large gets.
 const OVERDRAFT_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of streaming calls per port, not counting the first 256 of each connection. Each call has about 10
 /// KiB of buffers that the port's memory limit doesn't account for. Watches have smaller buffers and are exempt.
@@ -92,7 +93,8 @@ pub(super) trait MemoryConsumer: Send + Sync {
 /// The response queue of a batch stream (a gRPC stream that carries many operations), as seen by the connection and by
 /// the port's memory accounting.
 pub(crate) trait StreamQueue: Send + Sync {
-    /// Returns the number of queued response bytes that the connection has not taken yet.
+    /// Returns the total size in bytes of the responses that are queued on this stream and not yet passed to the
+    /// connection.
     fn bytes(&self) -> usize;
 
     /// Closes the stream because its client is not reading. The queued responses are dropped, and only an error is
@@ -125,8 +127,8 @@ pub(crate) struct PortMemory {
     /// be closed.
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
-    /// Limits the port's streaming calls beyond each connection's guaranteed share to [`EXTRA_STREAMS_MAX`]. Likewise,
-    /// the `waiting_streams` and `discards` fields enforce [`WAITING_STREAMS_MAX`] and [`DISCARDS_MAX`].
+    /// Limits the port's total number of streaming calls to [`EXTRA_STREAMS_MAX`], not counting those that each
+    /// connection is always allowed to open.
     pub(crate) extra_streams: Arc<Semaphore>,
     pub(crate) waiting_streams: Arc<Semaphore>,
     pub(crate) discards: Arc<Semaphore>,
@@ -190,9 +192,9 @@ impl PortMemory {
     /// Checks whether a request that needs `bytes` more memory must be rejected because the port is near its memory
     /// limit.
     ///
-    /// A small request is only rejected if other requests use much of the memory, and never because of unsent responses
-    /// alone. Reads wait for memory instead, and a burst of them must not cause the connection's next calls to be
-    /// rejected.
+    /// A small request is only rejected if much of that memory is used by other requests, rather than by unsent
+    /// responses. Reads wait for memory for their responses, so a burst of reads must not cause the connection's next
+    /// calls to be rejected.
     pub(crate) fn is_full_of_requests_with(&self, bytes: usize) -> bool {
         self.is_near_limit_with(bytes)
             && (bytes >= SMALL_VALUE_BYTES || self.request_bytes() + bytes > self.bytes_max / 4)
@@ -201,8 +203,8 @@ impl PortMemory {
     /// Checks whether there is enough memory to send a value of `bytes` bytes to a client that already has
     /// `unsent_bytes` of unsent responses.
     ///
-    /// A client with a backlog may hold no more memory than remains free, so that there is always memory left for the
-    /// next client.
+    /// A client with many unsent responses may only use as much memory as it leaves free, so that some is always left
+    /// for the next client.
     pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
         if bytes < SMALL_VALUE_BYTES || unsent_bytes + bytes < LARGE_MESSAGE_BYTES {
             return true;

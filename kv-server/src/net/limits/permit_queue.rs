@@ -25,8 +25,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A semaphore whose waiters give up when its permits are not being released.
 pub(crate) struct PermitQueue {
     permits: Arc<Semaphore>,
-    /// When the queue last made progress: a call got a permit without waiting, or a finite or short-lived call released
-    /// one.
+    /// The last time that the permit queue made progress. Progress means that a call got a permit without waiting, or
+    /// that a permit was released by a call that was brief or marked with `set_finite`.
     last_progress: Mutex<Instant>,
 }
 
@@ -78,11 +78,11 @@ impl PermitQueue {
 }
 
 impl QueuePermit {
-    /// Marks the call that holds this permit as finite, meaning that it finishes without waiting for an external event.
+    /// Marks the call that holds this permit as finite: it is certain to finish without waiting for an external event.
     ///
-    /// Waiters give up when the permit queue makes no progress. Releasing a finite call's permit always counts as
-    /// progress, however long the call took. Watches and long polls are not finite, since they finish too rarely to
-    /// drain the queue.
+    /// Calls only keep waiting for a permit while the queue makes progress. When a finite call releases its permit,
+    /// that counts as progress however long the call took. Watches and long polls are not finite, since they finish too
+    /// rarely to be worth waiting for.
     pub(crate) fn set_finite(&self) {
         self.is_finite.store(true, Ordering::Relaxed);
     }

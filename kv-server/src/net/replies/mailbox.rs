@@ -51,8 +51,8 @@ const FOLLOWED_MAX: usize = 240_000;
 /// Maximum total size of the watch responses buffered for one client stream, in bytes. Above this, responses that
 /// contain events are dropped, and requested again once the client has caught up.
 const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Caps the watch responses buffered for one client stream at the port's memory limit divided by this number, if that
-/// is less than `BACKLOG_BYTES_MAX`.
+/// The watch responses buffered for one client stream may use at most `1 / BACKLOG_DIVISOR` of the port's memory limit,
+/// and never more than `BACKLOG_BYTES_MAX`.
 const BACKLOG_DIVISOR: usize = 8;
 /// Maximum number of times that a shard's response to a watch is dropped because memory is low. Each time, the watch's
 /// request is resent after `DEFERRAL_DELAY`.
@@ -120,7 +120,7 @@ impl Drop for WatchSlot {
     }
 }
 
-/// Tracks the total size of the watch responses buffered for one reader, which may have many watches.
+/// Tracks the total size of the watch responses buffered for one client stream, which may carry many watches.
 pub(crate) struct Backlog {
     connection: Option<Arc<ConnectionState>>,
     bytes: AtomicUsize,
@@ -132,8 +132,8 @@ impl Backlog {
         Arc::new(Self { connection: connection.cloned(), bytes: AtomicUsize::new(0) })
     }
 
-    /// Adds a watch response of `bytes` bytes to the reader's buffered total. Returns `None` if the reader's buffer is
-    /// full or the port is low on memory. In the latter case, `deferrals` is incremented.
+    /// Counts a watch response of `bytes` bytes towards the client stream's buffer limit. Returns `None` if that buffer
+    /// is full or the port is low on memory. In the latter case, `deferrals` is incremented.
     fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<BacklogCharge> {
         let port = self.connection.as_ref().map(|connection| connection.port_memory());
         let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
@@ -153,7 +153,7 @@ impl Backlog {
     }
 }
 
-/// Counts a buffered watch response towards its reader's backlog until this value is dropped.
+/// Counts a buffered watch response towards its client stream's buffer limit until this value is dropped.
 pub(crate) struct BacklogCharge {
     backlog: Arc<Backlog>,
     unread: UnreadCharge,
@@ -197,7 +197,8 @@ struct HeldPolls {
 }
 
 impl Mailbox {
-    /// Opens the mailbox for a watch. The watch must [close](Self::close) it when it is done.
+    /// Creates the queue that buffers the shards' responses to a watch. The watch must [close](Self::close) it when it
+    /// is done.
     pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: WatchSlot) -> Arc<Self> {
         slot.watches.open.inc();
         let (is_closed, waiting, held_back) = Default::default();
@@ -229,21 +230,21 @@ impl Mailbox {
         if held.polls == 0 { now } else { held.since }.minus_micros(held.earlier_micros)
     }
 
-    /// Closes the mailbox, discarding all queued responses and any that arrive later.
+    /// Closes the watch's response queue, discarding all queued responses and any that arrive later.
     pub(crate) fn close(&self) {
         self.slot.watches.open.dec();
         self.is_closed.store(true, Ordering::Relaxed);
         *lock(&self.waiting) = Default::default();
     }
 
-    /// Removes and returns the oldest item in the mailbox.
+    /// Removes and returns the oldest item in the watch's response queue.
     pub(crate) fn take(&self) -> Option<MailboxItem> {
         let mut waiting = lock(&self.waiting);
         // Free the queue's buffer once it is empty, so that an idle watch holds no memory.
         waiting.0.pop_front().or_else(|| std::mem::take(&mut waiting.0).pop_front())
     }
 
-    /// Waits until the mailbox contains at least one item.
+    /// Waits until the watch's response queue contains at least one item.
     pub(crate) fn until_non_empty(&self) -> impl Future<Output = ()> {
         std::future::poll_fn(|context| {
             let mut waiting = lock(&self.waiting);
@@ -263,8 +264,9 @@ pub(crate) struct Poll {
     deferrals: u8,
     arc: shard_map::Arc,
     after: Option<Revision>,
-    /// The id of the shard history (generation) that the revision `after` belongs to, or 0 if there is none. It is
-    /// stored as a plain number because that is smaller than an `Option`.
+    /// The random id (generation) that the shard sent along with the revision `after`, or 0 if there is none. A shard
+    /// restored from a disk copy uses it to reject revisions that it has lost. A plain number is smaller than an
+    /// `Option`.
     generation: u64,
     /// The key at which the watch's initial listing of existing entries continues, or `None` if no listing is in
     /// progress. Boxed because it is rarely set.
@@ -272,7 +274,7 @@ pub(crate) struct Poll {
 }
 
 impl Poll {
-    /// Creates a poll for a request made by the mailbox's watch.
+    /// Creates the in-flight state for one of a watch's requests to a shard. The response will be queued in `mailbox`.
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: WatchCall) -> Box<Self> {
         let WatchCall {
             id,
@@ -304,13 +306,13 @@ impl Poll {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Returns how long to wait before resending this watch request after its response was dropped. The delay is zero
-    /// unless a response was dropped because the port was low on memory, as opposed to the reader's buffer being full.
+    /// Returns how long to wait before resending this watch request after its response was dropped. There is only a
+    /// delay if the port was low on memory. If the client's buffer was merely full, the delay is zero.
     pub(crate) fn retry_delay(&self) -> Duration {
         if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }
 
-    /// Returns whether the poll's watch is still open.
+    /// Returns whether the watch that made this request is still open.
     pub(crate) fn is_watch_open(&self) -> bool {
         !self.mailbox.is_closed.load(Ordering::Relaxed)
     }

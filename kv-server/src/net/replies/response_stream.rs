@@ -43,20 +43,22 @@ pub(crate) enum ReplyTo {
     /// The result goes to a batch stream. Contains the stream's sender, the operation's id, and any rate limit
     /// accounting or audit logging to do on completion.
     Stream(Arc<ResponseSender>, u64, Option<Box<PendingCharge>>),
-    /// A single call that is waiting for its result.
+    /// The result goes to a unary call that is waiting for it.
     Call(CallSender),
     /// The result goes to a watch on this node, which polled the shard for changes.
     Watch(Box<mailbox::Poll>),
 }
 
-/// A queued response message, with the number of results that it contains and the bytes that it is charged for.
+/// A queued response message, with the number of results that it contains and the bytes that it counts towards memory
+/// limits.
 struct Outgoing {
     message: Result<v1::BatchResponseMessage, Status>,
     results: usize,
     bytes: usize,
 }
 
-/// The sending half of a batch stream's responses. The stream ends when the last reference is dropped.
+/// The sending half of the response channel of a batch stream (a gRPC stream that carries many operations). The stream
+/// ends when the last reference is dropped.
 pub(crate) struct ResponseSender {
     queue: Arc<ResponseQueue>,
     /// Whether the stream was opened by another node to forward its clients' operations.
@@ -112,9 +114,8 @@ impl ResponseSender {
     /// Buffers an operation's result until the next [`ResponseSender::flush`]. Returns `true` if it is the first result
     /// since the last flush.
     ///
-    /// While memory is low, a stream may only have one large scan page or watch response pending, and additional ones
-    /// are replaced with an overload error. A get's result is also replaced with that error if there is no memory for
-    /// its value.
+    /// While memory is low, some results are replaced with an overload error. That happens to a large scan page or
+    /// watch response if the stream already has one pending, and to a get's result if there is no memory for its value.
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
         let is_range_result = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
         let value_bytes = match &result {
@@ -220,7 +221,7 @@ impl Drop for ResponseSender {
     }
 }
 
-/// The queue of response messages between a batch stream's sender and its connection.
+/// The response messages of one streaming gRPC call that are waiting for the connection to send them.
 struct ResponseQueue {
     connection: Arc<ConnectionState>,
     outstanding: AtomicUsize,
@@ -312,7 +313,8 @@ impl ResponseQueue {
     }
 }
 
-/// The receiving half of a batch stream's responses, which the connection polls. Dropping it closes the stream.
+/// The receiving half of the response channel of a batch stream (a gRPC stream that carries many operations). The
+/// connection polls it for messages to send. Dropping it closes the stream.
 pub(crate) struct ResponseStream {
     queue: Arc<ResponseQueue>,
 }
@@ -343,7 +345,7 @@ impl Drop for ResponseStream {
     }
 }
 
-/// The set of a node's open batch streams.
+/// The set of a node's open batch streams (gRPC streams that carry many operations).
 #[derive(Default)]
 pub(crate) struct OpenStreams {
     open: Mutex<Vec<Weak<ResponseSender>>>,

@@ -23,7 +23,7 @@ pub(crate) struct BootstrapDriver {
     bootstrapper: Bootstrapper,
     directory: DataDirectory,
     shared: Arc<Shared>,
-    /// The protocol's initial outputs, which are executed once the event loop is running.
+    /// The bootstrap protocol's initial outputs, which are executed once the event loop is running.
     initial_outputs: Vec<BootstrapOutput>,
     /// The configuration, node description and random seed for joining a cluster. Used if a node listed in `--peers`
     /// finds that the cluster already exists, and so has to join instead of bootstrapping.
@@ -99,7 +99,7 @@ impl BootstrapDriver {
         Membership::read(&self.directory, identity.node, record, None).map(Some)
     }
 
-    /// Executes the protocol's initial outputs. Returns `true` once the cluster is bootstrapped.
+    /// Executes the bootstrap protocol's initial outputs. Returns `true` once the cluster is bootstrapped.
     pub(super) fn start(&mut self, peers: &Peers) -> bool {
         let outputs = std::mem::take(&mut self.initial_outputs);
         self.perform(outputs, peers)

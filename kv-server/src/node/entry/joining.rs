@@ -36,14 +36,15 @@ use crate::{
 
 /// Timeout for a join request to one node, which may itself have to wait for the leader of the meta shard.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a node started with `--peers` waits before its first join request. If peers connect during this time
-/// expecting an existing member at this address, the node asks to replace that member. Peers retry their connections
-/// twice per second.
+/// How long a node started with `--peers` waits before its first join request. The wait gives peers, which reconnect
+/// twice per second, time to reveal whether another member used to have this address. If so, the node asks to replace
+/// that member.
 const CALL_WAIT: Duration = Duration::from_secs(2);
 /// Delay before sending the join request to the next address.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Delay before retrying a rejected join request from one of a process's additional nodes (see `--members`). It is
-/// longer than the normal retry delay, because each request adds an entry to the meta shard's Raft log.
+/// Delay before retrying a rejected join request, for the second and later nodes of a process that runs several (see
+/// `--members`). It is longer than the normal retry delay, because each request adds an entry to the meta shard's Raft
+/// log.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The start of the message that a joining node gives as its reason for not being ready. It also rejects all requests
@@ -200,9 +201,9 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
     }
 }
 
-/// Shortens a join rejection that came from a node that is itself still waiting to join, by removing that node's list
-/// of reasons. The list quotes this node's own reasons, so the two nodes' messages would otherwise grow with every
-/// request. Any preceding text, added by a member that forwarded the request, is kept.
+/// Shortens the error message from a node that rejected a join request because it is waiting to join too. That message
+/// quotes the errors that the other node received, including this node's own message. If the quotes were not removed,
+/// both messages would grow with every request. Any prefix added by a member that forwarded the request is kept.
 fn without_quoted_reasons(refusal: &str) -> String {
     match refusal.split_once(WAITING) {
         Some((before, _)) => format!("{before}it has an empty data directory, and waits to join too"),
@@ -210,7 +211,8 @@ fn without_quoted_reasons(refusal: &str) -> String {
     }
 }
 
-/// Sends the join request of one of this process's additional nodes (see `--members`) through the process's first node.
+/// Joins the cluster as an additional node of a process that runs several (see `--members`). The join request is sent
+/// through the process's first node.
 async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let map = first.view.known_map()?;
     let host = first.identity.node();
@@ -228,8 +230,9 @@ async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinReque
     membership::join(first, v1::JoinRequest { host: host.0, replaces, ..request }).await
 }
 
-/// Persists the parts of a join response that the node needs before it can start as a member: the users, and the
-/// cluster's incarnation, which changes when the cluster is recovered. Returns `false` if the disk is full.
+/// Persists the parts of a join response that the node needs before it can start as a member. These are the user table
+/// and the cluster's incarnation, an id that changes with each recovery from quorum loss. Returns `false` if the disk
+/// is full.
 async fn store_prerequisites(
     shared: &Shared,
     cluster_incarnation: ClusterIncarnation,

@@ -24,7 +24,8 @@ pub(crate) struct Membership {
     pub(crate) record: BootstrapRecord,
     /// The newest shard map that the node has stored, or `None` for an initial member that has not stored one yet.
     pub(crate) map: Option<ShardMap>,
-    /// The version of the shard map that admitted the node, or `None` if it is an initial member.
+    /// The version of the shard map that the node received when it joined the cluster, or `None` if it is an initial
+    /// member.
     pub(crate) admitted: Option<MapVersion>,
 }
 
@@ -49,8 +50,8 @@ impl Membership {
         Ok(Self { node, record, map, admitted: admitted_at })
     }
 
-    /// Checks that the node is running in the host (server process) that the shard map assigns it to. In any other
-    /// host, it could share a machine with another voter of one of its shards.
+    /// Checks that the node is running in the server process (host) that the shard map assigns it to. Anywhere else,
+    /// two voters of the same shard could end up on one machine.
     ///
     /// # Errors
     /// Fails if the node's data directory was moved to another host, or if the data directory of the host's first node

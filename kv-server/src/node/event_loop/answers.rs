@@ -31,8 +31,8 @@ pub(super) struct ResponseDispatcher {
     slow: SlowRequests,
     /// Batch streams that have buffered results and need to be flushed.
     unflushed_streams: Vec<Arc<ResponseSender>>,
-    /// Buffered results of unary calls. They are sent after all other outputs of the event loop iteration, so that
-    /// another node in this process sees that iteration's shard map update before it gets its result.
+    /// Buffered results of unary calls, which are sent last in each event loop iteration. The caller may be another
+    /// node in this process, and must see any shard map update from that iteration before it gets its result.
     call_results: Vec<(CallSender, Result<Answer, Error>)>,
 }
 

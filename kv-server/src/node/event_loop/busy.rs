@@ -21,8 +21,8 @@ pub(super) struct BusyMeter {
 }
 
 impl BusyMeter {
-    /// Samples the CPU time once per second, and returns the utilization as an input for the core. Must be called on
-    /// the event loop thread at every tick.
+    /// Samples the event loop thread's CPU time once per second, and returns an `Input` that reports the utilization to
+    /// the kv-core `Node`. Must be called on that thread at every tick.
     pub(super) fn tick(&mut self) -> Option<Input> {
         let now = Instant::now();
         if self.readings.back().is_some_and(|(last, _)| now - *last < PERIOD) {

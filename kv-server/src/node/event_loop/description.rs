@@ -27,9 +27,12 @@ impl OwnDescription {
         membership::join_request(&self.configured)
     }
 
-    /// Recomputes the node's description (addresses, zone and weight), given its entry `recorded` in a new shard map.
-    /// If the description changed, returns the input that reports it to kv-core. A zone or weight that is not
-    /// configured is taken from each new map, since the map known at startup may have been outdated.
+    /// Recomputes this node's description (addresses, zone and weight) after a shard map update. `recorded` is the
+    /// node's entry in the new map. If the description changed, returns an `Input` that reports it to the kv-core
+    /// `Node`.
+    ///
+    /// If the zone or weight is not configured, it is taken from `recorded` every time, since the map known at startup
+    /// may have been outdated.
     pub(super) fn update(&mut self, recorded: &NodeDescription, incarnation: Incarnation) -> Option<Input> {
         let configured = &self.configured;
         let own = NodeDescription {

@@ -30,9 +30,9 @@ pub(super) fn is_distant(node: &Node, status: &NodeStatus, contacts: &PeerContac
     explains_round_trips(&distances, &status.round_trips, Duration::from_millis(settings.value(Setting::SlowMs)))
 }
 
-/// Checks whether all current round-trip times to peers are explained by network distance alone. `distances` has the
-/// fastest response ever seen from each peer in another zone. That minimum measures distance, since a busy machine or a
-/// failing link would have been faster at some point.
+/// Checks whether network distance alone explains all current round-trip times to peers. `distances` has the fastest
+/// response ever seen from each peer in another zone. That minimum approximates the distance, because delays from load
+/// or a failing link come and go.
 fn explains_round_trips(
     distances: &BTreeMap<NodeId, Duration>,
     round_trips: &[(NodeId, u64)],

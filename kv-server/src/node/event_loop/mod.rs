@@ -74,22 +74,21 @@ pub(crate) struct EventLoopParts {
     pub(crate) index: KeyIndex,
     pub(crate) tick: Duration,
     pub(crate) description: OwnDescription,
-    /// Initial inputs that tell the core how much disk headroom to reserve.
+    /// Startup inputs that tell the kv-core `Node` how much free disk space to reserve for compactions.
     pub(crate) headroom_inputs: Vec<Input>,
 }
 
 /// Event loop turns that take longer than this are logged, since they delay everything else, including heartbeats.
 const SLOW_TURN: Duration = Duration::from_millis(200);
 
-/// The node counts as lightly loaded if an event loop iteration had at most this many events, in which case the loop
-/// skips yielding to other tasks. A single request causes at most two events per iteration: the responses of two
-/// followers.
+/// An event loop iteration with at most this many events counts as lightly loaded, in which case the loop doesn't yield
+/// to other tasks. This is the most that a single request causes in one iteration: the responses of two followers.
 const QUIET_EVENTS_MAX: usize = 2;
 
-/// A callback that creates the core's node from its cluster membership.
+/// A callback that creates the kv-core `Node` once the server's cluster membership is known.
 pub(crate) type OpenNode = Box<dyn FnOnce(Membership) -> Result<OpenedNode, Failure> + Send>;
 
-/// A newly created core node that has not run its first turn yet.
+/// A newly created kv-core `Node` that the event loop has not run yet.
 pub(crate) struct OpenedNode {
     pub(crate) node: Node,
     /// The outputs produced while creating the node, which the event loop must execute.
@@ -416,7 +415,7 @@ impl EventLoop {
         }
     }
 
-    /// Executes the outputs of a turn in order.
+    /// Executes the outputs that the kv-core `Node` produced in this event loop iteration, in order.
     fn perform(&mut self) {
         self.now = clock::now();
         let mut outputs = std::mem::take(&mut self.outputs);

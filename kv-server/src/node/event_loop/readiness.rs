@@ -26,7 +26,8 @@ pub(super) struct Readiness {
     began: Time,
     /// Number of consecutive ticks for which the node has been ready.
     ticks_ready: u32,
-    /// Whether the core was instructed to decline leadership.
+    /// Whether this node was instructed to decline shard leadership, because it has missing files or an invalid
+    /// certificate.
     declines_leadership: bool,
 }
 
@@ -37,7 +38,7 @@ impl Readiness {
     }
 
     /// Updates and publishes the node's readiness. If the node became ineligible to lead shards, or eligible again,
-    /// returns the input that notifies kv-core.
+    /// returns an `Input` that reports the change to the kv-core `Node`.
     pub(super) fn tick(&mut self, node: &Node, shared: &Shared, now: Time) -> Option<Input> {
         // Checking a thousand replicas takes a while, so a ready node is checked less often.
         self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
@@ -129,9 +130,13 @@ fn lagging_shard(node: &Node) -> Option<ShardId> {
     node.lagging_shard().filter(|shard| is_voter(node, *shard))
 }
 
-/// Returns a not-ready reason if no peer has ever connected to this node. This is reported in two cases. If the node
-/// has no replicas but the cluster has other hosts, nothing else would reveal the problem. If the node is already
-/// unready although it can reach its peers, the missing inbound connections are the root cause.
+/// Returns a message explaining that the node is not ready because no peer has ever connected to it. This is only
+/// reported in two cases:
+///
+/// * The node has no replicas, and the cluster has nodes in other server processes. Nothing else would reveal the
+///   problem.
+/// * The node is not ready anyway, although it can reach its peers. The missing inbound connections are then the root
+///   cause.
 fn no_inbound_peer_reason(shared: &Shared, node: &Node, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
     let matters = if shards.is_empty() {
         node.map().nodes.iter().any(|other| !node.map().members.hosts.shares(other.node, &[node.id()]))

@@ -21,21 +21,20 @@ use crate::net::{http2::CONNECTION_WINDOW_BYTES, limits::connection_state::Conne
 /// Total read rate, in bytes per second, for all connections on a port that are throttled for sending too many bytes
 /// without completing messages. Reading at this rate uses less than a tenth of a core.
 const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
-/// Maximum rate, in bytes per second, at which an unthrottled connection's count of wasted bytes (those that don't
-/// complete a message) decays. The decay keeps small amounts from adding up over time.
+/// Maximum rate, in bytes per second, at which a connection's count of wasted bytes decays while it is not throttled.
+/// Wasted bytes are those that don't complete a message. The decay keeps small amounts from adding up over time.
 const FORGIVEN_PER_SECOND: u64 = 256 * 1024;
-/// Number of bytes that belong to no message, such as the rest of a rejected message, that a connection may send before
-/// it is throttled. This equals the connection's flow-control window, since that many bytes may already be waiting to
-/// be read.
+/// A connection may send this many useless bytes, such as the rest of a rejected message, before it is throttled. This
+/// equals the connection's flow-control window, since that many bytes may already be waiting to be read.
 const UNATTRIBUTED_BYTES_MAX: u64 = CONNECTION_WINDOW_BYTES as u64;
 /// A port is under memory pressure when requests use more than its memory limit divided by this number. Connections are
 /// then throttled sooner for sending incomplete messages.
 const PRESSURE_DIVISOR: usize = 2;
-/// Number of bytes of incomplete messages that a new connection may send before it is throttled, while the port is low
-/// on memory.
+/// While the port is low on memory, a new connection is throttled once its partially received messages exceed this many
+/// bytes.
 const CREDIT_BYTES: u64 = 256 * 1024;
-/// Upper bound on the extra bytes of incomplete messages that a connection may send unthrottled because it has sent
-/// complete messages before. This equals the size of the largest peer message.
+/// Each complete message that a connection sends raises its allowance for partially received messages by the message's
+/// size. This is the maximum total increase in bytes, and equals the size of the largest peer message.
 const EARNED_BYTES_MAX: u64 = PEER_MESSAGE_BYTES_MAX as u64;
 /// How long to pause reading from a connection that sent too many bytes without completing a message. This is long
 /// enough to avoid a wakeup for every packet, and short enough to notice when memory becomes available.
@@ -135,8 +134,9 @@ mod tests {
         Traffic { complete_bytes, held_bytes, is_under_pressure, throttled: THROTTLED }
     }
 
-    /// Simulates sending `bytes` bytes in chunks as fast as the limiter allows, and returns the elapsed seconds. The
-    /// bytes are part of an incomplete message if `is_held` is true, and part of no message at all if it is false.
+    /// Simulates sending `bytes` bytes in chunks as fast as the limiter allows, and returns the elapsed seconds. If
+    /// `is_held` is true, the bytes count as an incomplete message. Otherwise they count as discarded data that belongs
+    /// to no message.
     fn send(byte_limit: &mut ByteLimiter, now: &mut Instant, bytes: u64, traffic: &Traffic, is_held: bool) -> f64 {
         let began = *now;
         for piece in 1..=bytes / PIECE as u64 {

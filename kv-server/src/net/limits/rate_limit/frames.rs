@@ -45,8 +45,8 @@ pub(crate) struct FrameLimiter {
     skip: usize,
     header: [u8; HEADER_BYTES],
     header_bytes: usize,
-    /// Bytes sent to the client that have not been converted into control frame allowance yet. Every `BYTES_PER_FRAME`
-    /// bytes allow the client one more HTTP/2 control frame.
+    /// A client may send one more HTTP/2 control frame for every `BYTES_PER_FRAME` bytes that are sent to it. This is
+    /// the remainder of sent bytes that has not been credited yet.
     sent_bytes: usize,
     /// Number of RST_STREAM frames that may still be parsed before the rest of the connection's input is held back.
     resets_left: usize,
@@ -57,8 +57,8 @@ pub(crate) struct FrameLimiter {
 /// The result of scanning a chunk of received bytes for HTTP/2 frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameScan {
-    /// Number of bytes scanned. This is less than the input length if scanning stopped at the last allowed stream
-    /// reset.
+    /// Number of input bytes scanned. This is less than the input length if the scan stopped early, because it reached
+    /// the limit on HTTP/2 RST_STREAM frames.
     pub(crate) bytes: usize,
     /// Total payload length of the DATA frames that start in the scanned bytes.
     pub(crate) data_bytes: usize,
@@ -84,7 +84,8 @@ impl FrameLimiter {
         self.resets_left = resets;
     }
 
-    /// Returns whether the allowed number of RST_STREAM frames is used up.
+    /// Returns whether the connection has reached its current limit on HTTP/2 RST_STREAM frames, so that no more input
+    /// may be parsed for now.
     pub(crate) fn is_at_last_reset(&self) -> bool {
         self.resets_left == 0
     }
@@ -99,8 +100,8 @@ impl FrameLimiter {
         self.allowance > 0
     }
 
-    /// Replenishes the number of HTTP/2 control frames that the connection may send, based on the elapsed time. If it
-    /// still may not send any, returns how long to pause reading.
+    /// Refills the connection's budget for HTTP/2 control frames according to the elapsed time. If the budget is still
+    /// exhausted, returns how long to pause reading.
     pub(crate) fn throttle_delay(&mut self, now: Instant) -> Option<Duration> {
         let micros = i64::try_from(now.duration_since(self.last_refill).as_micros()).unwrap_or(i64::MAX);
         let granted = micros.saturating_mul(FRAMES_PER_SECOND) / 1_000_000;
@@ -117,8 +118,8 @@ impl FrameLimiter {
         self.allowance = self.allowance.saturating_add(frames).min(FRAMES_BURST);
     }
 
-    /// Scans received bytes for HTTP/2 frames and updates the allowance. Stops after the header of the last allowed
-    /// RST_STREAM frame.
+    /// Scans received bytes for HTTP/2 frame headers, and updates the connection's budget for control frames. Stops
+    /// early, just after a frame header, if the limit on RST_STREAM frames is reached.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> FrameScan {
         let mut left = bytes;
         let mut data_bytes = 0;

@@ -45,15 +45,16 @@ pub(crate) struct RateLimiter {
     frame_limit: FrameLimiter,
     byte_limit: ByteLimiter,
     pause: Option<Pin<Box<Sleep>>>,
-    /// Counts the connection as throttled on its port. Set while the connection has sent too many bytes that don't
-    /// complete a message, or is paused for flooding RST_STREAM frames.
+    /// A guard that includes this connection in its port's count of throttled connections. It is set while the
+    /// connection is throttled, either for sending too many bytes without completing a message or for flooding
+    /// RST_STREAM frames.
     throttled: Option<ThrottleGuard>,
     /// Metric that counts the read pauses imposed on connections.
     slowed: IntCounter,
     /// Number of batches of RST_STREAM frames that were read since the socket last had no more data.
     reset_batches: usize,
-    /// Bytes that were read from the socket but are held back from the HTTP/2 library, because they follow a full batch
-    /// of RST_STREAM frames.
+    /// Bytes that were read from the socket but not yet passed to the HTTP/2 library, because the limit on RST_STREAM
+    /// frames per batch was reached.
     buffered: Vec<u8>,
     is_http2: bool,
 }
@@ -156,7 +157,7 @@ impl RateLimiter {
         scanned.bytes
     }
 
-    /// Finishes a batch of stream resets, and pauses reading before the next one.
+    /// Pauses reading after a full batch of HTTP/2 RST_STREAM frames, and resets the count for the next batch.
     fn end_reset_batch(&mut self) {
         self.frame_limit.allow_resets(RESETS_PER_BATCH);
         self.reset_batches += 1;
