@@ -106,8 +106,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Runs the best plan so far with `settings` applied. If it violates the same property, makes it the new best plan
-    /// and returns true.
+    /// Reruns the smallest failing plan found so far with `settings` applied. If the run still violates the same
+    /// property, keeps the modified plan and returns true.
     fn still_fails_with(&mut self, settings: &[String]) -> bool {
         let mut plan = self.best.report.plan.clone();
         for setting in settings {
@@ -126,7 +126,8 @@ impl Search<'_> {
         same
     }
 
-    /// Tries to end the fault phase at the time of the failure, and then earlier by repeated halving.
+    /// Tries to shrink a failing run by shortening its fault injection phase: first to the time of the failure, and
+    /// then by repeated halving.
     fn shorten(&mut self) {
         let failed_at = self.best.report.failure.as_ref().map_or(0, |failure| failure.at.micros);
         if failed_at < self.best.report.plan.faults_micros {
@@ -203,7 +204,7 @@ impl Search<'_> {
         }
     }
 
-    /// Tries to remove individual faults by their sequence numbers. Starts from the last fault, because removing a
+    /// Tries to shrink a failing run by removing individual faults. Starts from the last fault, because removing a
     /// fault doesn't change the ones before it.
     fn drop_single_faults(&mut self, name: &str, kept: FaultSelection, drawn: fn(&Counts) -> u64) {
         let mut kept: Vec<u64> = match kept {

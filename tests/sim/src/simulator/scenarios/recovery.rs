@@ -105,8 +105,8 @@ pub fn run_without_logs(seed: u64, trace: Trace) -> Result<RecoveryStats, String
     recovered_after(seed, 0, trace, lose_logs).map(|(_, stats)| stats)
 }
 
-/// Generates the simulation plan for a seed. Each shard's limit on waiting requests leaves space for one extra watch,
-/// which belongs to a client that keeps running across a restore.
+/// Generates the simulation plan for a seed. Each shard's limit on waiting requests is raised if necessary to fit one
+/// extra watch, which the restore scenario adds.
 pub(super) fn draw_plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options::default());
     plan.settings.waiting_requests_max = plan.settings.waiting_requests_max.max(plan.data.watches + 1);
@@ -117,8 +117,8 @@ pub(super) fn draw_plan(seed: u64) -> Plan {
 
 /// Runs the recovery scenario like [`run`], and also returns the recovered cluster if any node survived.
 ///
-/// `future` selects one of several alternative continuations, which all recover the same disks. Each increment moves
-/// the recovery an hour later and changes the random numbers.
+/// Different values of `future` recover the same disks in different ways. Adding 1 moves the recovery an hour later and
+/// changes the random numbers.
 pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, RecoveryStats), String> {
     recovered_after(seed, future, trace, |_, _| Ok(Vec::new()))
 }
@@ -448,7 +448,7 @@ impl World {
     }
 }
 
-/// Checks that the recovery keeps every shard that has a surviving replica with state.
+/// Checks that a cluster recovery keeps every shard for which some surviving node still has a checkpoint.
 fn check_no_shard_lost(recovery: &Recovery, survivors: &[SurvivingNode]) -> Result<(), String> {
     for left in survivors {
         for (shard, found) in &left.recovered.shards {

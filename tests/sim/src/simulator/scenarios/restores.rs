@@ -30,8 +30,8 @@ use crate::simulator::{report::trace::Trace, world::World};
 
 /// Name of the property that the restore scenario checks, as shown in failure reports.
 const NAME: &str = "a restore does no harm to clients that live on";
-/// The key written by the client that keeps running across the restore. Its hash tag places it in the same shard as
-/// that client's topic partition.
+/// The key written by the test client that keeps running while the cluster is restored from disk copies. Its hash tag
+/// places it in the same shard as that client's topic partition.
 const KEY: &str = "{survivor/0}key";
 /// The client's response timeout in microseconds, and its maximum number of attempts.
 const TIMEOUT_AND_ATTEMPTS: (u64, u32) = (1_100_000, 20);
@@ -110,9 +110,10 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
     }
 }
 
-/// Runs a cluster through its faults until it is healthy again, and returns it. Returns `None` if an initial member
-/// never came back, because the cluster then can't reach the feature level at which it detects sessions and watch
-/// tokens that a restore invalidated.
+/// Runs a simulated cluster through its fault phase until it is healthy again, and returns it.
+///
+/// Returns `None` if an initial member never came back, which keeps the cluster's feature level from rising. At the
+/// lower level, a restored cluster can't detect stale sessions and watch tokens.
 fn copied(seed: u64, trace: Trace) -> Option<World> {
     let mut plan = recovery::draw_plan(seed);
     plan.faults_micros = plan.faults_micros.min(8_000_000);
@@ -165,9 +166,9 @@ impl World {
         Some(SurvivingClient { session, first_write: first_write?, place: *place })
     }
 
-    /// Simulates a client that creates a topic, publishes a message and claims it. The scenario calls this on both the
-    /// original and the restored cluster. The revisions may be the same on both, but a different `future` makes the
-    /// timing differ.
+    /// Simulates a client that creates a topic, publishes a message and claims it. The restore scenario calls this on
+    /// both the original and the restored cluster, which may assign the same revisions. Each call passes a different
+    /// `future`, which varies the message and the timing.
     fn serve_a_consumer(&mut self, future: u64) -> Option<Consumer> {
         self.observer.map().filter(|map| map.members.level >= Level::TOPICS)?;
         let put = Some((Value::new(Head::default().encode()).ok()?, Lifetime::Forever));
@@ -253,8 +254,8 @@ impl World {
         self.ask_with_retries(leader, operation)
     }
 
-    /// Retries a request until a replica responds successfully, and fails the run if none does. Each attempt builds its
-    /// operation from the current time.
+    /// Retries a request until a replica responds successfully, and fails the run if none does. Each attempt calls
+    /// `operation` with the current time to build the request.
     fn ask_with_retries(
         &mut self,
         whom: impl Fn(&Self) -> Option<(usize, ShardId)>,

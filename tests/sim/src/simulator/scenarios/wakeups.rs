@@ -187,8 +187,8 @@ impl Run {
         run
     }
 
-    /// Lets a random number of idle ticks pass, and sometimes issues a bounded-staleness read, to vary the cluster's
-    /// state before a caller arrives. Returns the node that the caller will contact.
+    /// Varies the cluster's state before a test request is sent: lets a random number of idle ticks pass, and sometimes
+    /// issues a bounded-staleness read. Returns the node to send the test request to.
     fn simulate_earlier_activity(&mut self) -> NodeId {
         let node = self.draw_node();
         let ticks = if self.rng.bool() { IDLE_TICKS } else { self.rng.u64(..IDLE_TICKS) };
@@ -206,8 +206,8 @@ impl Run {
         node
     }
 
-    /// Releases any suspended disks and links while the watches wait. Then randomly lets some ticks pass, transfers
-    /// leadership, or does both or neither.
+    /// Simulates cluster activity while watches are waiting for changes. Resumes any suspended disks and network links,
+    /// then sometimes lets ticks pass, and sometimes transfers leadership.
     fn simulate_activity_while_waiting(&mut self) {
         self.release_in_turn();
         if self.rng.u32(..3) == 0 {

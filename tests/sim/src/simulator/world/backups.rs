@@ -43,8 +43,8 @@ use crate::{
 /// Time until a backup operator notices that one of its requests was lost, in microseconds. This is also the interval
 /// at which the operator checks whether a request's target node has stopped.
 const POLL_MICROS: u64 = 200_000;
-/// Time after which an operator abandons its attempt to fix a consistent position for a backup if no replica completes
-/// a request, in microseconds.
+/// A simulated operator abandons its attempt to checkpoint all shards for a backup if none of its requests completes
+/// for this many microseconds.
 const CUT_TIMEOUT_MICROS: u64 = 1_000_000;
 
 /// A scheduled event of a simulated backup operator.
@@ -69,7 +69,8 @@ pub(crate) struct Backups {
     /// Start time of the most recent successful backup, in simulated microseconds.
     last_began: u64,
     last_error: Option<Error>,
-    /// The shards of the last checked backup, and the model's state at that backup's cut.
+    /// The shards of the last backup that was checked, and the contents that the reference model expects that backup to
+    /// have.
     last_checked: Option<(Vec<BackupShard>, ExpectedContents)>,
 }
 
@@ -85,7 +86,7 @@ struct RunningBackup {
     round_began: u64,
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
-    /// The progress of copying each shard's files. Empty until the backup cut is complete.
+    /// The progress of copying each shard's files into the backup store. Empty until all shards have been checkpointed.
     copies: BTreeMap<ShardId, ShardCopy>,
 }
 

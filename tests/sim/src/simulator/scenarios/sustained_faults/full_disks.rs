@@ -18,8 +18,9 @@ const LEAVE_FREE_SPACE: &str = "due messages leave room for deletes";
 /// Number of delayed messages to publish. Together they are three times the size of the disk reserve.
 const MESSAGES: u64 = 96;
 
-/// Configures a small WAL and small values. A node with a full disk shrinks its WAL, so the WAL must be too small for
-/// that to free enough space for all the delayed messages. The values are small so that other writes don't fill a disk.
+/// Configures a small WAL and small values for the full disk scenario. A node with a full disk frees space by shrinking
+/// its WAL, and a small WAL ensures that this doesn't free enough for all the delayed messages. Small values keep other
+/// writes from filling a disk.
 pub(super) fn small_log(plan: &mut Plan) {
     // A segment must be able to hold any entry, and a node that throttles its writes may batch five of the messages
     // into one entry.

@@ -78,7 +78,7 @@ fn all_features(seed: u64) -> Plan {
     plan
 }
 
-/// Adds node joins, splits and other membership changes to the plan. Replicas are only moved automatically, because a
+/// Adds node joins, splits and other membership changes to the plan. Manual replica moves are left out, because a
 /// simulated operator might leave a shard with too few replicas to tolerate a failure.
 fn changing_members(plan: &mut Plan) {
     let mut rng = plan.stream("changing members");
@@ -94,8 +94,8 @@ fn changing_members(plan: &mut Plan) {
     };
 }
 
-/// Adds membership changes to the plan, and disables the simulated user who writes arbitrary topic records. All delayed
-/// messages are then small, and must be delivered on time even while a node's disk is full.
+/// Adds membership changes to the plan, and disables the simulated user who writes malformed topic records. Without
+/// that user all delayed messages are small, so they must be delivered on time even while a node's disk is full.
 fn honest_users(plan: &mut Plan) {
     changing_members(plan);
     plan.data.forge_millis = 0;

@@ -52,8 +52,8 @@ use crate::simulator::{
 const SESSIONLESS_PERCENT: u32 = 8;
 /// Percentage of asynchronous writes whose durability the client later checks.
 const DURABILITY_CHECK_PERCENT: u32 = 70;
-/// Maximum number of sessionless writes to a key that may have an unknown outcome after fault injection has stopped.
-/// The next write to that key must succeed.
+/// After fault injection has stopped, at most this many writes to a key may end with an unknown outcome, which can
+/// happen to writes sent without a session. The next write to that key must succeed.
 const UNCERTAIN_MAX: u32 = 3;
 /// Timeout of a sessionless write after fault injection has stopped, in microseconds. If the write goes to a node that
 /// is still partitioned, it gets no response, so the timeout must leave time for another write.
@@ -72,9 +72,9 @@ pub struct Client {
     workload: Workload,
     pub(crate) rng: Rng,
     pub(crate) sessions: BTreeMap<ShardId, Session>,
-    /// The sequence numbers of the unanswered writes in each session, including sessions that were replaced. A write
-    /// stays in the session in which it started. That session's lowest unanswered sequence number can't advance past
-    /// the write, even when a newer session exists.
+    /// The sequence numbers of the unanswered writes in each session. Sessions that the client has since replaced are
+    /// included, because a write stays in its original session until it is answered. Until then, that session's lowest
+    /// unanswered sequence number can't advance past the write.
     pub(crate) windows: BTreeMap<(ShardId, SessionId), Window>,
     pub(crate) open: BTreeMap<u64, PendingOperation>,
     /// The operation number and the target node of each in-flight request.
@@ -103,8 +103,8 @@ pub(crate) struct PendingOperation {
     /// `Some` if the operation is issued after fault injection has stopped, and therefore must succeed. The value is
     /// how many more times the write may be reissued after an unknown outcome.
     pub(crate) must_succeed: Option<u32>,
-    /// The sequence number of the scan, transaction or other request from [`crate::simulator::world::data`] that this
-    /// operation belongs to, if any. Such operations are not recorded in the client history.
+    /// If this operation is part of the [scan, transaction and topic workload](crate::simulator::world::data), its
+    /// sequence number in that workload. Such operations are not recorded in the client history.
     pub(crate) data: Option<u64>,
 }
 
@@ -154,8 +154,8 @@ impl Client {
 }
 
 impl World {
-    /// Makes all clients write minimal values from now on. The quiet phase writes all keys concurrently, and small
-    /// values let the resulting Raft entry fit in a small WAL segment.
+    /// Makes all clients write minimal values from now on. After fault injection stops, all keys are written
+    /// concurrently, and small values let the resulting Raft entry fit in a small WAL segment.
     pub(crate) fn shorten_values(&mut self) {
         self.clients.iter_mut().for_each(|client| client.workload.shorten_values());
     }
@@ -252,7 +252,8 @@ impl World {
         }
     }
 
-    /// Gets an operation's next step from the router and performs it.
+    /// Advances a pending client operation. Passes the last result to the client's router, which decides whether to
+    /// send a request, wait or finish.
     pub(crate) fn advance_operation(&mut self, client: usize, number: u64, last: LastResult<'_>) {
         let now = Time(self.now);
         let here = &mut self.clients[client];

@@ -23,7 +23,7 @@ use crate::simulator::world::{World, cluster::requests::DIRECT_CALLERS};
 /// Timeout for a request that is sent directly to a node, bypassing the simulated network, in microseconds.
 const DEADLINE_MICROS: u64 = 1_000_000;
 
-/// The pending requests of all direct callers, which reach a node without going through the simulated network.
+/// The pending requests that the simulator sent directly to a node, bypassing the simulated network.
 #[derive(Debug, Default)]
 pub(crate) struct DirectCallers {
     request_count: u64,

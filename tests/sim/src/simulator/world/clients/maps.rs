@@ -22,7 +22,8 @@ pub(crate) enum MapEvent {
     Timeout { client: usize },
 }
 
-/// Returns a shard map that is older than the cluster's initial map and gives every shard a different owner.
+/// Returns a stale version of the cluster's initial shard map, in which each shard's replicas are rotated so that its
+/// preferred leader is wrong.
 pub(crate) fn stale_map(map: &ShardMap) -> ShardMap {
     let mut old = map.clone();
     old.version = MapVersion(0);

@@ -47,8 +47,8 @@ const UNKNOWN_MAX: u32 = 8;
 #[derive(Debug)]
 pub struct Keys {
     map: ShardMap,
-    /// The keys that clients currently use. The next field, `unknown`, has the number of writes with an unknown outcome
-    /// for each of these keys.
+    /// The keys that clients currently use. The parallel vector `unknown` counts each key's writes with an unknown
+    /// outcome.
     in_use: Vec<Key>,
     unknown: Vec<u32>,
     retired: Vec<Key>,

@@ -78,8 +78,9 @@ impl Clock {
         ((i128::from(own_micros) * 1_000_000 + rate - 1) / rate) as u64
     }
 
-    /// Returns the latest simulated time, no later than `by`, at which this clock showed the time `own`. The result is
-    /// in microseconds, rounded down. If the clock jumped over `own`, returns the time of the jump.
+    /// Converts `own`, a reading of this clock, to simulated time in microseconds, rounded down. If the clock showed
+    /// that reading more than once, returns the latest occurrence up to the simulated time `by`. If the clock jumped
+    /// over `own`, returns the time of the jump.
     #[must_use]
     pub fn shown_at(&self, own: Time, by: u64) -> u64 {
         let has = |piece: &ClockSegment| piece.from_micros <= by && piece.start_reading <= own.0;
@@ -91,7 +92,7 @@ impl Clock {
         (piece.from_micros + elapsed as u64).saturating_sub(2).min(end).min(by)
     }
 
-    /// Sets the clock's rate from `now` on, in millionths of true time.
+    /// Sets the clock's rate from `now` on, in parts per million. A rate of 1,000,000 is normal speed.
     pub fn run_at(&mut self, now: u64, rate_ppm: u64) {
         let start_reading = self.at(now).0;
         self.segments.push(ClockSegment {
@@ -142,7 +143,7 @@ impl World {
     }
 }
 
-/// Returns a random clock rate between half and twice true time, in parts per million. It is often one of the two
+/// Returns a random clock rate between half and twice normal speed, in parts per million. It is often one of the two
 /// extremes.
 fn draw_rate_ppm(rng: &mut Rng) -> u64 {
     match rng.u32(..3) {

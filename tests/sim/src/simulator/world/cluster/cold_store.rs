@@ -43,12 +43,13 @@ struct Cache {
     /// The lookups whose data was fetched into the cache. Each is identified by its replica and its key, or its start
     /// key for a range scan.
     fetched: VecDeque<(ReplicaId, Bytes)>,
-    /// Number of cache misses that were not yet followed by a blocking lookup. Each miss permits one such lookup.
+    /// Number of times that the event loop may still block on the disk for a lookup. Each cache miss adds one, and each
+    /// blocking lookup uses one up.
     misses: usize,
     /// Number of lookups that blocked on the disk in the current event loop turn.
     waits: usize,
-    /// The replica and end key of the last range scan that blocked on the disk in this event loop turn. All range scans
-    /// for one page of results have the same end key, so together they count as one blocking lookup.
+    /// The replica and end key of the last range scan that blocked on the disk in this event loop turn. Used to count
+    /// the scans for one page of results, which share an end key, as a single blocking lookup.
     waiting_span: Option<(ReplicaId, Bytes)>,
 }
 

@@ -31,8 +31,8 @@ impl World {
         self.schedule_start(node, 200_000);
     }
 
-    /// Fails the run if a node stopped itself without a valid reason. Each stop must be explained by a fault that the
-    /// disk reported since the process started. A corrupt file is accepted as the reason only once.
+    /// Fails the run if a node stopped itself without a valid reason. The reason must be a disk fault that was injected
+    /// since the process started, or a corrupt file. Each corrupt file can only justify one stop.
     fn check_stop_reason(&mut self, node: usize, reason: &str) {
         let names = |(at, path): &(usize, String)| *at == node && reason.contains(path.as_str());
         let damaged = self.damaged_paths.iter().find(|damaged| names(damaged)).cloned();
@@ -132,7 +132,7 @@ impl World {
         self.outputs = outputs;
     }
 
-    /// Reports a newly started node to the observer and schedules its first events.
+    /// Reports a newly started node to the simulator's invariant checkers, and schedules the node's first events.
     pub(crate) fn on_started(&mut self, node: usize, start: u64, recovered: &Recovered, outputs: &mut Vec<Output>) {
         self.counts.starts += 1;
         self.observe_start(node, recovered);

@@ -115,7 +115,8 @@ pub struct Machine {
 pub struct CpuThrottle {
     /// Length of a throttling period, in microseconds.
     pub period: u64,
-    /// Start time of each throttling period modulo the period's length, in microseconds.
+    /// Offset in microseconds at which each CPU throttling period starts, relative to a multiple of the period's
+    /// length.
     pub phase: u64,
 }
 
@@ -144,8 +145,8 @@ pub struct Process {
     pub writing_since: u64,
     /// Outputs of the last event loop turn that are held back because the node was paused before performing them.
     pub held: Vec<Output>,
-    /// Whether the node is paused after an event loop turn, before performing that turn's outputs. The outputs wait in
-    /// `held`.
+    /// Whether the node was paused between running an event loop turn and executing that turn's outputs. The outputs
+    /// are kept in `held` until the node resumes.
     pub holds: bool,
     /// Whether the node's next event loop turn is already scheduled.
     pub turn_scheduled: bool,
@@ -437,8 +438,8 @@ impl Machine {
         self.paused_until.max(throttled)
     }
 
-    /// Returns the simulated time that lies `own_micros` microseconds before the node's last event loop turn, with that
-    /// interval measured on the node's own clock.
+    /// Returns the simulated time at which the node's own clock read `own_micros` microseconds less than it did at the
+    /// node's last event loop turn.
     #[must_use]
     pub fn micros_before_turn(&self, own_micros: u64) -> u64 {
         let (at, own) = self.last_turn;

@@ -28,10 +28,10 @@ pub struct Member {
     /// The startup history stored in the node's data directory, which is used to detect nodes that run on a stale copy
     /// of their disk. Valid only while the process is running.
     pub(crate) starts: Starts,
-    /// Random number generator for simulating how peers track this node's startups, such as how long an exited process
-    /// still appears alive.
+    /// Random number generator for simulating what peers know about this node's restarts, such as how long an exited
+    /// process still appears alive to them.
     pub(crate) starts_rng: Rng,
-    /// The node's previous process, for as long as its peers cannot detect that it exited.
+    /// The node's previous process, if it has exited but still appears alive to its peers.
     pub(crate) undetected_exit: Option<UndetectedExit>,
     /// An earlier copy of the node's disk, which a fault may later restore.
     pub(crate) copy: Option<SimDisk>,
@@ -46,12 +46,12 @@ pub struct Member {
     pub(crate) countdown: Option<u64>,
     /// The fault to inject when `countdown`, the number of remaining disk operations, reaches zero.
     pub(crate) interruption: Interruption,
-    /// Number of disk operations that the node has performed during bootstrap, across all process starts and all writes
-    /// of its identity file.
+    /// Number of disk operations that the node has performed during bootstrap. The count accumulates across process
+    /// restarts, and includes the writes of the node's identity file.
     pub(crate) steps: u64,
 }
 
-/// The fault that interrupts a process when its countdown of disk operations reaches zero.
+/// A kind of fault that the simulator injects into a bootstrapping process after a set number of disk operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interruption {
     /// The machine loses power, and an arbitrary subset of its unsynced writes is lost.

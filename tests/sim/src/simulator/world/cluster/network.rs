@@ -166,7 +166,7 @@ impl Network {
         links.iter().for_each(|(from, to)| self.cut(*from, *to));
     }
 
-    /// Cuts the given links, and stops notifying senders of lost envelopes on any link.
+    /// Cuts the given network links. From now on, senders are not notified of lost messages on any link.
     pub fn cut_silently(&mut self, links: &[(Endpoint, Endpoint)]) {
         self.links.reported_percent = 0;
         self.cut_all(links);
@@ -245,8 +245,8 @@ impl Network {
     }
 }
 
-/// A peer connection as its receiver sees it. Holds the sender's handshake, and identifies the process at each end by
-/// its sequence number on its machine.
+/// The receiver's view of a simulated peer connection. Holds the sender's handshake. Also identifies the process at
+/// each end, by the number of its start on its machine.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) to_start: u64,

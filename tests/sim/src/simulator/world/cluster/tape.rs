@@ -26,12 +26,12 @@ pub(crate) enum TapeEvent {
     Begun(LogBatch),
     /// The in-flight WAL batch is reported as synced. From now on, a restart must find it.
     Synced,
-    /// The node started and recovered these WAL contents, which determine whether the batch that was being written at
+    /// The node restarted and recovered these WAL contents. They show whether the batch that was being written during
     /// the crash survived.
     Opened(Recovered),
     /// The shard's state can no longer be read from this disk and must be fetched from a peer.
     StateLost(ShardId),
-    /// The state of the shard's replica was verified.
+    /// The node's replica of this shard loaded and verified its state, so that state must now survive a restart.
     Verified(ShardId),
     /// The replica's checkpoint at this log index was reported as durable.
     Durable(ReplicaId, LogIndex),
@@ -57,7 +57,7 @@ pub(crate) struct ExpectedState {
     pub(crate) settled: Rc<Recovered>,
     /// The expected WAL contents including the in-flight batch, if there is one.
     pub(crate) in_flight: Option<Rc<Recovered>>,
-    /// Shards whose replica state may have been lost.
+    /// Shards whose state on this node may have been lost, and so need not be readable after a restart.
     pub(crate) lost: Rc<BTreeSet<ShardId>>,
     /// For each replica, the log index of the checkpoint that was reported as durable. That checkpoint must exist after
     /// a restart, unless a fault may have destroyed the replica's state.

@@ -83,8 +83,8 @@ impl World {
         }
     }
 
-    /// Checks, after fault injection has stopped, that a transaction with a key in every hash tag commits, and that no
-    /// transaction lock or commit record is left afterwards.
+    /// Checks that cross-shard transactions work once fault injection has stopped. A transaction that spans all of the
+    /// workload's hash tags must commit, and must leave no lock or commit record behind.
     pub(super) fn end_transactions(&mut self, limit: u64) {
         if self.plan.data.spread_percent == 0 {
             return;

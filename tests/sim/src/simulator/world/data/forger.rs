@@ -27,9 +27,8 @@ use crate::{
 };
 
 const TOPIC_ID: u64 = 7;
-/// Maximum number of keys per transaction when the forger, a simulated user who writes arbitrary topic records, deletes
-/// its keys at the end of a run. The cleanup is needed because a topic timer restarts forever if its partition has no
-/// head record.
+/// Maximum number of keys deleted per transaction when the topic that was filled with arbitrary records is cleaned up
+/// at the end of a run. Without the cleanup, timers in a partition that has no metadata record would restart forever.
 const DELETES_PER_CALL: usize = 16;
 
 /// Checks whether a key belongs to the topic that a simulated user (the forger) fills with arbitrary records.
@@ -37,7 +36,8 @@ pub(crate) fn is_forged(key: &Key) -> bool {
     key.as_bytes().starts_with(FORGED_PREFIX)
 }
 
-/// Checks whether a key is a timer in the topic that a simulated user (the forger) fills with arbitrary records.
+/// Checks whether a key is a timer for a delayed message or retry, in the topic that the simulator fills with arbitrary
+/// records.
 pub(super) fn is_forged_timer(key: &Key) -> bool {
     is_forged(key) && matches!(Partition::of_key(key.as_bytes()), Some((_, KeyKind::Slot(Slot::Timer { .. }))))
 }
@@ -206,8 +206,8 @@ impl World {
         Transaction { reads: vec![Key::new(key).expect("the key is short")], ..Transaction::default() }
     }
 
-    /// Reports to the expiry checker the TTLs that a command or expiry set in the topic with arbitrary (forged)
-    /// records. The topic checker normally reports such TTLs, but it ignores this topic.
+    /// Reports to the expiry checker the TTLs that `step` set on keys of the topic that the simulator fills with
+    /// arbitrary records. For other topics the topic checker does this, but it ignores that topic.
     pub(super) fn record_forged_step(&mut self, step: &TopicStep) {
         *self.counts.operations.entry(("topic", "forged")).or_default() += 1;
         for (key, ttl) in &step.ttls {

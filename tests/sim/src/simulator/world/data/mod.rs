@@ -58,8 +58,8 @@ use crate::{
     },
 };
 
-/// Maximum number of scans, writes and transactions that the data workload has in flight. The limit rises by one for
-/// every two pending requests of the simulated topic users.
+/// Maximum number of scans, writes and transactions that the simulator's data workload has in flight. Half the number
+/// of pending topic requests is added to this limit.
 const OPEN_MAX: usize = 4;
 /// The size of the key space for transactions, counters and TTL writes: the number of hash tags, and the number of keys
 /// per tag. The first key of each tag is usually a counter.
@@ -76,7 +76,7 @@ pub(crate) enum DataEvent {
     Ask(RequestId, Box<WatchCall>),
     /// The topic user with this index makes its next call.
     Topic(usize),
-    /// The forger, a user who writes arbitrary topic records, makes its next call.
+    /// The simulated user who writes arbitrary topic records sends its next request.
     Forge,
 }
 
@@ -89,7 +89,8 @@ pub(crate) struct DataClients {
     pub(crate) calls_open: usize,
     pub(crate) scans: BTreeMap<u64, ActiveScan>,
     pub(crate) watches: Vec<ActiveWatch>,
-    /// For each in-flight watch request, the index of its watch and the call id within that watch.
+    /// Maps each in-flight watch request to the index of the watch that sent it, and to that watch's own id for the
+    /// request.
     watch_requests: BTreeMap<RequestId, (usize, u64)>,
     /// The changes to each key as the shards applied them, which is what watches report.
     pub(crate) versions: Versions,
@@ -104,7 +105,8 @@ pub(crate) struct DataClients {
     lateness: LatenessChecker,
     /// Weak references to the memtables that nodes froze for checkpoints, used to detect leaks.
     tables: Vec<Weak<Memtable>>,
-    /// Whether the cluster lost committed entries. If so, only the comparison with the model still applies.
+    /// Whether the cluster lost committed entries in a recovery. If so, the scan, watch, transaction and topic checks
+    /// are disabled, and replicas are only compared with the reference model.
     is_after_loss: bool,
     /// Whether generated writes may use the options to keep or remove a key's expiry deadline. False if the run has
     /// older builds, since the cluster would just reject such writes.
@@ -135,7 +137,8 @@ impl DataClients {
         }
     }
 
-    /// Records that the cluster lost committed entries, which stops the data clients and their checks.
+    /// Records that the cluster lost committed entries. This stops the scan, watch, transaction and topic workload, and
+    /// its checks.
     pub(crate) fn record_data_loss(&mut self) {
         self.is_after_loss = true;
     }
@@ -183,8 +186,8 @@ pub(crate) fn key(tag: usize, number: usize) -> Key {
 }
 
 impl World {
-    /// Starts the data workload: schedules its first scan, write or transaction, and starts its watches and topic
-    /// users. If enabled, also starts the user who writes arbitrary topic records.
+    /// Starts the workload of scans, writes, transactions, watches and topic requests. If the plan enables it, also
+    /// starts the simulated user who writes arbitrary topic records.
     pub(crate) fn schedule_data(&mut self) {
         if self.plan.data.operations_per_second > 0 {
             self.schedule_data_work();
@@ -221,7 +224,8 @@ impl World {
         }
     }
 
-    /// Handles the final result of an operation that belongs to the scan or call `number`.
+    /// Handles the final result of an operation of the scan, transaction and topic workload. `number` is the
+    /// operation's sequence number in that workload.
     pub(crate) fn data_answered(&mut self, number: u64, operation: &Operation, result: Result<Answer, Error>) {
         if self.data.is_after_loss {
             return;
@@ -332,8 +336,9 @@ impl World {
         }
     }
 
-    /// Runs the final checks of the data workload, after fault injection has stopped: every key with a deadline
-    /// expires, every watch receives every change, and no scan keeps a frozen memtable alive.
+    /// Runs the final checks of the scan, watch and transaction workload, after fault injection has stopped. Every key
+    /// with a TTL must expire, every watch must receive every change, and no scan may keep an immutable memtable from
+    /// being freed.
     pub(crate) fn end_data(&mut self) {
         if self.plan.data.operations_per_second == 0 {
             return;

@@ -25,8 +25,8 @@ const TOPIC_ID: u64 = 7;
 /// Maximum visibility timeout, message delay or retry delay that simulated topic users request, in milliseconds. Only
 /// the long retry delays of [`UsagePattern::LongDelays`] exceed this limit.
 pub(super) const TIME_MILLIS_MAX: u64 = 4_000;
-/// A long retry delay, in milliseconds. It is longer than the minimum TTL of the topic partition's `clock` key, which
-/// keeps the shard's clock running, so the shard must renew that key during the delay.
+/// A retry delay in milliseconds that is long enough to make the shard renew the topic partition's `clock` key, which
+/// has a shorter minimum TTL. That key exists to keep the shard's clock running while deliveries are pending.
 const LONG_PAUSE_MILLIS: u64 = 62_000;
 
 /// The workload pattern that simulated users apply to a topic partition.
@@ -40,8 +40,8 @@ pub(super) enum UsagePattern {
     /// The topic partition receives large batches of messages, and most deliveries fail or are abandoned, which leaves
     /// many retries waiting in timers.
     RetryStorm,
-    /// A queue in which every second message fails repeatedly. The remaining offsets are so fragmented that their list
-    /// overflows from the partition's head record into separate pages.
+    /// A queue in which every second message fails repeatedly. The offsets of the remaining messages become too
+    /// fragmented to list in the partition's main metadata record, and spill over into separate pages.
     Scattered,
 }
 
@@ -80,11 +80,12 @@ pub(super) struct CallGenerator<'a> {
     pub(super) uses_timers: bool,
     /// Whether the call may be a `Skip` command, which needs feature level 5.
     pub(super) may_skip: bool,
-    /// The call's sequence number. The checkers need calls to be unique, so most calls embed this number.
+    /// The sequence number of the request being generated. Most requests embed it, because the checkers need each
+    /// request to be unique.
     pub(super) number: u64,
     pub(super) plan: Data,
-    /// Whether the topic partition may grow to hundreds of messages, which requires this run's checkpoints to be fast
-    /// enough.
+    /// Whether the topic partition may grow to hundreds of messages. Only allowed in runs that are configured to write
+    /// checkpoints quickly enough.
     pub(super) may_grow: bool,
     pub(super) is_draining: bool,
 }
@@ -100,9 +101,8 @@ impl CallGenerator<'_> {
         Transaction { topic: Some(Box::new(command)), ..Transaction::default() }
     }
 
-    /// Randomly decides whether the next topic request contributes to a retry storm, by using a large batch or by
-    /// failing its deliveries. This is usually true if the partition's usage pattern has retry storms, and never
-    /// otherwise.
+    /// Randomly decides whether the next topic request should cause many retries, by using a large batch or by failing
+    /// its deliveries. Usually true for the `RetryStorm` and `Scattered` usage patterns, and never for the others.
     fn is_storming(&mut self) -> bool {
         matches!(self.pattern, UsagePattern::RetryStorm | UsagePattern::Scattered)
             && !self.is_draining
@@ -223,8 +223,8 @@ impl CallGenerator<'_> {
         transaction
     }
 
-    /// Builds a transaction that reads a key of the topic partition. Some of these transactions also write a key that
-    /// may be in another shard, in which case the read has to lock the partition's key.
+    /// Builds a transaction that reads `key`, which belongs to the topic partition. Sometimes it also writes a key that
+    /// may be in another shard, so that the read has to take a lock on `key`.
     fn inspect(&mut self, key: Key) -> Transaction {
         let reads = vec![key, self.partition.message(self.unused_offset())];
         Transaction {
@@ -262,9 +262,11 @@ impl CallGenerator<'_> {
         }
     }
 
-    /// Generates a transaction that acknowledges, releases, postpones or extends some of the deliveries in `held`, and
-    /// removes them from `held`. A delivery stays in `held` if it was extended, and occasionally even if it was
-    /// settled. Sometimes the remaining deliveries are abandoned.
+    /// Generates a transaction that settles some of the deliveries in `held`, by acknowledging, releasing, postponing
+    /// or extending each.
+    ///
+    /// The chosen deliveries are removed from `held`, except for extended ones and occasionally others. Sometimes the
+    /// deliveries that were not chosen are dropped from `held` too, as if the consumer had abandoned them.
     pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
         if self.pattern == UsagePattern::Scattered && !self.is_draining {
             let verdicts = [Verdict::RetryAfter(Ttl::clamped(TIME_MILLIS_MAX)), Verdict::Done];
