@@ -35,8 +35,8 @@ async fn message(subscriber: &mut Subscriber) -> Message {
     message
 }
 
-/// Creates a queue with 1,000 messages. The consumer group `old` acknowledges half of them and postpones the other half
-/// for a later retry, at alternating offsets. Returns the queue and the offsets of the postponed messages.
+/// Creates a queue with 1,000 messages. The consumer group `old` acknowledges those at odd offsets, and postpones those
+/// at even offsets for a later retry. Returns the queue and the offsets of the postponed messages.
 async fn queue_with_scattered_retries(client: &Client, name: &str) -> (Topic, Vec<u64>) {
     let topic = create(client, name, TopicOptions::queue()).await;
     for _ in 0..10 {

@@ -151,8 +151,8 @@ async fn a_node_that_is_killed_again_and_again_is_found() {
 }
 
 /// Starts a single node that has too little disk space to compact its only shard. The shard has 2 MB of checkpoint
-/// files, but only 1 MB is free beyond the disk space that a node reserves by default. The node's data directory looks
-/// as if it had just been upgraded from an older release.
+/// files, but only 1 MB is free beyond the default disk reserve. The node's `limits` file is removed, to simulate an
+/// upgrade from an older release that reserved no space for compactions.
 async fn node_without_compaction_headroom(sets_disk_reserve: bool) -> (TestCluster, Client) {
     let mut cluster = start_cluster(1, 1, |config| {
         config.settings.checkpoint_ticks = 4;
@@ -182,8 +182,8 @@ fn leave_1_mb(cluster: &TestCluster) {
     cluster.faults(1).unwrap().limit_disk(Settings::default().disk_reserve_bytes + 1_000_000);
 }
 
-/// Removes the simulated disk size limit of node 1 until `kv doctor` stops reporting too little space for compactions
-/// (`merge-room`), and then restores the limit.
+/// Temporarily lifts the simulated disk size limit of node 1. Restores the limit once `kv doctor` no longer reports too
+/// little space for compactions (the `merge-room` finding).
 async fn free_space_temporarily(cluster: &TestCluster, client: &Client) {
     cluster.faults(1).unwrap().limit_disk(0);
     until(async || try_find_finding(client, "merge-room", "").await.is_err()).await;

@@ -23,9 +23,9 @@ fn name(path: &Path) -> &str {
     path.file_name().unwrap().to_str().unwrap()
 }
 
-/// Writes the keys `0`, `1` and `2` to a single node, and then kills the node. After each write, waits until the key is
-/// in a checkpoint file of its own whose digest the node has confirmed. Returns the cluster and the three files, oldest
-/// first.
+/// Writes the keys `0`, `1` and `2` to a single node so that each ends up in its own checkpoint file, and then kills
+/// the node. After each write, waits until the node has confirmed the new checkpoint's digest. Returns the cluster and
+/// the three files, oldest first.
 async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
     let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let client = cluster.client().await.unwrap();

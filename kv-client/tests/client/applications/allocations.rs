@@ -12,7 +12,7 @@ use crate::fake::Cluster;
 const CALLS: usize = 256;
 
 /// Maximum average number of allocations per call. Each call makes three: its key, its future, and the state that it
-/// shares with the connection's background task. The remaining half allows for the batch message, whose allocations are
+/// shares with the connection's background task. The extra 0.5 covers the allocations for the batch message, which are
 /// amortized over many calls.
 const ALLOCATIONS_MAX: f64 = 3.5;
 /// Maximum size in bytes of a call's future. glibc's allocator is slower for larger allocations.

@@ -28,8 +28,8 @@ fn new() -> Bytes {
     content(2, 2 * PIECE_BYTES + 1)
 }
 
-/// Returns an in-memory store and a blob bucket in it. The bucket holds one blob with the contents `old()`, and the
-/// data of an overwritten blob that is due for garbage collection.
+/// Returns an in-memory store and a blob bucket in it. The bucket holds one blob with the contents `old()`. It also
+/// holds the data of that blob's previous version, which is due for garbage collection.
 async fn bucket_with_garbage() -> (MemoryKv, Bucket) {
     let (kv, bucket) = start();
     bucket.put("x", content(3, PIECE_BYTES + 1)).await.unwrap();
@@ -62,8 +62,8 @@ pub(super) async fn interrupted<M, R: Send + 'static>(
     results
 }
 
-/// Simulates a client crash by making all further store operations fail. The fault `last` determines whether the next
-/// operation takes effect despite failing. Later operations have no effect.
+/// Simulates a client crash by making all further store operations fail. `last` selects how the first of them fails:
+/// either its request is lost, or it takes effect and its response is lost. The later operations have no effect.
 pub(super) async fn kill(kv: MemoryKv, last: Fault) {
     kv.fail_next(last);
     kv.fail(Failure::new(ErrorKind::Unavailable).always());

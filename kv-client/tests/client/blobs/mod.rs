@@ -40,8 +40,8 @@ async fn keys(kv: &MemoryKv, prefix: &str) -> Vec<Bytes> {
     kv.client().scan_prefix(prefix).keys_only().await.unwrap().into_iter().map(|entry| entry.key).collect()
 }
 
-/// Removes all unused blob data by advancing the clock and collecting garbage, twice. The first pass expires the leases
-/// of unfinished uploads, and the second expires the grace periods before deletion.
+/// Removes all unused blob data, by twice advancing the clock and collecting garbage. The first pass expires the leases
+/// of unfinished uploads. The second runs after the grace period for unused data, and deletes that data.
 async fn collect_all(kv: MemoryKv) {
     for _ in 0..2 {
         kv.advance(HOUR);

@@ -9,9 +9,9 @@ use kv_server::testing::until;
 
 use super::support::{cluster, node, with_deadline};
 
-/// Starts a node with the given memory budget and opens 48 client sessions. Each session makes puts that return 1 MB of
-/// previous values in total, which the node must keep in case of retries. Returns the number of sessions that expired
-/// in the process.
+/// Starts a node with the given memory budget, opens 48 client sessions, and returns how many of them expire. Each
+/// session makes puts with `return_previous`, so that the node must cache 1 MB of responses per session in case of
+/// retries.
 async fn sessions_expired_with(budget_mib: usize) -> usize {
     let (cluster, _) = cluster(1, 12, |config| config.memory_bytes = Some(budget_mib << 20)).await;
     let node = node(&cluster, 1).await;

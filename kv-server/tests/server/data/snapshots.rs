@@ -65,8 +65,8 @@ fn assert_invalid(status: Status, cause: &str) {
     assert!(status.message().contains(cause), "{status}");
 }
 
-/// Waits until no node has an open snapshot or retains shard state for one. Also checks that no snapshot was released
-/// by the idle timeout.
+/// Waits until all read snapshots are closed, and every node has released the state that it retained for them. Also
+/// checks that no snapshot was closed by the idle timeout.
 async fn until_closed(cluster: &TestCluster) {
     for node in cluster.nodes() {
         for sample in ["kv_snapshots_open", "kv_snapshot_cuts_pinned", "kv_snapshots_lost_total{reason=\"idle\"}"] {

@@ -16,8 +16,8 @@ pub(super) async fn open(caller: &Caller, screen: &str) -> Connection {
     stream
 }
 
-/// Reads two keys in an endless loop, so that their prefixes, `secret/` and `own/`, are both reported as hot. The keys
-/// are in the same shard.
+/// Reads two keys of the same shard in an endless loop, so that the web UI reports both of their prefixes, `secret/`
+/// and `own/`, as hot.
 async fn keep_reading(client: Client) {
     loop {
         client.get_many(["secret/{1}", "own/{1}"]).await;

@@ -19,8 +19,8 @@ use tokio::{
     time::sleep,
 };
 
-/// Maximum size in bytes of a socket read that the proxy treats as a small packet, and forwards even while it drops
-/// large ones. Heartbeats that pile up on a busy machine stay below this size.
+/// Socket reads of up to this many bytes count as small packets, which the proxy forwards even while it drops large
+/// ones. This is enough for the heartbeats that pile up on a busy machine.
 const SMALL_BYTES_MAX: usize = 8_000;
 
 /// A fault-injecting TCP proxy. All ports that it opens share its fault settings and its traffic counter.

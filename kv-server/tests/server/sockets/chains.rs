@@ -46,8 +46,8 @@ async fn full_server() -> TestServer {
     TestServer::on(&kv, Client::relayed(FullCluster(SlowCluster(kv.client())), 5 * SECOND), |_| {}).await
 }
 
-/// Sends one increment per timeout, each declaring that it must run after the previous one (`follows`). Returns a
-/// string for each increment, with its result and the number of seconds until its response arrived, for example
+/// Sends a chain of increments, one for each timeout in `timeouts_secs`. Each uses `follows` to run after the previous
+/// one. Returns each increment's result with the number of seconds until its response arrived, for example
 /// `DiskFull 2`.
 async fn increments(socket: &mut Socket, timeouts_secs: &[u64]) -> Vec<String> {
     let began = Instant::now();

@@ -35,8 +35,8 @@ pub(super) struct Socket {
     /// The id of the most recent call. If that call opened a stream, this is also the stream's id.
     pub(super) last_id: u64,
     pub(super) answers: VecDeque<Value>,
-    /// Unconsumed events from all streams, except `progress` events. Each event has an added `stream` field with its
-    /// stream's id.
+    /// The watch and subscription events that the test has not consumed yet, except `progress` events. Each has an
+    /// added `stream` field with the id of the stream that it came from.
     pub(super) events: VecDeque<Value>,
     /// The method names of all JSON-RPC notifications received so far.
     pub(super) notifications: Vec<String>,

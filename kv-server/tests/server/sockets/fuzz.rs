@@ -75,8 +75,8 @@ fn a_ticket_or_a_message() {
     });
 }
 
-/// Fuzzes the raw bytes that a client sends on a connection. If the input's first byte is `h`, the client has already
-/// completed the upgrade and `hello`.
+/// Fuzzes the raw bytes that a client sends to the WebSocket server. If the input's first byte is `h`, the rest is sent
+/// after the WebSocket upgrade and the `hello` login.
 #[test]
 fn the_bytes_of_a_connection() {
     let get = request(2, r#"get {"key":"profile/b"}"#);
@@ -150,9 +150,9 @@ fn secret_of(name: &str) -> String {
     format!("<secret of {name}>")
 }
 
-/// Sends `messages` to a new WebSocket server, and returns a summary of the responses as feedback for the fuzzer. The
-/// connection authenticates with a ticket that grants the permissions `issued`. The test fails if the messages access
-/// anything that `rights` does not allow.
+/// Sends `messages` to a new WebSocket server, and returns a summary of the responses as feedback for the fuzzer.
+/// `issued` is the set of permissions that the connection is actually granted. `rights` is the set that the test checks
+/// against: it fails if the messages access anything else.
 async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
     let server = TestServer::start().await;
     for key in KEYS {

@@ -61,8 +61,8 @@ impl Member {
         socket.send(&call).await;
     }
 
-    /// Processes the received subscription events, up to a maximum of `events`, and then all received responses. Drops
-    /// the socket if any response is an error.
+    /// Processes up to `events` of the received subscription events, and then all received responses. Drops the socket
+    /// if any response is an error.
     async fn read(&mut self, events: usize) {
         let Some(mut socket) = self.socket.take() else { return };
         socket.listen(100 * MOMENT).await;
@@ -90,8 +90,8 @@ impl Member {
     }
 }
 
-/// Returns the message value for the publish with the given sequence number. The sizes vary: the largest values exceed
-/// the size of one batch of notifications, and a few such values fill a connection's buffer.
+/// Returns the message value for the publish with the given sequence number. The sizes vary. The largest values don't
+/// fit in one batch of WebSocket notifications, and a few of them fill a connection's buffer.
 fn value_of(number: usize) -> String {
     number.to_string() + &" ".repeat([0, 0, 0, 100, 100, 3_000, 17_000][number % 7])
 }

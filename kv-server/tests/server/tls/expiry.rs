@@ -59,7 +59,8 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
 }
 
 /// Writes the certificate and key of a CA named `DC=example, DC=com` to `directory`. The certificate is valid for
-/// `days` days. It is patched and re-signed in place, so `key` must produce fixed-length signatures.
+/// `days` days. `key` must produce fixed-length signatures, because the encoded certificate is edited and its signature
+/// is then overwritten in place.
 fn write_authority(directory: &Path, days: u32, key: &KeyPair) {
     // rcgen can't repeat an attribute type in a name. Give the second attribute the next OID, and patch it in the DER
     // afterwards.

@@ -300,7 +300,7 @@ fn snapshot(action: Action) -> Operation {
 }
 
 /// Returns test operations of every kind on the key `a/1` and nearby keys, as (name, operation, expected results). The
-/// expected results have one character for each of the last four [`users`]: `+` if the operation is served, and `d` if
+/// expected results have one character for each of the four valid [`users`]: `+` if the operation is served, and `d` if
 /// it is denied.
 fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     let key = || "a/1".into();
