@@ -68,11 +68,14 @@ pub(in crate::replica::requests) struct Watches {
     /// Whether this follower has told the current leader, in its last ReadIndex request, that it has watches.
     pub(in crate::replica::requests) is_announced: bool,
     /// On the leader, the number of remaining ticks during which each commit is broadcast to followers immediately
-    /// instead of with the next heartbeat.
+    /// instead of with the next heartbeat. The last such broadcast is recorded in the `told_commit` field.
     eager_ticks: u64,
     told_commit: u64,
     expected_ticks: u64,
     /// The shard's revision at the last tick, used to measure how quickly the change history turns over.
+    ///
+    /// The `renewed` field below is also a revision: the one at which parked watches last began to get newer resume
+    /// tokens.
     ticked: Revision,
     renewed: Revision,
     /// Set while parked watches are being sent newer resume tokens. Holds the total number of requests that had been
