@@ -128,7 +128,8 @@ pub(crate) struct PortMemory {
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
     /// Limits the port's total number of streaming calls to [`EXTRA_STREAMS_MAX`], not counting those that each
-    /// connection is always allowed to open.
+    /// connection is always allowed to open. The two semaphores below enforce [`WAITING_STREAMS_MAX`] and
+    /// [`DISCARDS_MAX`].
     pub(crate) extra_streams: Arc<Semaphore>,
     pub(crate) waiting_streams: Arc<Semaphore>,
     pub(crate) discards: Arc<Semaphore>,
