@@ -94,7 +94,7 @@ fn changing_members(plan: &mut Plan) {
     };
 }
 
-/// Adds membership changes to the plan, and disables the simulated user who writes malformed topic records. Without
+/// Adds membership changes to the plan, and disables the simulated user who writes arbitrary topic records. Without
 /// that user all delayed messages are small, so they must be delivered on time even while a node's disk is full.
 fn honest_users(plan: &mut Plan) {
     changing_members(plan);
