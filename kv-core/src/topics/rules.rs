@@ -15,8 +15,10 @@ use crate::model::{
     types::LogTime,
 };
 
-/// The planned effect of a topic command: its writes and its result. A rejected command normally has no writes. The
-/// exception is `Refusal::Again`, which keeps the command's deletions so that a retry makes progress.
+/// The planned effect of a topic command: its writes and its result.
+///
+/// A rejected command normally has no writes. The exception is `Refusal::Again`, where the command deleted old messages
+/// but still needs more space. Those deletes are kept, so that a retry makes progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The writes to apply, in order.
@@ -118,8 +120,9 @@ impl Draft<'_> {
         self.is_head_changed = true;
     }
 
-    /// Continues a pending sweep: the incremental deletion of messages that all consumer groups had already finished
-    /// with when the partition's settings changed. A queue without groups keeps all its messages.
+    /// Continues the partition's sweep, if one is pending. A sweep starts when the partition's settings change, and
+    /// incrementally deletes the messages that every consumer group has finished with. A queue without groups keeps all
+    /// its messages.
     pub(super) fn sweep(&mut self) -> PlanResult<()> {
         if !self.head.needs_sweep {
             return Ok(());
@@ -173,8 +176,8 @@ impl Draft<'_> {
     /// Moves a consumer group's position back to `offset`, and returns the number of stored messages that will be
     /// redelivered.
     ///
-    /// The group's retry timers are left in place: they can't be found without a scan, and those for earlier offsets
-    /// are still needed.
+    /// Retries that the group has already scheduled are not cancelled. Finding their timers would take a scan, and the
+    /// retries of messages before `offset` are still needed.
     fn rewind(&mut self, name: &Name, offset: u64) -> PlanResult<usize> {
         let mut group = self.group(name)?;
         let next = group.next.min(offset);
@@ -226,9 +229,11 @@ impl Draft<'_> {
         Ok(TopicResult::Done { count: skipped.try_into().unwrap_or(u32::MAX), needs_sweep: self.head.needs_sweep })
     }
 
-    /// Finishes a command that may have removed messages from a consumer group's dead-letter list. This deletes those
-    /// messages' failure reasons, moves due retries back among the group's pending deliveries, and stores the group.
-    /// `count` is the number of offsets that the command listed.
+    /// Updates and stores a consumer group after a command that may have removed messages from its dead-letter list.
+    /// Deletes the failure reasons of the removed messages, and moves retries that are due into the group's pending
+    /// deliveries.
+    ///
+    /// `count` is the number of message offsets in the command. It determines how many retries may be moved.
     fn finish_dead_letter_change(&mut self, name: &Name, mut group: Group, count: usize) -> PlanResult<()> {
         self.write_reasons(name, &group, DeadLetterReasons::default())?;
         self.take_returns(name, &mut group, count)?;

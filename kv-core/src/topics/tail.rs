@@ -9,8 +9,8 @@ use crate::model::{
     types::Entry,
 };
 
-/// Exclusive upper bound on the total size of a `Tail`'s messages, in bytes. The server sends responses this small
-/// without reserving memory for them.
+/// Size limit for the topic messages that are returned directly in a long poll's response, in bytes. Their total size
+/// must stay below it. The server sends responses this small without reserving memory for them.
 const TAIL_BYTES_LIMIT: usize = 4 * 1024;
 
 /// All messages from a given offset to the end of a topic partition.
@@ -19,8 +19,8 @@ pub(crate) struct Tail {
     pub(crate) messages: Vec<Entry>,
     /// Total size of the messages' values, in bytes.
     pub(crate) bytes: usize,
-    /// The cursor of a subscriber that has just read the message before the first of `messages`, or `None` if there is
-    /// no such message.
+    /// The cursor that a subscriber has just before it reads `messages`. It is derived from the preceding message in
+    /// the partition, and is `None` if that message doesn't exist.
     start: Option<Cursor>,
 }
 

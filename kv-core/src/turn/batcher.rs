@@ -42,7 +42,7 @@ impl Batcher {
         self.level
     }
 
-    /// Raises the feature level that a build needs in order to read the records queued from now on to at least `level`.
+    /// Marks the WAL records that are queued from now on as requiring at least feature level `level` to read.
     pub(crate) fn need_level(&mut self, level: Level) {
         self.level = self.level.max(level);
     }

@@ -84,8 +84,8 @@ impl TurnBudget {
         self.scan_bytes = self.scan_bytes.saturating_sub(bytes);
     }
 
-    /// Allows one more unit of scan work in this event loop turn, even if other shards have used up the turn's scan
-    /// budget.
+    /// Ensures that the scan budget of this event loop turn is nonzero, so that the caller can make progress even if
+    /// other shards have used it up.
     pub(crate) fn allow_one_scan(&mut self) {
         self.scan_bytes = self.scan_bytes.max(1);
     }

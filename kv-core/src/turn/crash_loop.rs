@@ -10,8 +10,8 @@ use super::settings::Settings;
 const FAILURES_FOR_PROBATION: u32 = 3;
 /// Maximum number of times that a peer's probation period doubles. It doubles with each additional failure as a leader.
 const DOUBLINGS_MAX: u32 = 4;
-/// How long a peer must stay up after its crash loop probation ends before its failure count is reset, as a multiple of
-/// the initial probation period.
+/// Controls when a peer's crash count is reset. After its probation (a period without leadership) ends, the peer must
+/// stay up for this many times the initial probation period.
 const RESET_AFTER_PROBATIONS: u64 = 10;
 
 /// The recent failure history of one peer, used to detect crash loops.

@@ -14,13 +14,15 @@ use std::cell::Cell;
 use super::{io::SavedHeadroom, settings::Settings};
 use crate::storage::log::record::LogReport;
 
-/// Deletes, and the sessions that they need, may use `disk_reserve_bytes` divided by this number. Other writes may not
-/// use the reserve at all, so that a store that has filled its disk can still be emptied.
+/// Divisor that gives the part of the disk reserve (`disk_reserve_bytes`) that deletes may use, along with the client
+/// sessions that they need. Ordinary writes may not use the reserve, so that a store with a full disk can still be
+/// emptied.
 const RESERVE_PARTS_FOR_DELETES: u64 = 2;
 
-/// Percentage of the disk reserve that may be used to append delayed topic messages when they become due. If these
-/// appends were blocked as early as puts are, a disk full of delayed messages could never drain: consumers would have
-/// nothing to delete, and compactions nothing to free.
+/// Percentage of the disk reserve that may be used to append delayed topic messages when they become due.
+///
+/// These appends must continue after puts are rejected. Otherwise a disk full of delayed messages would stay full,
+/// because consumers could never receive and delete them, and compactions would have nothing to free.
 const TIMER_RESERVE_PERCENT: u64 = 25;
 
 /// Number of copies of a memtable's contents that are temporarily on disk: one in a delta file, and one in the output
@@ -51,8 +53,8 @@ enum CompactionHeadroom {
 #[derive(Debug, Default)]
 pub(crate) struct DiskSpace {
     pub(super) state: DiskSpaceState,
-    /// Whether puts are only being rejected to preserve the compaction headroom, and would be accepted if the operator
-    /// disabled it.
+    /// Whether puts are being rejected only to keep disk space free for compaction. They would be accepted if the
+    /// operator disabled that headroom.
     pub(super) has_only_headroom: bool,
     /// The most recently reported free disk space in bytes, or `None` before the first report.
     free_bytes: Option<u64>,
@@ -67,12 +69,13 @@ pub(crate) struct DiskSpace {
     released_wal_bytes: u64,
     /// Number of bytes by which the WAL is smaller than its usual size, or `None` before the WAL's first report.
     unused_log_bytes: Option<u64>,
-    /// Whether puts must leave enough disk space for the WAL to grow to its usual size (`unused_log_bytes`). This only
-    /// applies if the operator set the disk reserve explicitly, which disables the compaction headroom. It takes effect
-    /// once the disk has had that much free space.
+    /// Whether puts must leave enough free disk space for the WAL to grow to its usual size (see `unused_log_bytes`).
+    ///
+    /// This rule is only used if the operator set the disk reserve explicitly, which turns off the usual headroom for
+    /// compaction. It takes effect once the disk has had enough free space to satisfy it.
     keeps_unused_log_bytes: bool,
-    /// Number of bytes of delayed topic messages that this node's leaders may still append before free disk space is
-    /// next reported, or `None` before the first report.
+    /// Remaining disk space allowance, in bytes, for the delayed topic messages that this node's leaders append. Each
+    /// report of the free disk space renews it. `None` before the first report.
     timer_bytes: Cell<Option<u64>>,
 }
 
@@ -119,17 +122,19 @@ impl DiskSpace {
         compaction_bytes.min(self.released_wal_bytes).max(unused_log_bytes.unwrap_or(0))
     }
 
-    /// Returns how much of the WAL's unused disk space (`unused_log_bytes`) a compaction needs, assuming that the
-    /// compaction also uses the disk reserve down to the point where deletes are rejected. For a small shard the result
-    /// is zero, so puts are only rejected at the reserve that the operator configured.
+    /// Returns how many bytes a compaction needs from the disk space that the WAL is not currently using
+    /// (`unused_log_bytes`).
+    ///
+    /// The compaction is assumed to first use the part of the disk reserve that is available to deletes. That is enough
+    /// for a small shard, so the result is then zero, and puts only have to leave the configured reserve free.
     fn needed_log_bytes(&self, settings: &Settings) -> Option<u64> {
         let beyond_reserve =
             self.compaction_bytes?.saturating_sub(settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES);
         Some(beyond_reserve.min(self.unused_log_bytes?))
     }
 
-    /// Returns whether puts are still accepted even though a major compaction of the largest replica would eat into the
-    /// reserve.
+    /// Returns whether the node still accepts puts, although it has too little free space to compact its largest
+    /// replica without using the disk reserve.
     pub(crate) fn is_short_of_headroom(&self, settings: &Settings) -> bool {
         let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.compaction_bytes.unwrap_or(0));
         !self.is_full() && self.headroom != CompactionHeadroom::Reserved && self.free_bytes() < needed_bytes

@@ -19,28 +19,29 @@ use crate::{
     storage::disk::Lookup,
 };
 
-/// Maximum number of lookups per event loop turn that may block on the disk. Client reads are limited to half of them,
-/// so that reads can't starve the application of log entries. A lookup over the limit goes back to a background thread
-/// instead. A scan page counts as one lookup.
+/// Maximum number of lookups that may block on the disk in one event loop turn. Additional lookups are handed to a
+/// background thread. A scan page counts as one lookup.
+///
+/// Client reads may only use half of this limit, so that they can't keep log entries from being applied.
 pub const TURN_WAITS_MAX: usize = 4;
 /// Maximum number of in-flight fetches for client reads on a node. Additional reads that miss the cache are rejected as
 /// overloaded.
 const READ_FETCHES_MAX: usize = 8_192;
-/// Number of cache misses after which a point lookup may block on the disk. A second miss is normal if a compaction
-/// replaced the file in the meantime.
+/// Number of cache misses after which a point lookup may block on the disk instead of using a background read. Missing
+/// twice is normal, because a compaction can replace the file between two attempts.
 pub(crate) const KEY_MISSES_MAX: u8 = 2;
-/// Number of cache misses after which a scan page or a search for expired keys may block on the disk. Both operations
-/// can read many key ranges in sequence, and miss once in each range.
+/// Number of cache misses after which a scan page or a search for expired keys may block on the disk instead of using a
+/// background read. Both can read many key ranges in sequence, and miss the cache once per range.
 pub(crate) const SPAN_MISSES_MAX: u8 = 16;
-/// Cost in bytes that is charged to the event loop turn's work budget for each cache miss of a range read or a snapshot
-/// read.
+/// Number of bytes deducted from the event loop turn's work budget each time a range read or snapshot read misses the
+/// cache.
 pub(crate) const MISS_COST_BYTES: usize = 64 * 1024;
 
 /// A request to load the data for a lookup into memory on another thread. Each fetch must be returned to the node
 /// exactly once, even if it fails.
 #[derive(Clone, Debug)]
 pub struct Fetch {
-    /// The id of the key index tree to read from.
+    /// The replica whose checkpoint files the lookup reads. It identifies that replica's part of the node's key index.
     pub replica: ReplicaId,
     /// The lookup to perform, which missed the cache or is expected to.
     pub lookup: Lookup,
@@ -49,8 +50,8 @@ pub struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether this background disk read is for a single client read. The other kinds block a whole shard until
-    /// they complete, so they should not be queued behind client reads.
+    /// Returns whether this background disk read serves a client read. If not, it is needed to apply entries or expire
+    /// keys. A whole shard is then waiting for it, so it should not be queued behind client reads.
     #[must_use]
     pub fn is_for_a_read(&self) -> bool {
         matches!(self.purpose, FetchPurpose::Read(_))

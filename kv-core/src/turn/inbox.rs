@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 
 use crate::model::types::Time;
 
-/// When more inputs are queued than fit in one event loop turn, peer messages must leave `1 / PARTS_FOR_REQUESTS` of
-/// the turn's capacity for client requests.
+/// Divisor that gives the share of an event loop turn's capacity that is reserved for client requests. It keeps peer
+/// messages from filling the whole turn when inputs are backlogged.
 const PARTS_FOR_REQUESTS: usize = 4;
 
 /// Limits on the size of a node's input queue, and on how much one event loop turn takes from it.
@@ -243,9 +243,10 @@ struct TurnCapacity {
 }
 
 impl TurnCapacity {
-    /// Moves inputs from `queue` to `into` while the turn has capacity, and returns their total size in bytes. If
-    /// `part_left` is nonzero, `1 / part_left` of the capacity is left for other queues. As long as any capacity
-    /// remains, the next input is taken regardless of its size.
+    /// Moves inputs from `queue` to `into` until the event loop turn is full, and returns their total size in bytes.
+    /// The last input may exceed the turn's byte limit.
+    ///
+    /// If `part_left` is nonzero, the fraction `1 / part_left` of the remaining capacity is reserved for other queues.
     fn fill<E>(&mut self, queue: &mut VecDeque<QueuedInput<E>>, into: &mut Vec<E>, part_left: usize) -> usize {
         let left = |all: usize| all.checked_div(part_left).unwrap_or(0);
         let inputs_left = left(self.inputs);

@@ -77,8 +77,8 @@ pub enum Input {
     /// Makes the node reject puts early enough to keep disk space for a compaction of its largest replica, in addition
     /// to the disk reserve. Delivered once at startup, unless the operator set the reserve explicitly.
     ReserveCompactionHeadroom,
-    /// Restores the compaction headroom (the disk space that puts leave free) that the node maintained before it
-    /// restarted. Delivered once at startup, after [`Input::ReserveCompactionHeadroom`].
+    /// Restores the node's compaction headroom after a restart. The headroom is the disk space that puts must leave
+    /// free for compaction. Delivered once at startup, after [`Input::ReserveCompactionHeadroom`].
     RestoreHeadroom {
         /// The state of the compaction headroom, as saved before the node restarted.
         saved: SavedHeadroom,
@@ -106,8 +106,9 @@ pub enum Input {
     /// expired certificate or lost files. While set, the node still votes and serves its open connections, but only
     /// leads shards that no other node will.
     DeclineLeadership(bool),
-    /// Makes these shards checkpoint and truncate their Raft logs, because they still have entries in destroyed
-    /// segments that the WAL must [vacate](crate::log::Log::vacate).
+    /// Makes these shards take a checkpoint and truncate their Raft logs. They still have entries in WAL segments whose
+    /// contents were destroyed while the node was running. The WAL can only [remove](crate::log::Log::vacate) those
+    /// segments once no shard needs them.
     VacateLog(Vec<ShardId>),
     /// A node that is requesting to join the cluster asks to replace the existing member at its address.
     Claim(Box<JoiningNode>),
@@ -146,7 +147,8 @@ pub enum Output {
     RequireLevel(Level),
     /// Authentication is enabled, and requests must be checked against this user table from now on.
     EnforceUsers(Arc<Users>),
-    /// Persists the user table that is being enforced. Once it is synced, the node may confirm the table's version.
+    /// Writes the current user table to disk. The node may only confirm that it has this version of the table once the
+    /// write is synced.
     StoreUsers(Arc<Users>),
     /// Reports an event of interest to operators.
     Notice(Notice),
@@ -160,7 +162,8 @@ pub struct Request {
     pub id: RequestId,
     /// The target shard, according to the client's shard map.
     pub shard: ShardId,
-    /// The epoch of the shard map row that the client used for routing, or `None` if the client doesn't have one.
+    /// The version (epoch) of the shard's entry in the client's shard map, or `None` if the client has no entry for the
+    /// shard.
     pub epoch: Option<Epoch>,
     /// The time at which the client stops waiting for a response, on this node's clock.
     pub deadline: Time,
@@ -208,8 +211,10 @@ pub enum Operation {
     AwaitMessages(Box<Wait>),
     /// Runs one two-phase commit step of a cross-shard transaction. Only nodes send this, never clients.
     Step(Box<Step>),
-    /// Opens a session on the shard for the given user. If a key is given, the session is only opened if it can be used
-    /// to write that key, which may not be the case during a shard split.
+    /// Opens a session on the shard for the given user.
+    ///
+    /// The optional key is one that the client intends to write. If it is given, the request is rejected during a shard
+    /// split, because the key may move to a child shard that doesn't have the session.
     OpenSession(UserId, Option<Key>),
     /// Waits until an async write is durable, or reports that it was lost.
     WaitDurable {
@@ -380,7 +385,7 @@ pub enum Answer {
         age_micros: Option<u64>,
     },
     /// The response to a `Write` that was committed and applied. An async write also gets this response if the leader
-    /// could not acknowledge it early.
+    /// could not acknowledge it before the commit.
     Written {
         /// The revision assigned to the write, or 0 if it changed nothing (a delete of an absent key).
         revision: Revision,
@@ -430,8 +435,8 @@ pub enum Answer {
     Durable,
     /// The response to `WaitDurable` if the write did not take effect and never will.
     Lost,
-    /// The response to `WaitDurable` if the write's outcome can't be determined. Its token either predates the oldest
-    /// term that the shard retains, or was not issued under the shard's most recent restore from a backup.
+    /// The response to `WaitDurable` if the write's outcome can no longer be determined. Either the write is older than
+    /// the shard's history of Raft terms, or its token doesn't match the shard's latest restore from a backup.
     Forgotten,
     /// The response to a `Backup` request.
     Backup(Box<BackupAnswer>),
@@ -485,7 +490,7 @@ pub enum Notice {
     Verified {
         /// The shard whose replica was verified.
         shard: ShardId,
-        /// The log index of the verified state.
+        /// The log index at which the replica's state was verified.
         index: crate::model::types::LogIndex,
     },
     /// A replica has no usable state, and must fetch it from a peer.
@@ -535,14 +540,15 @@ pub enum Notice {
     Refused {
         /// The peer that sent the rejected message.
         from: NodeId,
-        /// The shard that the message was about. It is `None` for messages about the shard map, and for a shard list
-        /// that is empty or too long.
+        /// The shard that the rejected message was about. `None` if the message was about the shard map, or was
+        /// rejected because its list of shards was empty or too long.
         shard: Option<ShardId>,
         /// The reason why the message was rejected.
         reason: MessageRefusal,
     },
     /// A leader's message showed that this node's WAL is missing entries that the node had acknowledged. The node may
-    /// also have lost votes, so the caller must mark the data directory as an outdated copy and stop the node.
+    /// also have lost the record of its Raft votes. The caller must therefore stop the node, and mark its data
+    /// directory as an outdated copy.
     RolledBack {
         /// The node of the leader whose message revealed the missing entries.
         leader: NodeId,
@@ -583,8 +589,8 @@ pub enum Notice {
 /// The state of a node's compaction headroom (the disk space that puts leave free), which is persisted across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SavedHeadroom {
-    /// Whether puts must leave enough space for a full major compaction. Otherwise they only leave space for the WAL's
-    /// usual size.
+    /// Whether puts must leave enough free disk space for a major compaction. If not, they only leave enough for the
+    /// WAL to grow to its usual size.
     pub wants_compaction_headroom: bool,
     /// Whether the disk has ever had enough free space for the compaction headroom. The headroom is not enforced until
     /// it has.

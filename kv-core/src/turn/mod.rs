@@ -104,11 +104,11 @@ impl Context<'_> {
         self.outputs.push(Output::Reply { request, result });
     }
 
-    /// Returns how many bytes to charge against the replica move rate limit for transferring `bytes` bytes to a new
+    /// Returns how many bytes to charge against the rate limit for replica moves when `bytes` bytes are sent to a new
     /// replica.
     ///
-    /// A shard that lost a replica is at risk until the replacement is ready, so its transfers are charged less than
-    /// their size and run faster. This does not apply if an operator has lowered the rate limit.
+    /// If the new replica replaces a lost one, the shard is at risk until the transfer finishes. The transfer is then
+    /// charged less than its size, so that it runs faster, unless an operator has lowered the rate limit.
     pub(crate) fn paced_bytes(&self, shard: ShardId, bytes: u64) -> u64 {
         let members = &self.map.map().members;
         let is_lost = |node: NodeId| matches!(members.standing(node), Standing::Dead | Standing::Leaving);

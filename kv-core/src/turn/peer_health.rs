@@ -39,10 +39,10 @@ struct Loss {
 /// The reason why a peer is considered lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LossCause {
-    /// The connection to the peer was closed. The peer stops being lost when it reconnects.
+    /// The peer is considered lost because its connection closed. Reconnecting clears this state.
     Connection,
-    /// The peer should be sending heartbeats, but has sent nothing for an election timeout. It stops being lost when
-    /// any message arrives.
+    /// The peer is considered lost because it should be sending heartbeats, but has sent nothing for an election
+    /// timeout. Any message from the peer clears this state.
     Silence,
 }
 
@@ -73,7 +73,8 @@ impl PeerHealth {
         self.lost.insert(peer, Loss { cause, ticks: 0 });
     }
 
-    /// Counts the loss of a peer towards crash loop detection, if the peer was a leader or has failed recently.
+    /// Records a peer's failure in order to detect crash loops. The failure only counts if the peer was a leader, or
+    /// has other recent failures on record.
     pub(crate) fn record_failure(&mut self, peer: NodeId, was_leader: bool, settings: &Settings) {
         if let Some(crash_loop) = self.crash_loops.get_mut(&peer) {
             crash_loop.record_failure(was_leader, settings);

@@ -29,7 +29,7 @@ struct Grant {
     /// message was larger than what remained.
     bytes: Cell<i64>,
     is_full: bool,
-    /// Number of ticks since the peer last renewed its grant of disk space.
+    /// Number of ticks since the peer last reported how much disk space it allows for delayed topic messages.
     ticks: u64,
 }
 

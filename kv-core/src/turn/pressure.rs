@@ -27,7 +27,8 @@ pub(crate) struct WritePressure {
     is_log_full: bool,
     /// Whether another append would shrink the WAL on a full disk. See [`LogReport::can_shrink`].
     can_log_shrink: bool,
-    /// Number of ticks since the WAL last reported its size. Only counted while the WAL needs to shrink.
+    /// Number of ticks since the WAL last reported its size, counted only while the WAL needs to shrink. At
+    /// `LOG_FULL_TICKS`, an empty block is written, because the WAL only shrinks when it is written to.
     log_full_ticks: u64,
     /// Whether a WAL sync has been pending for at least an election timeout.
     is_log_stalled: bool,
@@ -38,8 +39,8 @@ pub(crate) struct WritePressure {
     /// Size in bytes of the Raft log entries that are not yet covered by a checkpoint that a majority has confirmed, as
     /// of the last tick. It is zero unless a stream of large writes is arriving.
     unconfirmed_bytes: usize,
-    /// Number of bytes that this node's leaders have proposed since the Raft log entries retained in memory exceeded
-    /// the node's limit, or `None` if the limit is not exceeded.
+    /// Number of bytes that this node's leaders have proposed since the node exceeded its memory limit for Raft log
+    /// entries. `None` while the node is within that limit.
     overdrawn_bytes: Cell<Option<usize>>,
     is_stopping: bool,
     /// Whether the node can't serve clients properly, for example due to an expired certificate or lost files. It then
@@ -83,8 +84,8 @@ pub(crate) enum WriteKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteClass {
     Ordinary,
-    /// A large write in a stream of many large writes. It must leave part of each memory limit free for ordinary
-    /// writes.
+    /// A large write that is part of a bulk load. It may not use the last part of any memory limit, which is reserved
+    /// for ordinary writes.
     Bulk,
 }
 
@@ -102,7 +103,7 @@ impl WriteClass {
 /// The per-shard limits that one shard has reached, in addition to the node-wide limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShardPressure {
-    /// Whether the shard's checkpoints are failing to keep up with its Raft log.
+    /// Whether too much of the shard's Raft log has accumulated since its last checkpoint.
     pub(crate) is_log_full: bool,
     /// Whether too much of the shard's Raft log is not yet covered by a checkpoint that a majority of replicas has
     /// confirmed.
@@ -236,12 +237,12 @@ impl WritePressure {
         self.log_full_ticks = 0;
     }
 
-    /// Periodically queues an empty WAL block if the WAL exceeds its size limit, or if it could release space on a full
-    /// disk. Called on every tick.
+    /// Periodically queues an empty WAL block while the WAL needs to shrink. That is the case if it exceeds its size
+    /// limit, or could release space on a full disk. Called on every tick.
     ///
-    /// The WAL only shrinks when it is written to, and there may be nothing else to write while client writes are being
-    /// rejected. A segment can't be recycled until a later block records that it is no longer needed. The WAL also only
-    /// reports which shards still need the oldest segment after an append.
+    /// The WAL only shrinks when it is written to, and there may be no other writes while clients are being rejected.
+    /// An append is needed for two reasons: it records that a segment can be recycled, and it makes the WAL report
+    /// which shards still need the oldest segment.
     pub(crate) fn tick_full_log(&mut self, batcher: &mut Batcher) {
         self.log_full_ticks += u64::from(self.is_log_full || (self.can_log_shrink && self.is_disk_full()));
         if self.log_full_ticks >= LOG_FULL_TICKS && batcher.is_idle() {
@@ -251,11 +252,11 @@ impl WritePressure {
         }
     }
 
-    /// Records the total size of the Raft log entries that the node's replicas retain in memory. While bulk writes are
-    /// arriving, `unconfirmed_bytes` is the part that is not yet covered by a checkpoint that a majority has confirmed.
+    /// Records the total size of the Raft log entries that the node's replicas hold in memory. `unconfirmed_bytes` is
+    /// only given during a bulk load. It is the size of the entries that no quorum-confirmed checkpoint covers yet.
     ///
-    /// Bulk writes to leaders on other nodes can push this node past its limit, even if it rejects all writes itself.
-    /// Small writes to this node's leaders can then still use the capacity that was reserved for them.
+    /// A bulk load on other nodes' leaders can push this node over its memory limit through replication alone. Small
+    /// writes to this node's leaders are then still accepted, until they have used up the memory reserved for them.
     pub(crate) fn record_retained_bytes(
         &mut self,
         bytes: usize,
@@ -271,8 +272,8 @@ impl WritePressure {
         self.is_retained_log_full = bytes > bytes_max && overdrawn >= reserve;
     }
 
-    /// Charges a newly proposed entry against the memory reserved for small writes. Does nothing unless the Raft log
-    /// entries retained in memory exceed the node's limit.
+    /// Records that a leader on this node proposed an entry of `bytes` bytes. If the node is over its memory limit for
+    /// Raft log entries, the entry counts against the reserve for small writes. Otherwise this does nothing.
     #[inline]
     pub(crate) fn record_proposed(&self, bytes: usize) {
         self.overdrawn_bytes.set(self.overdrawn_bytes.get().map(|overdrawn| overdrawn.saturating_add(bytes)));
@@ -364,8 +365,8 @@ impl WritePressure {
     }
 }
 
-/// Returns `bytes_max - bytes` if that is at most a quarter of `bytes_max`, which means that writes must be throttled.
-/// Returns `None` if more is left.
+/// Returns the remaining part of a memory limit if it is low enough that writes must be throttled, or `None` otherwise.
+/// Low means that at most a quarter of `bytes_max` is left after subtracting `bytes`.
 pub(crate) fn scarce_budget(bytes: usize, bytes_max: usize) -> Option<usize> {
     Some(bytes_max.saturating_sub(bytes)).filter(|remaining| *remaining <= bytes_max / 4)
 }

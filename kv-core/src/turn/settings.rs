@@ -28,13 +28,15 @@ pub struct Settings {
     /// Number of ticks after which a shard that has received writes takes a checkpoint, even if no size threshold has
     /// triggered one.
     pub checkpoint_ticks: u64,
-    /// Percentage of `active_bytes_max` or `kept_bytes_max` at which a shard takes a checkpoint. Each shard varies this
-    /// threshold by up to a fifth.
+    /// A shard takes a checkpoint when its memtable reaches this percentage of `active_bytes_max`, or its Raft log
+    /// grows by this percentage of `checkpoint_log_bytes_max()`, which is based on `kept_bytes_max`. Each shard varies
+    /// the threshold by up to a fifth.
     ///
     /// With a higher value, frequently overwritten keys are written to files and the key index less often. With a lower
-    /// value, WAL space and memory are freed sooner. The value should be low enough that twelve evenly loaded shards
-    /// together stay below `kept_node_bytes_max` and below half of `tables_bytes_max`. Exceeding either limit triggers
-    /// checkpoints regardless of this setting.
+    /// value, WAL space and memory are freed sooner.
+    ///
+    /// The value should be low enough that twelve evenly loaded shards together stay below `kept_node_bytes_max` and
+    /// below half of `tables_bytes_max`. Exceeding either limit triggers checkpoints regardless of this setting.
     pub checkpoint_percent: usize,
     /// Soft limit on the size of a shard's active memtable, in bytes. A replica normally waits for a checkpoint mark,
     /// the log entry at which all replicas take the same checkpoint. Above this limit, it waits only a few ticks.

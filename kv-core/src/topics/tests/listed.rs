@@ -6,8 +6,8 @@ use super::{
 };
 use crate::topics::listing::HEAD_RANGES_MAX;
 
-/// The first offset of the queues built by `Shard::scattered`, chosen so that their message offsets span two overflow
-/// pages.
+/// The offset of the first message in the test queues that `Shard::scattered` builds. The partition's list of stored
+/// offsets is divided into pages, and this value makes the queue span two of them.
 const FIRST: u64 = 7_000;
 /// The feature levels at which the tests create retries. A shard at feature level 5 must handle retries that were
 /// created at either one.
@@ -18,8 +18,9 @@ impl Shard {
         Self { level: Level::LISTED_RETRIES, ..Self::new(limits) }
     }
 
-    /// Builds a queue at feature level `origin`, in which consumer group `old` acknowledges every other message and
-    /// postpones the rest. Then raises the shard to feature level 5, and returns it with the postponed offsets.
+    /// Builds a test queue at feature level `origin`, then raises its shard to feature level 5. The consumer group
+    /// `old` has acknowledged every second message, and scheduled the rest for a later retry. Returns the shard and the
+    /// offsets that await a retry.
     fn scattered(origin: Level, limits: Limits) -> (Self, Vec<u64>) {
         let mut shard = Self { level: origin, ..Self::new(limits) };
         shard.put(partition().head().clone(), Value::new(Head { next: FIRST, ..shard.head() }.encode()).unwrap());
@@ -35,7 +36,8 @@ impl Shard {
         (shard, (FIRST..FIRST + 2_000).step_by(2).collect())
     }
 
-    /// Runs an action, completes any sweep that it starts, and returns the count from the action's result.
+    /// Runs a topic action, then completes any incremental deletion of consumed messages (a sweep) that it started.
+    /// Returns the `count` field of the action's result.
     fn run_and_sweep(&mut self, action: TopicAction) -> u32 {
         let Ok(TopicResult::Done { count, .. }) = self.run(action) else { panic!("it is refused") };
         while self.head().needs_sweep {
@@ -44,8 +46,8 @@ impl Shard {
         count
     }
 
-    /// Returns the offsets of the stored messages. Also asserts that the partition's head record stays small, and that
-    /// clients would compute the correct message count and size from the partition's metadata.
+    /// Returns the offsets of the partition's stored messages. Also asserts that the partition's metadata stays small,
+    /// and yields the correct message count and total size.
     fn stored(&self) -> Vec<u64> {
         let keys = self.entries.keys().filter_map(|key| Partition::of_message(key.as_bytes()));
         let stored: Vec<_> = keys.map(|(_, offset)| offset).collect();

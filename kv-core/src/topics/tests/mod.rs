@@ -155,8 +155,8 @@ impl Shard {
         Head::decode(self.entries[partition().head()].clone()).unwrap()
     }
 
-    /// Returns the offsets of the stored message keys, after asserting that the head's offsets and byte count match
-    /// them.
+    /// Returns the offsets of the partition's stored messages. Also asserts that the partition's metadata lists the
+    /// same offsets and the correct total size.
     fn messages(&self) -> Vec<u64> {
         let sized = |(key, entry): (&Key, &Entry)| {
             Some((Partition::of_message(key.as_bytes())?.1, entry.value.as_bytes().len() as u64))

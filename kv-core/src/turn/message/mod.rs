@@ -120,8 +120,8 @@ pub enum PeerMessage {
         file: u32,
         /// The byte offset of the requested chunk within the file.
         offset: u64,
-        /// Number of subsequent chunks of the file that the sender may send without waiting for a request. Releases up
-        /// to 0.1.1 never allow or send such chunks.
+        /// Number of additional chunks of the file that may be sent after the requested one, without waiting for
+        /// another request. Releases up to 0.1.1 never allow or send additional chunks.
         ahead: u32,
     },
     /// A chunk of a file in a Raft snapshot transfer.

@@ -46,7 +46,8 @@ pub struct Ping {
     /// Disk space in bytes that the sender grants for delayed topic messages until its next ping. The receiver's shard
     /// leaders use it to limit how many of those messages they append. Older builds don't send this.
     pub timer_bytes: Option<u64>,
-    /// Whether all other peers that share shards with the sender are responsive and able to append log entries.
+    /// Whether all nodes that share a shard with the sender, other than the receiver, are responsive and able to append
+    /// log entries.
     pub has_healthy_partners: bool,
     /// Whether the sender can append log entries, even if it is ineligible to lead. Older builds never set this.
     pub takes_entries: bool,

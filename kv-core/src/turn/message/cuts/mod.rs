@@ -54,9 +54,10 @@ pub enum CutStep {
         /// Timeout in microseconds, after which the leaders resume proposals automatically.
         micros: u64,
     },
-    /// The response to `Hold`: the node's shard leaders have paused proposals. The number is a ticket that identifies
-    /// this particular pause, because a duplicate `Hold` could start a second pause that is too late for the consistent
-    /// cut.
+    /// The response to `Hold`: the node's shard leaders have paused proposals.
+    ///
+    /// The number is a ticket that identifies this pause. It is needed because a duplicated `Hold` message could start
+    /// a second pause, after the point in time that the snapshot or backup captures.
     Held(u64),
     /// Resumes the proposals that `Hold` paused. The number is the ticket from the node's `Held` response. Sent once
     /// all shard leaders have responded to `Hold`.
@@ -67,18 +68,18 @@ pub enum CutStep {
     /// Resolves the transaction locks in the shard states that a node has pinned for a snapshot. The snapshot can only
     /// read those states afterwards.
     Settle {
-        /// The locks on the receiving node whose transactions count as committed, because their primary shards have
-        /// recorded them as such.
+        /// The transaction locks on the receiving node that the snapshot must treat as committed. Each belongs to a
+        /// transaction whose primary shard, which decides the outcome, has recorded a commit.
         committed: Vec<LockId>,
-        /// The shards whose pinned point-in-time states the read snapshots need.
+        /// The shards that the snapshots will read from. The node has pinned a point-in-time state for each of them.
         shards: Vec<ShardId>,
     },
     /// The response to `Settle`: the shard states that the node pinned for the snapshot can now be read.
     Settled,
-    /// The node could not perform a request of the protocol, so this attempt to take a consistent cut has failed.
+    /// The node rejected the coordinator's request, so this attempt to take a consistent cut across shards has failed.
     ///
-    /// For a cut that is already serving snapshots, the reason `NoCapacity` has a different meaning. It asks the cut's
-    /// coordinator to close an abandoned snapshot, because the same users need the capacity for a new one.
+    /// If the cut is already complete and snapshots are reading from it, the reason `NoCapacity` has a different
+    /// meaning. It asks the coordinator to close an abandoned snapshot, so that the same users can open a new one.
     Refused(CutRefusal),
     /// Asks a node to keep the shard states that it pinned for a snapshot, because the given users are still reading
     /// them.
@@ -97,8 +98,9 @@ pub enum CutStep {
 pub enum CutPurpose {
     /// The consistent cut is for read snapshots that the given users opened.
     Snapshots(Vec<UserId>),
-    /// The consistent cut is for a backup that the shard leaders have already prepared. Instead of pinning its shard's
-    /// state, each leader appends a log entry at which the replicas take a checkpoint.
+    /// The consistent cut across shards is for the backup with this id, which the shard leaders have already prepared
+    /// for. Each leader appends a log entry that makes its replicas take a checkpoint. For a read snapshot, it would
+    /// pin the shard's state instead.
     Backup(CutId),
 }
 
@@ -119,7 +121,8 @@ pub struct ReadyLeader {
     pub arc: Option<Arc>,
 }
 
-/// A node's report on the point-in-time shard states that it pinned for a consistent cut across shards.
+/// Describes the point-in-time shard states that one node has pinned for a cross-shard snapshot, including their
+/// transaction locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinReport {
     /// The hash ring range and log index of each shard state that was pinned for the snapshot.
@@ -127,8 +130,8 @@ pub struct PinReport {
     /// The transaction locks that have pending writes in the pinned shard states, each with the hash ring position of
     /// its transaction's primary key.
     pub locks: Vec<(Position, LockId)>,
-    /// The locks that the pinned shards have recorded as committed in their commit lists, each with the hash ring
-    /// position of its transaction's primary key.
+    /// The transaction locks that are recorded as committed in the pinned shard states. Each is paired with the hash
+    /// ring position of its transaction's primary key.
     pub listed: Vec<(Position, LockId)>,
 }
 
@@ -143,7 +146,8 @@ pub enum CutRefusal {
     Lapsed,
     /// A shard has no leader that can take part in the consistent cut.
     NoLeader,
-    /// The snapshot has too many transaction locks, held or recorded as committed, to report in one message.
+    /// Too many cross-shard transactions are unfinished. Their locks, whether held or recorded as committed, don't fit
+    /// in the node's report on the snapshot.
     TooManyLocks,
     /// A node did not respond in time.
     Unresponsive,
