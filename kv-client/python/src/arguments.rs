@@ -139,8 +139,8 @@ pub(crate) fn check_one_ttl(ttl: Option<Time>, keep_ttl: bool) -> Result<(), Err
     Ok(())
 }
 
-/// Copies the items of a Python list and returns them with their total size in bytes. The size limit is checked after
-/// each item, because a small list can reference the same large value many times.
+/// Copies the items of a Python list, and returns them with their total size in bytes. Fails as soon as the total
+/// exceeds `ARGUMENT_BYTES_MAX`, because even a small list can reference the same large value many times.
 pub(crate) fn items_of<'py, T: FromPyObjectOwned<'py>>(
     list: &Bound<'py, PyList>,
     size_of: impl Fn(&T) -> usize,

@@ -125,8 +125,9 @@ impl Client {
         }))
     }
 
-    /// Closes the client, so that further calls are rejected. Returns a call that releases the client's locks and
-    /// deliveries, or `None` if this process has no connection and so holds none.
+    /// Closes the client, so that further operations are rejected. Returns a `Call` that releases the locks and message
+    /// deliveries that the client holds. Returns `None` if the client has no connection in this process, and so holds
+    /// nothing.
     fn close(&self, has_failed: bool) -> Option<Call> {
         let State::Open(owned) = std::mem::replace(&mut *locked(&self.state), State::Closed) else { return None };
         let connection = Arc::clone(owned.get().ok()?);

@@ -110,9 +110,10 @@ pub(crate) struct Lifeline {
 }
 
 impl Lifeline {
-    /// Returns a stop signal for a background task that this handle keeps running. Closing waits until every signal is
-    /// dropped, so an operation must not take its signal before it starts running. If it never started, closing would
-    /// wait forever.
+    /// Returns a stop signal for a background task that this handle keeps running.
+    ///
+    /// Only call this once the task is sure to run. Closing the handle waits until all signals are dropped, so a signal
+    /// held by a task that never starts would block it forever.
     pub(crate) fn stop(&self) -> StopSignal {
         StopSignal { cancelled: self.cancelled.subscribe(), closing: self.closing.subscribe() }
     }
@@ -186,12 +187,14 @@ impl<T: Send + 'static> Resource<T> {
         resource
     }
 
-    /// Calls `look` with the value. Returns `None` if the value was already taken or cleaned up.
+    /// Calls `look` with the resource's value, and returns its result. Returns `None` if the value was already taken or
+    /// cleaned up.
     pub(crate) fn peek<R>(&self, look: impl FnOnce(&mut T) -> R) -> Option<R> {
         locked(&self.slot).as_mut().map(look)
     }
 
-    /// Takes the value and stops the cleanup task. The caller becomes responsible for cleaning up.
+    /// Takes the value out of the resource, and stops the background task that would have cleaned it up. The caller
+    /// becomes responsible for the cleanup.
     pub(crate) fn take(&self) -> Option<T> {
         let value = locked(&self.slot).take();
         self.lifeline.cancel();

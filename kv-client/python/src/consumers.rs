@@ -86,8 +86,8 @@ pub(crate) fn tend_dead(
     }))
 }
 
-/// Acknowledges, releases, reschedules or extends deliveries, depending on `verdict`. The call returns the ids of the
-/// deliveries that it was too late to settle.
+/// Acknowledges, releases, reschedules or extends message deliveries, depending on `verdict`. The call returns the ids
+/// of any deliveries that were already settled or redelivered.
 #[pyfunction]
 pub(crate) fn settle(
     client: &Client,

@@ -51,13 +51,13 @@ struct TrackedDelivery {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The delivery has not been handed to the application yet, or its consumer was closed by a request to stop, such
-    /// as Ctrl-C. The message is released for redelivery when Python drops the delivery.
+    /// The message is released for redelivery as soon as Python drops the delivery. This state applies before the
+    /// delivery is handed to the application, and after an interrupt such as Ctrl-C has closed its consumer.
     Unstarted,
     /// The delivery was handed to the application.
     HandedOut,
-    /// The delivery was handed to the application, which has not polled the consumer for more since. If Python drops
-    /// the delivery now, that may be because the program is exiting.
+    /// This is the most recent delivery that the application took from its consumer, and the consumer has not been
+    /// polled since. If Python drops the delivery in this state, the program may be exiting.
     Latest,
     /// The Python `for` loop that received the delivery has exited. It is not known yet whether the exit was clean or
     /// caused by a crash.
@@ -65,11 +65,11 @@ enum Stage {
     /// A request to stop, such as Ctrl-C, interrupted the Python loop that received the delivery. The message is
     /// released for redelivery immediately.
     Returned,
-    /// A failure in the application closed the delivery's consumer, so this delivery counts as one of the message's
-    /// attempts. Another thread may still be processing the message.
+    /// The application failed, which closed the delivery's consumer. The delivery therefore uses up one of the
+    /// message's delivery attempts. Another thread may still be processing the message.
     AttemptCounted,
-    /// The delivery's consumer was closed. If `is_clean` is set, no exception was involved. If not, it is not known yet
-    /// whether the application crashed.
+    /// The consumer that received this delivery was closed. `is_clean` is true if it was closed without an exception.
+    /// Otherwise it is not yet known whether the application crashed.
     Closed { is_clean: bool },
     /// The delivery needs no more tracking. It was either acknowledged, failed or released, or its visibility timeout
     /// is no longer extended and will run out.
@@ -129,8 +129,8 @@ impl TrackedDelivery {
         }
     }
 
-    /// Logs why the delivery's visibility timeout is no longer being extended. `kept` is the result of extending it, or
-    /// `None` if the application held the delivery for longer than its `hold` limit.
+    /// Logs a warning that says why the delivery's visibility timeout is no longer being extended. `kept` is the result
+    /// of the attempt to keep extending it, or `None` if the application exceeded its maximum processing time (`hold`).
     fn report(&self, kept: Option<kv_client::Result<()>>) {
         let id = self.delivery.id();
         match kept {
@@ -155,7 +155,8 @@ impl Delivery {
         Self(connection.own((held, lifeline)))
     }
 
-    /// Wraps a delivery that belongs to a worker, which takes care of extending its visibility timeout.
+    /// Wraps a delivery that a worker is processing. No keep-alive task is spawned, because the worker extends the
+    /// visibility timeout itself.
     pub(crate) fn for_worker(connection: &Connection, delivery: topics::Delivery) -> Self {
         let held = TrackedDelivery::new(delivery, Stage::HandedOut);
         Self(connection.own((held, connection.lifeline())))
@@ -165,8 +166,8 @@ impl Delivery {
         Ok(&self.0.get()?.0.delivery)
     }
 
-    /// Returns a call that finishes the delivery by running `end`, for example to acknowledge it. If that fails with
-    /// any error other than `Conflict`, the visibility timeout is still extended, so that the caller can retry.
+    /// Returns a call that finishes the delivery by running `end`, which may for example acknowledge it. If `end` fails
+    /// with an error other than `Conflict`, the delivery is kept alive, so that the caller can retry.
     fn end<Ending>(&self, end: impl FnOnce(topics::Delivery) -> Ending) -> Result<Call>
     where
         Ending: Future<Output = kv_client::Result<()>> + Send + 'static,
@@ -195,8 +196,8 @@ impl Delivery {
         Ok((message((*held.delivery).clone()), held.delivery.attempts, held.delivery.id().to_string()))
     }
 
-    /// Marks this as a delivery that the application has just taken from its consumer. Returns a handle through which
-    /// Python reports that the consumer was polled again, closed or interrupted.
+    /// Records that the application just took this delivery from its consumer. Returns a handle that Python uses to
+    /// report when the consumer is polled again, closed or interrupted.
     fn custody(&self) -> Result<Custody> {
         let held = Arc::clone(&self.0.get()?.0);
         let custody = Custody(ProcessLocal::new(self.0.runtime, held));
@@ -238,8 +239,9 @@ impl Delivery {
     }
 }
 
-/// A handle through which Python reports that the consumer or loop holding a delivery has moved on, exited or been
-/// closed. Unlike a [`Delivery`], this handle doesn't keep the message hidden from other consumers.
+/// A handle that Python uses to report what happened to the consumer of a message delivery: it was polled again, its
+/// loop exited, or it was closed. Unlike a [`Delivery`], this handle doesn't keep the message hidden from other
+/// consumers.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Custody(ProcessLocal<Arc<TrackedDelivery>>);
 
@@ -266,17 +268,17 @@ impl Custody {
         self.change(|_| Stage::LoopEnded);
     }
 
-    /// Records that the delivery's consumer was closed. `is_clean` is false if it was closed because a Python generator
-    /// was closed, in which case the generator's caller may have crashed.
+    /// Records that the delivery's consumer was closed. `is_clean` is false if the consumer was inside an abandoned
+    /// Python generator. In that case it is unknown whether the generator's caller crashed.
     fn close(&self, is_clean: bool) {
         self.change(|_| Stage::Closed { is_clean });
     }
 
-    /// Records that an exception closed the delivery's consumer. If `has_failed` is set, the exception is a failure. If
-    /// not, it is a request to stop, such as Ctrl-C.
+    /// Records that an exception closed the delivery's consumer. `has_failed` is true for an application error, and
+    /// false for a request to stop, such as Ctrl-C.
     ///
-    /// The delivery's visibility timeout only stops being extended if the exception interrupted the loop that received
-    /// this delivery. Other threads may still be processing the consumer's other deliveries.
+    /// If the exception interrupted the loop that received this delivery, the visibility timeout is no longer extended.
+    /// Otherwise the delivery is kept alive, because another thread may still be processing it.
     fn interrupt(&self, has_failed: bool) {
         self.change(|stage| match stage {
             Stage::LoopEnded if has_failed => Stage::Finished,

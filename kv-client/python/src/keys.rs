@@ -251,8 +251,8 @@ fn write<What: 'static>(
     })
 }
 
-/// A write receipt as passed to Python: revision, durability, async write token, previous entry, and a string that says
-/// whether the previous entry is known.
+/// The result of a write, as passed to Python. The fields are the revision, the durability, the token of an async
+/// write, the key's previous entry, and the status of that entry: `"known"`, `"not asked"` or `"forgotten"`.
 type Receipt = (Option<u64>, &'static str, Option<(u64, u64, u64)>, Option<Entry>, &'static str);
 
 fn receipt(receipt: kv_client::Receipt) -> Receipt {

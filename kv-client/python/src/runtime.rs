@@ -98,8 +98,8 @@ impl Runtime {
         self.process_id == process::id()
     }
 
-    /// Admits a call with `bytes` of arguments, which counts as in flight until the permit is dropped. Fails with
-    /// `Overloaded` if the process is at its limit of calls or bytes.
+    /// Admits a call whose arguments take `bytes` bytes. The call counts as in flight until the returned permit is
+    /// dropped. Fails with `Overloaded` if the process already has too many calls or bytes in flight.
     pub(crate) fn admit(&'static self, bytes: usize) -> Result<Permit> {
         let earlier_calls = self.calls.fetch_add(1, Ordering::Relaxed);
         let earlier_bytes = self.argument_bytes.fetch_add(bytes, Ordering::Relaxed);

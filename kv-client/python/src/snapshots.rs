@@ -18,8 +18,8 @@ use crate::{
     waiter::Call,
 };
 
-/// A key range to read from a snapshot: an optional prefix, start key and end key. Without a prefix, the start and end
-/// keys narrow the snapshot's own range.
+/// A key range to read from a snapshot, as a prefix, a start key and an end key, all optional. If there is no prefix,
+/// the start and end keys apply within the range that the snapshot was opened with.
 type InnerBounds = (Option<Key>, Option<Key>, Option<Key>);
 
 #[pyfunction]

@@ -175,8 +175,10 @@ impl Stream {
         }))
     }
 
-    /// Closes the stream and drops any buffered items. If `is_endless` is set, later reads see a normal end of stream.
-    /// If not, later reads fail unless the stream had already been read to its end.
+    /// Closes the stream and drops any buffered items.
+    ///
+    /// Set `is_endless` for a stream that never ends on its own, such as a watch. Later reads then report a normal end
+    /// of stream. For other streams, later reads fail unless all items had already been read.
     fn close(&self, is_endless: bool) {
         let Ok(reading) = self.0.get() else { return };
         reading.buffer.send_modify(|buffer| {

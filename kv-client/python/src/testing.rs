@@ -42,8 +42,11 @@ impl MemoryKv {
         Ok(Client::in_memory(ProcessLocal::new(self.0.runtime, self.0.get()?.clone())))
     }
 
-    /// Injects a failure into matching operations. If `times` is `None`, they keep failing until [`Self::heal`] is
-    /// called.
+    /// Makes operations on the in-memory store fail with the error `kind`. `only` and `key` select which operations
+    /// fail. They fail `times` times, or until [`Self::heal`] is called if `times` is `None`.
+    ///
+    /// If `is_unknown` is set, the error reports an unknown outcome. If `happens` is set, the operation takes effect
+    /// despite the error.
     fn fail(
         &self,
         kind: Text,

@@ -158,7 +158,8 @@ struct RunState {
 
 struct Run {
     txn: Arc<Txn>,
-    /// Reports whether the Python function succeeded. Dropping the sender counts as a failure.
+    /// Reports to the transaction task whether the transaction's Python function succeeded. Dropping the sender counts
+    /// as a failure.
     result_sender: oneshot::Sender<bool>,
 }
 
@@ -170,7 +171,7 @@ enum Event {
 }
 
 enum RunError {
-    /// The Python function raised an exception, which is kept on the Python side.
+    /// The transaction's Python function raised an exception. The exception object itself stays in Python.
     Function,
     Client(kv_client::Error),
 }
@@ -207,8 +208,8 @@ impl Interactive {
         Ok(Self(connection.own(Arc::new(RunState { current: Mutex::default(), events: received.into() }))))
     }
 
-    /// Finishes the current attempt of the transaction, if any. The call returns whether the Python function must be
-    /// run for a new attempt.
+    /// Reports whether the transaction's current attempt, if any, has succeeded. The returned call yields `true` if
+    /// Python must run the transaction's function for a new attempt, and `false` if the transaction is finished.
     fn next_run(&self, has_succeeded: bool) -> Result<Call> {
         let runs = Arc::clone(self.0.get()?);
         Ok(Call::new(async move {

@@ -27,9 +27,11 @@ use crate::{
     stream::{Item, Stream},
 };
 
-/// Starts a worker that processes a topic's messages, and returns it with a stream of its events. The events are
-/// `("start", delivery, attempt)` and `("cancel", id)` for individual jobs, and a final `("end", numbers)`, where
-/// `numbers` holds the delivery counts by outcome.
+/// Starts a worker that processes a topic's messages, and returns it with a stream of events:
+///
+/// - `("start", delivery, attempt)` starts a job. Python reports the job's result through `attempt`.
+/// - `("cancel", id)` cancels a job.
+/// - `("end", numbers)` is the last event. `numbers` holds the counts of done, failed, released and lost deliveries.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "they are the keyword arguments of the Python method")]
 pub(crate) fn work(

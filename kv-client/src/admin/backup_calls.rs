@@ -53,12 +53,12 @@ pub struct Nodes {
     /// Timeout for one backup step, including retries.
     pub patience: Duration,
     channels: Mutex<BTreeMap<NodeId, Arc<OnceCell<Channel>>>>,
-    /// The likely leader of each shard, which receives the next call. Shards without an entry use their preferred
-    /// leader.
+    /// The node that is believed to lead each shard. The next backup request for the shard goes to that node, or to the
+    /// shard's preferred leader if there is no entry.
     leaders: Mutex<BTreeMap<ShardId, NodeId>>,
 }
 
-/// Retry and backoff state for one backup step.
+/// Retry and backoff state for one request of a backup or restore.
 pub struct Retries<'a> {
     nodes: &'a Nodes,
     until: Instant,
@@ -84,13 +84,14 @@ impl Nodes {
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "a shard is missing from the shard map"))
     }
 
-    /// Returns the retry state for a new backup step, whose timeout starts now.
+    /// Returns the retry state for a new request of a backup or restore. The retry timeout starts now.
     pub fn retries(&self) -> Retries<'_> {
         Retries { nodes: self, until: Instant::now() + self.patience, backoff: Duration::from_millis(10) }
     }
 
-    /// Sends backup steps to their nodes concurrently, without retries. Steps for the same node keep their relative
-    /// order in the results. A step that gets no response within `wait` fails with `Timeout`.
+    /// Sends the backup requests in `calls` to their nodes concurrently, without retries, and returns each with its
+    /// result. Requests for the same node keep their relative order. A request that gets no response within `wait`
+    /// fails with `Timeout`.
     pub async fn run(
         &self,
         cut: CutId,
@@ -204,7 +205,8 @@ pub fn overload_pause(refusal: &Error) -> Duration {
 }
 
 impl Retries<'_> {
-    /// Backs off before the next attempt, and requests a shard map refresh unless the error only calls for a backoff.
+    /// Sleeps for the backoff delay before the next attempt. Also requests a refresh of the shard map, unless `error`
+    /// is an overload or a full disk.
     ///
     /// # Errors
     /// Returns `error` if it is not retryable or the retry timeout has expired.

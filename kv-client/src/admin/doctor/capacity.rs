@@ -61,8 +61,8 @@ impl Capacity {
         Self { measured_seconds: longest.map_or(0, |vitals| vitals.growth_seconds), ..Self::forecast(growth, disks) }
     }
 
-    /// Computes the forecast. Each item of `nodes` is a node's id, data size, remaining capacity and share of the hash
-    /// ring.
+    /// Forecasts when each disk will be full, and how many nodes to add. Each item of `nodes` holds a node's id, its
+    /// data size and remaining capacity in bytes, and its share of the hash ring.
     fn forecast(bytes_per_day: Option<f64>, nodes: impl Iterator<Item = (NodeId, u64, u64, f64)>) -> Self {
         let mut disks = Vec::new();
         let mut shortfall = 0.0;

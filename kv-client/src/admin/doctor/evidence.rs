@@ -48,7 +48,8 @@ impl<'a> Evidence<'a> {
         Some((node_names(&Vec::from_iter(nodes.iter().copied().filter(|node| !is_implied(node)))), worst))
     }
 
-    /// Like `nodes_with`, but evaluates `symptom` on the statistics that each node reported.
+    /// Finds the nodes for which `symptom` returns a value, given the node's recent statistics. Returns their formatted
+    /// names and the worst value, like `nodes_with`.
     pub(super) fn vitals_with<T: PartialOrd>(&self, symptom: impl Fn(&v1::Vitals) -> Option<T>) -> Option<(String, T)> {
         self.nodes_with(|node| symptom(self.answers.get(&node.node)?.status.vitals.as_ref()?))
     }

@@ -27,9 +27,10 @@ const SYNC_RATE_MIN: f64 = 0.5;
 const CLOCK_SECONDS_MAX: f64 = 2.0;
 /// Minimum recommended limit on open files. With a lower limit, a node can't keep enough of its data files open.
 const FILES_MIN: u64 = 4_096;
-/// Fraction of the key index memory limit above which a warning is reported. Indexes get sparser as memory runs short,
-/// so their usage levels off at eight ninths of the limit. This threshold is below that, which leaves the operator time
-/// to act.
+/// A warning is reported if a node's key index uses more than this fraction of its memory limit.
+///
+/// The index becomes sparser as memory runs short, so its usage levels off at eight ninths of the limit. This threshold
+/// is lower, to give the operator time to act.
 const INDEX_MEMORY_RATIO_MAX: f64 = 0.7;
 
 fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {

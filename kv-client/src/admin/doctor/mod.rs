@@ -55,7 +55,8 @@ pub struct Checkup {
     pub detail: ClusterDetail,
 }
 
-/// A node's status response with the time span from request to response, or the reason the node didn't respond.
+/// The result of querying one node's status. On success, it holds the response and the period from request to response.
+/// On failure, it holds the reason the node didn't respond.
 #[doc(hidden)] // Used by kv-server.
 pub type Answer = std::result::Result<(v1::StatusResponse, Range<SystemTime>), String>;
 
@@ -81,7 +82,7 @@ impl Admin {
 }
 
 impl Checkup {
-    /// Runs the health checks on status responses that a node has already collected.
+    /// Runs the cluster health checks on the given status responses, without querying any node.
     #[doc(hidden)]
     #[must_use]
     pub fn of(cluster: ClusterId, map: &ShardMap, answers: BTreeMap<NodeId, Answer>) -> Self {

@@ -17,7 +17,8 @@ use crate::{
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Invitation {
-    /// The nodes that confirmed the invitation, through which the host can join. Never empty.
+    /// The members that confirmed the invitation. The invited host can join the cluster through any of them. Never
+    /// empty.
     pub through: Vec<NodeId>,
     /// The nodes that didn't confirm the invitation, each with its error.
     pub missed: BTreeMap<NodeId, Error>,

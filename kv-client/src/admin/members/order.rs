@@ -19,9 +19,10 @@ use crate::{
 /// Interval at which the cluster is polled while waiting for an admin operation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An admin operation, created by the methods of [`Admin`]. Awaiting it returns once the cluster has recorded the
-/// operation. Use [`Order::wait`] to wait for completion instead. Submitting the same operation again has no effect,
-/// except that a shard whose split has finished is split again.
+/// An admin operation, created by the methods of [`Admin`]. Awaiting it submits the operation, and returns once the
+/// cluster has recorded it. Use [`Order::wait`] to wait for completion instead.
+///
+/// Operations are idempotent, except for splits: resubmitting a split that has finished splits the shard again.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is submitted until it is awaited"]
 pub struct Order {

@@ -51,7 +51,8 @@ impl Progress {
         u8::try_from(percent).unwrap_or(99).min(99)
     }
 
-    /// Returns the progress of an operation that the cluster has not accepted yet because of `error`.
+    /// Returns a progress report that says that the cluster has not accepted the admin operation yet, with `error` as
+    /// the reason.
     pub(crate) fn not_accepted(error: &Error) -> Self {
         let step = Step { shard: None, reason: Reason::NotTaken(error.message().to_owned()) };
         Self { steps: vec![step], ..Self::default() }
@@ -74,7 +75,8 @@ impl fmt::Display for Progress {
 /// The cluster state in which an admin operation is complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// An operator has called `accept_plan`, so the cluster may replace nodes and split shards automatically.
+    /// The cluster no longer waits for `accept_plan`, the operator's permission to replace nodes and split shards
+    /// automatically.
     Accepted,
     /// The node is active and accepts replicas.
     Active(NodeId),
@@ -84,8 +86,8 @@ pub(crate) enum Goal {
     Removed(Vec<NodeId>),
     /// The shard's replicas are on exactly these nodes.
     Placed(ShardId, Vec<NodeId>),
-    /// The shard has been split. The second and third fields describe the shard when the operation was submitted: the
-    /// child shard of any split that was already in progress, and the shard's hash ring range.
+    /// The shard has been split. The other two fields record the shard's state at submission, in order to detect
+    /// completion: the child shard of any split that was already in progress, and the shard's hash ring range.
     Split(ShardId, Option<ShardId>, Option<RangeInclusive<u64>>),
     /// The node is the shard's leader.
     Led(ShardId, NodeId),
@@ -96,8 +98,8 @@ pub(crate) enum Goal {
 pub(crate) struct ProgressTracker {
     goal: Goal,
     total: usize,
-    /// Whether any polled shard map has shown the operation yet. Until then, a map that doesn't show the operation may
-    /// simply predate it.
+    /// Whether the admin operation has appeared in any of the shard maps polled so far. Until it has, its absence from
+    /// a map may only mean that the map is older than the operation.
     has_begun: bool,
 }
 

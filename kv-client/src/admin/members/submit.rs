@@ -51,8 +51,8 @@ impl Request {
 
 /// Submits admin operations to a cluster, with a timeout for the cluster to accept them.
 ///
-/// The timeout only starts when the operation is sent, after an initial status query. That query waits for unresponsive
-/// nodes, which are often the reason for the operation.
+/// Each submission starts with a status query, which doesn't count towards the timeout. The query has to wait for any
+/// unresponsive nodes, and admin operations are often run precisely because a node is unresponsive.
 #[derive(Debug)]
 pub(crate) struct Submitter<'a> {
     pub(crate) cluster: &'a Arc<Cluster>,

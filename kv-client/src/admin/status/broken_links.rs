@@ -69,8 +69,8 @@ pub(crate) fn is_unreachable(node: NodeId, map: &ShardMap, answers: &BTreeMap<No
     answers.contains_key(&node) && 2 * failing.count() >= answers.len().max(2)
 }
 
-/// Returns whether the peer was reachable and only rejected the connection because one of the two nodes just joined. In
-/// that case the next attempt will succeed.
+/// Returns whether a failed connection from node `from` to `peer` is a harmless side effect of one of them joining the
+/// cluster. In that case the peer is reachable, and the next attempt will succeed.
 fn is_part_of_a_join(map: &ShardMap, from: NodeId, peer: &v1::UnreachedPeer) -> bool {
     let is_new = |node| map.members.standing(node) == Standing::Filling;
     match peer.reason.as_str() {

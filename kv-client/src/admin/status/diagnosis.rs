@@ -138,7 +138,8 @@ fn unreachable_reason(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId])
     (!links.is_empty()).then_some(Reason::Unreachable { links })
 }
 
-/// Returns the next step of a shard's placement plan, based on the status reported by the shard's leader.
+/// Returns what an in-progress change to a shard's replicas is currently doing or waiting for, based on the status that
+/// the shard's leader reported.
 fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatus, layout: &Layout) -> Reason {
     let follower = |replica: &Replica| leader_status.followers.iter().find(|follower| follower.replica == replica.id);
     let is_silent = |replica: &&Replica| follower(replica).is_some_and(|follower| !follower.active);

@@ -103,8 +103,8 @@ impl Layout {
         obstacles.into_iter().map(|(node, (verb, what))| format!("splits wait for node {node}, which {verb} {what}"))
     }
 
-    /// Describes the replica moves that will start once an operator allows automatic changes with `accept_plan`, in one
-    /// sentence per cause.
+    /// Describes the replica moves that are waiting for an operator to allow automatic changes with `accept_plan`.
+    /// Returns one sentence for each reason that replicas will move.
     fn moves_after_acceptance(&self) -> Vec<String> {
         let mut moves = Vec::new();
         let hosts: BTreeSet<_> =

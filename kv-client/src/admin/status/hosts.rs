@@ -38,8 +38,8 @@ impl Layout {
         self.nodes.iter().filter(|node| node.node == node.host && node.standing.takes_replicas()).count()
     }
 
-    /// Returns the command that adds a node, quoted for inclusion in advice. The command also works for a cluster that
-    /// was bootstrapped with `--cluster`.
+    /// Returns the `kv-server` command line that adds a node to this cluster, in backticks, for use in messages to
+    /// operators. The command also works for a cluster that was bootstrapped with `--cluster`.
     #[doc(hidden)]
     #[must_use]
     pub fn command_to_add_node(&self) -> String {

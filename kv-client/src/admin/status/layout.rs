@@ -19,7 +19,7 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// The error recorded in place of a member's report when a different node responds at that member's address.
+/// The error message shown as a member's status when a different node responds at that member's address.
 pub const ADDRESS_TAKEN: &str = "another node has its address";
 
 /// The lowest cluster feature level that supports membership changes.
@@ -138,8 +138,8 @@ pub struct Node {
     pub is_slow: bool,
     /// Whether the node's disk is stalled, so that the node can't help commit writes.
     pub is_stalled: bool,
-    /// Whether the node is repairing data files that another program destroyed. The node can't restart without those
-    /// files.
+    /// Whether some of the node's data files were destroyed by another program, and the node is still repairing them.
+    /// It would not be able to restart in this state.
     pub lacks_files: bool,
     /// The reason the node is not ready, or `None` if it is ready or didn't report a reason.
     pub unready_reason: Option<String>,
@@ -251,8 +251,8 @@ impl Shard {
         self.replicas.iter().chain(planned).any(|replica| replica.node == node)
     }
 
-    /// Returns the status of the shard's pending change as a `Step`, which holds the shard's id and its `reason`.
-    /// Returns `None` if no change is due.
+    /// Returns the status of the pending change to this shard, as a `Step` of a progress report. Returns `None` if no
+    /// change is pending.
     #[must_use]
     pub fn step(&self) -> Option<Step> {
         Some(Step { shard: Some(self.shard), reason: self.reason.clone()? })

@@ -18,9 +18,10 @@ impl Layout {
             && self.nodes.iter().all(is_upgraded)
     }
 
-    /// Returns whether the cluster may still reassign preferred leaders automatically, either now or once it reaches
-    /// the feature level that supports this. Returns false if the cluster can't reach that level because of an upgrade
-    /// hold, an outdated or unresponsive node, or a broken network link.
+    /// Returns whether the cluster may still reassign the shards' preferred leaders automatically.
+    ///
+    /// If the cluster's feature level is too low for this, returns whether it can reach the required level. It can't
+    /// while the upgrade is on hold, a node is outdated or unresponsive, or a network link is broken.
     #[must_use]
     pub fn is_placing_leaders(&self) -> bool {
         if self.level < Level::LEADER_PLACEMENT.0 {
@@ -34,8 +35,9 @@ impl Layout {
         }
     }
 
-    /// Returns whether all nodes responded and run a build that supports automatic leader placement. Nodes don't report
-    /// the feature level of their build, so this checks for the `leaders` setting, which older builds don't report.
+    /// Returns whether all nodes responded and run a build that supports automatic leader placement. Support is
+    /// inferred from whether a node reports the `leaders` setting, because nodes don't report their build's feature
+    /// level.
     fn can_all_nodes_place_leaders(&self) -> bool {
         let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
         setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len())

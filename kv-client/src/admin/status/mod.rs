@@ -52,9 +52,10 @@ pub struct ClusterDetail {
 }
 
 impl ClusterDetail {
-    /// Returns whether the cluster is fully available (see [`ClusterStatus::is_whole`]) and every node has applied all
-    /// committed entries. A node that doesn't report whether it has caught up only has to be ready. Nodes that the
-    /// cluster doesn't need (see [`Layout::can_spare`]) may be down.
+    /// Returns whether every shard has a leader, and every node is ready and has applied all committed entries.
+    ///
+    /// Unlike in [`ClusterStatus::is_whole`], nodes that the cluster doesn't need may be down (see
+    /// [`Layout::can_spare`]). A node that doesn't report whether it has caught up only has to be ready.
     #[must_use]
     pub fn is_caught_up(&self) -> bool {
         let has_caught_up = |node: &NodeStatus| {
@@ -111,8 +112,8 @@ pub(crate) async fn fetch_cluster_detail(cluster: &Cluster) -> Result<ClusterDet
     query_all_nodes(cluster).await.map(|(map, responses)| detail(cluster.routing.cluster(), &map, &responses))
 }
 
-/// Queries all nodes as described for [`fetch_cluster_detail`], and returns the newest shard map along with each node's
-/// response.
+/// Queries the status of all nodes concurrently, including any that only appear in a newer shard map from one of the
+/// responses. Returns the newest shard map and each node's response. See [`fetch_cluster_detail`].
 pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTreeMap<NodeId, NodeQueryResult>), Error> {
     let routing = &cluster.routing;
     let mut map = routing.router().map().cloned().unwrap_or_default();

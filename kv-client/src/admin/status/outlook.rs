@@ -34,13 +34,13 @@ pub struct Outlook {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RepairHold {
-    /// Another node is already being replaced.
+    /// The cluster is not replacing unresponsive nodes because it is already replacing another node.
     Replacing,
     /// All nodes in a zone are unresponsive.
     ZoneSilent,
     /// Multiple nodes are unresponsive, and they make up more than a fifth of the cluster.
     ManySilent,
-    /// The `repair-paused` setting is enabled.
+    /// An operator paused the replacement of unresponsive nodes with the `repair-paused` setting.
     Paused,
 }
 

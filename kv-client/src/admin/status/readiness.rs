@@ -12,8 +12,9 @@ use kv_core::{
 use super::layout::{Layout, Node, Shard};
 
 impl Layout {
-    /// Returns whether `node` can stay down while another node is restarted. For that, `node` must be draining, dead or
-    /// leaving. Every shard that still has a replica on `node` must also keep its quorum with both nodes down.
+    /// Returns whether the cluster can do without `node` while another node is restarted. This requires that `node` is
+    /// draining, dead or leaving, and that each shard with a replica on it would still have a quorum with both nodes
+    /// down.
     #[must_use]
     pub fn can_spare(&self, node: NodeId) -> bool {
         let is_ready = |other: &NodeId| *other != node && self.node(*other).is_some_and(Node::can_commit);
@@ -24,16 +25,18 @@ impl Layout {
             && self.shards.iter().map(Shard::nodes).all(keeps_quorum)
     }
 
-    /// Returns the number of the given nodes that are in their most common zone. A shard with replicas on these nodes
-    /// survives the loss of any one zone if the result is less than half the number of nodes.
+    /// Returns the largest number of the given nodes that are in the same zone. If this is less than half of them, a
+    /// shard with replicas on these nodes survives the loss of any one zone.
     #[must_use]
     pub fn crowding(&self, nodes: &[NodeId]) -> usize {
         Zones::new(nodes.iter().filter_map(|node| Some((*node, self.node(*node)?.zone.as_str())))).crowding(nodes)
     }
 
-    /// Returns the shards for which a single zone holds two or more replicas and at least half of all replicas. The
-    /// result is sorted by id. It is empty if all nodes are in the same zone, because such a cluster is not meant to
-    /// survive a zone failure.
+    /// Returns the shards whose replicas are concentrated in one zone, sorted by id. That means that the zone holds at
+    /// least two of the shard's replicas, and at least half of them.
+    ///
+    /// The result is empty if all nodes are in the same zone, because such a cluster is not meant to survive a zone
+    /// failure.
     #[must_use]
     pub fn crowded_shards(&self) -> Vec<ShardId> {
         let zones = self.zones();
@@ -46,8 +49,10 @@ impl Layout {
         self.shards.iter().filter(is_crowded).map(|shard| shard.shard).collect()
     }
 
-    /// Returns whether a shard has a working leader. A leader that its followers report but that didn't respond to this
-    /// client still counts as working, unless the leaders of other shards have lost contact with its node.
+    /// Returns whether a shard has a working leader.
+    ///
+    /// The leader need not have responded to this client, as long as its followers name it. Such a leader counts as
+    /// working unless the leaders of other shards have lost contact with its node.
     #[must_use]
     pub fn is_served(&self, shard: &Shard) -> bool {
         let leader = shard.leader.and_then(|leader| self.node(leader));
@@ -69,8 +74,8 @@ impl Layout {
         Zones::new(self.nodes.iter().map(|node| (node.node, node.zone.as_str())))
     }
 
-    /// Returns whether the cluster will move one of the shard's replicas to another zone, once automatic changes are
-    /// allowed.
+    /// Returns whether the cluster can spread the shard more evenly across zones by moving one of its replicas. It will
+    /// do so once the operator has allowed automatic changes.
     pub(crate) fn is_spread_due(&self, shard: &Shard) -> bool {
         let voters = shard.nodes();
         if self.level < Level::ZONE_PLACEMENT.0 || self.crowding(&voters) <= 1 {
