@@ -63,8 +63,10 @@ pub(super) struct OriginPolicy {
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// Middleware that checks the host and origin of requests to the key-value API and the web UI's event stream, and adds
-/// security and CORS headers. It runs before authorization, because a CORS preflight request carries no credentials.
+/// Middleware that validates the `Host` and `Origin` headers, and adds security and CORS headers to the response. It
+/// applies to the key-value API and the web UI's event stream.
+///
+/// It runs before authorization, because a CORS preflight request carries no credentials.
 pub(super) async fn enforce_origin_policy(
     State(rules): State<Arc<OriginPolicy>>,
     request: Request,

@@ -9,7 +9,8 @@ use kv_proto::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
 use super::query::Query;
 use crate::{access::Caller, api::gateway::Gateway};
 
-/// An admitted HTTP data request, without its body.
+/// An HTTP request to the key-value API that has passed admission control, in the form that handlers receive. The body
+/// is passed separately.
 pub(super) struct Call<'a> {
     pub(super) gateway: &'a Gateway,
     pub(super) caller: Caller,

@@ -74,8 +74,9 @@ impl Condition {
     }
 
     /// Returns the revision that the key must have for a write to succeed, or `None` if the write is unconditional.
-    /// Fails for `NotAt` and `Present`, which can't be expressed as one revision. The PUT and PATCH handlers handle
-    /// `Present` before they call this.
+    ///
+    /// Fails for `If-Match: *` and for `If-None-Match` with ETags, because neither corresponds to a single revision.
+    /// PUT and PATCH do support `If-Match: *`, but handle it before calling this.
     pub(super) fn for_write(self) -> Result<Option<u64>, Error> {
         match self {
             Self::Always => Ok(None),
@@ -91,11 +92,11 @@ impl Condition {
     }
 }
 
-/// Validates the `If-Match` and `If-None-Match` headers of a request for a resource that has no ETag, such as a topic
-/// or a key listing. Only conditions that can't change the outcome are accepted.
+/// Validates the `If-Match` and `If-None-Match` headers for a resource that has no ETag, such as a topic or a key
+/// listing. A condition is only accepted if the request would behave the same without it.
 ///
-/// Set `needs_absence` if the request creates the resource and fails when it already exists. `If-None-Match: *` is then
-/// accepted. All other requests need an existing resource, so they accept `If-Match: *` instead.
+/// Set `needs_absence` for a request that creates the resource and fails if it already exists. Such a request accepts
+/// `If-None-Match: *`. All other requests need an existing resource, so they accept `If-Match: *` instead.
 pub(super) fn check_untagged(headers: &HeaderMap, needs_absence: bool) -> Result<(), Error> {
     let is_any = |name| headers.get_all(name).iter().map(|line| line.as_bytes().trim_ascii() == b"*");
     if !is_any(header::IF_MATCH).all(|is_any| is_any && !needs_absence) {

@@ -43,13 +43,13 @@ use super::{
 };
 use crate::{access::Caller, api::gateway::charge, shared::Shared, support::stop::stopping};
 
-/// Target size in bytes of a chunk of the event stream. A chunk ends with the event that reaches this size.
+/// Target size of a chunk of server-sent events, in bytes. Events are added to a chunk until it reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum length of a server-sent event's id, unless the client requests `ids=full`. A client that reconnects sends
 /// the id back in a header, and nginx rejects header lines of 8 KiB.
 const ID_CHARS_MAX: usize = 8_000;
-/// The server-sent event id that replaces a watch token (resume position) that is too long for a header. It can't be
-/// mistaken for a real token, since no token is this short.
+/// A placeholder id for server-sent events, used when the watch's resume token is too long for an HTTP header. It can't
+/// be mistaken for a real token, since no token is this short.
 const RELIST: &str = "relist";
 /// Response headers of an event stream. `x-accel-buffering` stops nginx from buffering the events.
 pub(super) const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
@@ -58,8 +58,8 @@ pub(super) const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stre
 pub(super) struct WatchFeed(BoxStream<'static, Result<v1::WatchResponse, Error>>);
 
 impl WatchFeed {
-    /// Starts a watch, waiting up to `wait`, and returns it with its first response. The watch delivers every change
-    /// after that response.
+    /// Starts a watch, and waits up to `wait` for its first response. Returns the watch and that response. The watch
+    /// then delivers every later change.
     pub(super) async fn start(
         call: &Call<'_>,
         request: v1::WatchRequest,
@@ -143,8 +143,8 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     Ok((HEADERS, body).into_response())
 }
 
-/// Builds the error for an invalid stream start position, which came from either the `Last-Event-ID` header or the
-/// query parameter `parameter`.
+/// Builds the error for a request whose position for resuming an event stream is invalid. The message names the source
+/// of that position: the `Last-Event-ID` header if `is_in_header` is set, or else the query parameter `parameter`.
 pub(super) fn invalid_start(is_in_header: bool, parameter: &str, cause: &str) -> Problem {
     if is_in_header {
         return Problem::invalid(format!("the Last-Event-ID header is invalid: {cause}"));
@@ -158,25 +158,26 @@ struct EventWriter {
     caller: Caller,
     keys_only: bool,
     id_chars_max: usize,
-    /// Bytes of server-sent event ids that were written but not yet counted against the user's rate limit. The one
-    /// watch token in each watch response is counted separately, by the watch.
+    /// Number of bytes that were sent as event ids but not yet counted against the user's rate limit. This excludes the
+    /// resume token of each watch response, which the watch counts itself.
     id_bytes: usize,
     /// The resume position (watch token) of the most recent watch response.
     token: Bytes,
     /// The events of the current watch response that haven't been written to the HTTP stream yet.
     events: VecDeque<v1::Event>,
-    /// The resume position (watch token) after the events written so far, used as the event id partway through a watch
-    /// response. `None` if the response has at most one event, and so needs no intermediate ids.
+    /// The watch's resume token as of the last event that was written. It serves as the event id when a watch response
+    /// is split into several server-sent events. `None` if the current response has at most one event.
     written_token: Option<WatchToken>,
-    /// The unwritten remainder of a large value that is being sent in chunks, and the closing text of the server-sent
-    /// event that contains the value.
+    /// State for streaming a large value in several chunks: the bytes that are still to be sent, and the text that ends
+    /// the server-sent event after them.
     rest: Option<(Bytes, String)>,
 }
 
 impl EventWriter {
-    /// Returns the first chunk of the event stream, which announces that the watch started. If `is_lost` is set, the
-    /// client reconnected with the id [`RELIST`] instead of a resume position, and the chunk also reports that its
-    /// history is lost.
+    /// Returns the first chunk of the event stream, which announces that the watch started.
+    ///
+    /// Set `is_lost` if the client reconnected with the placeholder id [`RELIST`], from which a watch can't resume. The
+    /// chunk then also contains a `history_lost` event.
     fn first_chunk(&self, is_lost: bool) -> String {
         let id = self.id(&self.token);
         if !is_lost {

@@ -41,8 +41,8 @@ pub(super) fn line(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("all names are strings, and a string takes all that is written") + "\n"
 }
 
-/// Serializes an entry with an empty value, and splits the JSON where the value's text belongs, so that a large value
-/// can be streamed between the two halves.
+/// Returns the JSON text before and after an entry's value, so that a large value can be streamed between the two
+/// parts.
 pub(super) fn split_at_value(entry: Entry<'_>) -> (String, String) {
     const NAME: &str = "\"value\":\"";
     let mut before = line(&Entry { value: Some(&[]), ..entry });

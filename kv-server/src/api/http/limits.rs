@@ -42,13 +42,16 @@ use crate::net::limits::{
     memory::{PortMemory, SMALL_VALUE_BYTES, no_memory_for_request},
 };
 
-/// Maximum number of HTTP connections reserved for health checks. The port reserves an eighth of its connections for
-/// them, capped at this number. It reserves another eighth for short requests, capped at `SHORT_REQUEST_SLOTS_MAX`.
+/// Maximum number of HTTP connections reserved for health checks. An eighth of the port's connections are reserved for
+/// them, up to this limit.
+///
+/// Another eighth is reserved for short requests, up to `SHORT_REQUEST_SLOTS_MAX`.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 const SHORT_REQUEST_SLOTS_MAX: usize = 128;
-/// The memory limit for clients is divided by this number to get the budget for HTTP request bodies. While requests use
-/// less than that budget, bodies are read immediately. Beyond it, large bodies wait for space in a second budget of the
-/// same size.
+/// Divisor that gives the memory budget for HTTP request bodies, as a share of the node's memory limit for clients.
+///
+/// Bodies are read immediately while requests use less than this budget. Once it is used up, each large body must first
+/// reserve its memory from a second budget of the same size.
 const BODIES_DIVISOR: usize = 3;
 /// How long a request body may wait for memory before the request is rejected.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +68,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Slots {
     connections_max: usize,
     free: Arc<Semaphore>,
-    /// When fewer connection slots than this are free, the remaining ones are kept for short requests.
+    /// Number of HTTP connection slots that are reserved for short requests. Long-running requests, such as event
+    /// streams, can't use them.
     free_min: usize,
     /// Permits for long-running requests, such as long polls and event streams.
     waits: Arc<Semaphore>,
@@ -170,9 +174,9 @@ struct OpenRequest {
 pub(super) struct Slot {
     request: Arc<OpenRequest>,
     body_memory: Arc<Semaphore>,
-    /// The permits that this request's body holds from `body_memory`.
+    /// The memory that this request has reserved from the budget for large request bodies, if any.
     reserved: Option<OwnedSemaphorePermit>,
-    /// Number of request body bytes currently charged to the connection.
+    /// Number of bytes of the request's body that currently count towards the connection's memory usage.
     body_bytes: usize,
     is_received: bool,
 }

@@ -34,8 +34,8 @@ use crate::api::gateway::ScanPages;
 const ENTRIES_MAX: usize = 1_000;
 /// Maximum total bytes of keys and values in a listing page. A page with a single entry may be larger.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Headers that show that a request came through a proxy. By default nginx adds none of them, so it is recognized by
-/// its use of HTTP/1.0 instead.
+/// Request headers that indicate a proxy. nginx adds none of them by default, so HTTP/1.0 requests, which nginx sends,
+/// also count as proxied.
 const PROXY_HEADERS: [&str; 7] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-prefix", "x-forwarded-proto", "x-real-ip"];
 
@@ -115,8 +115,10 @@ fn is_proxied(head: &Parts) -> bool {
     head.version == Version::HTTP_10 || PROXY_HEADERS.iter().any(|name| head.headers.contains_key(*name))
 }
 
-/// Rewrites `/?after=...` to `/v1/keys?after=...`. This supports clients that build the URL of a key listing's next
-/// page by appending the relative `next` link to the node's base URL.
+/// Rewrites the request path `/?after=...` to `/v1/keys?after=...`.
+///
+/// A key listing may link to its next page with the relative URL `?after=...`. Some clients append that link to the
+/// node's base URL instead of resolving it, and so request the root path.
 pub(super) async fn rewrite_root_listing(mut request: Request) -> Request {
     let is_next =
         |query: &&str| query.split('&').any(|pair| pair.starts_with("after=") || pair.starts_with("after64="));

@@ -115,9 +115,10 @@ async fn metrics(State(pages): State<Arc<ProbeState>>) -> impl IntoResponse {
     }
 }
 
-/// Returns the metrics text for a scrape that arrived at `arrived`. Reuses the cached text if its data is newer than
-/// the scrape, or if the rate limit on rendering is exceeded. In all other cases, awaits `report` and passes the result
-/// to `render`.
+/// Returns the metrics text for a scrape request that arrived at time `arrived`.
+///
+/// The cached text is reused if its data was collected after the request arrived, or if metrics are being rendered too
+/// often. Otherwise this awaits `report` and passes the result to `render`.
 async fn scrape<R: Send + 'static>(
     last: &Arc<Mutex<RenderedMetrics>>,
     arrived: Instant,

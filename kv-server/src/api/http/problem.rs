@@ -33,7 +33,7 @@ pub(super) struct Problem {
     status: StatusCode,
     error: Error,
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// The key whose transaction requirement failed, if any.
+    /// If the error is a failed transaction precondition, the key that the precondition was on.
     key: Option<Box<[u8]>>,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Document<'a> {
     current: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    /// The key that the error concerns, flattened into a `key` or `key64` field.
+    /// The key that the error is about. It is serialized as a `key` field, or in base64 as a `key64` field.
     #[serde(flatten)]
     key: Option<Value>,
 }

@@ -147,8 +147,9 @@ impl Query {
         v1::KeyRange { prefix, from, to }
     }
 
-    /// Rewrites an "invalid range" error to say which of the query parameters in `names` is too long. The original
-    /// error can't name the parameter, because the store only sees the resulting key range.
+    /// Improves an "invalid range" error by saying which of the query parameters in `names` is too long. The original
+    /// error can't name the parameter, because the store only sees the key range built from it. Other errors are
+    /// returned unchanged.
     pub(super) fn explain_oversized_bound(&self, names: &[&str], error: Error) -> Error {
         let long = names.iter().find(|name| self.bytes(name).is_some_and(|bound| bound.len() > KEY_BYTES_MAX));
         match long {

@@ -164,8 +164,9 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
 
 /// Returns the deduplication id of a publish request, from the `id` parameter or else the `Idempotency-Key` header.
 ///
-/// Libraries send that header automatically, and release 0.1.2 ignores it, so the header must never make a publish
-/// fail. It is therefore ignored below cluster feature level 4, and a value that is too long for an id is hashed.
+/// The header must never make a publish fail, because HTTP libraries send it automatically and release 0.1.2 accepted
+/// such requests by ignoring it. It is therefore ignored below cluster feature level 4, and hashed if it is too long
+/// for an id.
 fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     call.query.bytes("id").or_else(|| {
         let header = call.head.headers.get("idempotency-key")?.as_bytes();

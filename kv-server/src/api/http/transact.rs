@@ -59,8 +59,8 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Rejects a transaction that writes and has an `Idempotency-Key` header, but no precondition (`require` list).
-/// Libraries retry requests with that header, and only a precondition can keep the transaction from being applied
+/// Rejects a write transaction that has an `Idempotency-Key` header but no preconditions in its `require` list. HTTP
+/// libraries retry requests that have this header, and only a precondition can keep a transaction from being applied
 /// twice.
 fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result<(), Problem> {
     let has = |list: &str| fields.get(list).and_then(Value::as_array).is_some_and(|steps| !steps.is_empty());
@@ -74,9 +74,11 @@ fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result
     Ok(())
 }
 
-/// Converts JSON numbers in a transaction's `revision` and `by` fields to decimal strings, which the parser shared with
-/// the WebSocket API expects. Numbers are accepted here because the other HTTP routes return integers. A float keeps
-/// its decimal point or exponent, so that the parser rejects it instead of rounding it.
+/// Converts the JSON numbers in a transaction's `revision` and `by` fields to strings.
+///
+/// The transaction parser is shared with the WebSocket API and expects decimal strings. HTTP clients may also send
+/// numbers, because the other HTTP routes return numbers. A float is converted as written, so that the parser rejects
+/// it instead of rounding it.
 fn quote_numbers(fields: &mut Map<String, Value>) {
     for (list, name) in [("require", "revision"), ("increment", "by")] {
         let steps = fields.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();

@@ -30,8 +30,8 @@ pub(crate) struct Failure {
     code: i32,
     pub(crate) outcome: Outcome,
     retry_after: Option<Duration>,
-    /// If a precondition on a key's revision failed, the revision that the key actually has. For a transaction, the
-    /// `key` field says which key that is.
+    /// The key's actual revision, if the error is a failed revision precondition. For a transaction, the `key` field
+    /// identifies the key.
     current: Option<u64>,
     key: Option<Box<[u8]>>,
 }

@@ -77,7 +77,7 @@ fn put(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
     })
 }
 
-/// The TTL that a put sets on its key: none, a new one, or the existing one.
+/// How a put affects its key's TTL: it removes the TTL, sets a new one, or keeps the existing one.
 pub(crate) enum Lifetime {
     Forever,
     For(Duration),

@@ -21,7 +21,8 @@ pub(crate) struct Certificates {
     /// *.kv.example.
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
-    /// Create or renew the certificate for this user. A new certificate authority also issues one for `admin`.
+    /// Create or renew the certificate for this user. When the certificate authority is first created, a certificate
+    /// for `admin` is issued as well.
     #[arg(long = "user", value_name = "NAME")]
     users: Vec<String>,
 }

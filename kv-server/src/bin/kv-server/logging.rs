@@ -8,8 +8,7 @@ use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt, reload, util
 
 use crate::output;
 
-/// The modules that emit log lines and have since moved, as pairs of their path in release 0.1.1 and their current
-/// path.
+/// Modules that write log lines and were moved after release 0.1.1. Each pair holds the old path and the current path.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("access", "shared::security"),
     ("audit", "telemetry::audit"),
@@ -41,8 +40,8 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("tls", "net::tls"),
 ];
 
-/// Extends a log filter so that directives for old module paths also apply to the modules' current paths. The original
-/// directives come last, so they take precedence.
+/// Extends a log filter so that directives written for a module's old path still apply after the module was moved. The
+/// user's original directives come last, so they take precedence over the added ones.
 fn with_moved_modules(filter: &str) -> String {
     let mut named: Vec<_> =
         filter.split(',').filter_map(|word| word.trim().strip_prefix("kv_server::")?.rsplit_once('=')).collect();

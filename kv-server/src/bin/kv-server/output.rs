@@ -32,8 +32,8 @@ use crate::tokens;
 
 /// Maximum number of bytes queued for stdout or stderr. Log lines that don't fit are dropped.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
-/// Extra capacity of the stdout and stderr queues, in bytes, that log lines can't use. It is reserved for other output,
-/// most importantly the process's final message.
+/// Extra space in the stdout and stderr queues, in bytes, that is reserved for output other than log lines. Most
+/// importantly, it leaves space for the last message that the process prints before it exits.
 const PRINTED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum time that the process waits on exit for its queued output to be written.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
@@ -44,8 +44,8 @@ static STDOUT: OutputQueue = OutputQueue::new();
 static STDERR: OutputQueue = OutputQueue::new();
 
 thread_local! {
-    /// Collects the warnings about dropped lines that an output writer thread logs. They bypass the output queue, so
-    /// that each appears at the point where the lines are missing.
+    /// A buffer that captures the "lines were dropped" warning while an output writer thread logs it. This lets the
+    /// warning bypass the output queue, so that it appears exactly where the lines are missing.
     static OWN_LINES: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 
     /// Collects the lines that this thread prints inside [`captured`].
@@ -205,7 +205,8 @@ impl OutputQueue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a line if it fits or the queue is empty. Otherwise drops the line and counts it as lost.
+    /// Queues a line of output. If the queue is full, drops the line and counts it as lost. An empty queue accepts a
+    /// line of any size.
     fn push(&self, text: &[u8], extra_capacity: usize) {
         let mut waiting = self.lock();
         if !waiting.lines.is_empty() && waiting.bytes + text.len() > QUEUE_BYTES_MAX + extra_capacity {
@@ -219,8 +220,8 @@ impl OutputQueue {
         self.line_queued.notify_one();
     }
 
-    /// Blocks until the output queue has a line to write, and returns it. If the queue is empty but lines were dropped,
-    /// returns an empty line that carries the number of dropped lines.
+    /// Blocks until there is a line to write, and returns it. If the queue is empty but some dropped lines were not
+    /// reported yet, returns a `Line` with no text and their count in `lost`.
     fn next(&self) -> Line {
         let mut waiting = self.lock();
         waiting.is_writing = false;

@@ -65,8 +65,8 @@ const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
-/// The content type and contents of the web UI's static files, in the order of [`PAGE_FILES`]. The first of those, the
-/// HTML page, is left out because it is rendered from a template.
+/// The content type and text of each static file of the web UI, in the same order as the paths in [`PAGE_FILES`]. There
+/// is no entry for the first path, the HTML page, because it is rendered from a template.
 const FILES: [(&str, &str); PAGE_FILES.len() - 1] = [
     ("text/css", include_str!("../../../../templates/page.css")),
     ("text/javascript", include_str!("../../../../templates/page.js")),

@@ -65,8 +65,8 @@ pub(super) struct Viewer<'a> {
     /// Whether the HTTP port serves the key-value API (`--http-data`).
     pub(super) has_keys: bool,
     pub(super) may_read: &'a dyn Fn(&[u8]) -> bool,
-    /// The topics that the user can read. Set only on the web UI's topics screen, and only if the HTTP port serves the
-    /// key-value API.
+    /// The topics that the user may read. `None` unless the user is viewing the web UI's topics screen and the HTTP
+    /// port serves the key-value API.
     pub(super) topics: Option<&'a Topics>,
 }
 
@@ -158,7 +158,8 @@ impl Screen<'_> {
         }
     }
 
-    /// Returns the rows of the shard table, and the number of rows that didn't fit.
+    /// Returns the rows of the web UI's shard table, and the number of rows that were omitted because they exceed
+    /// `SHARDS_MAX`.
     fn shards(&self) -> (Vec<(&Shard, &ShardStatus, State)>, usize) {
         let ScreenRequest { node, from, .. } = self.wanted;
         let detail = &self.view.checkup.detail;
@@ -266,7 +267,8 @@ fn millis(seconds: &Option<f64>) -> String {
     seconds.map_or("–".to_owned(), |seconds| format!("{} ms", number(&(1_000.0 * seconds))))
 }
 
-/// Formats a Unix timestamp in UTC. The date is omitted if it is the same as the view's.
+/// Formats a Unix timestamp in UTC. The date is omitted if it is the same day on which the cluster status in `view` was
+/// polled.
 fn time(view: &View, seconds: &u64) -> String {
     // The formatter fails beyond the year 9999.
     let seconds = *seconds.min(&(1 << 37));

@@ -71,8 +71,8 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
     topics
 }
 
-/// Converts a key prefix to the name prefix of the topics whose keys start with it. Returns `None` if the key prefix
-/// lies outside the key range in which topics are stored.
+/// Converts a key prefix to a topic name prefix, by stripping the prefix under which all topics are stored. Returns an
+/// empty string if the key prefix covers all topics, and `None` if it can't cover any.
 fn topic_name_prefix(prefix: &[u8]) -> Option<String> {
     let prefix = str::from_utf8(prefix).ok()?;
     if TOPICS.starts_with(prefix) { Some(String::new()) } else { prefix.strip_prefix(TOPICS).map(str::to_owned) }

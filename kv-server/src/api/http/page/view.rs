@@ -20,12 +20,12 @@ use kv_proto::v1;
 use super::charts::{self, POINTS_MAX, RingSegment, State};
 use crate::support::clock;
 
-/// The error shown in place of the status of a node that runs an older release with TLS. Such a node reports its status
-/// only to clients, so its peers can't poll it.
+/// The error shown instead of a node's status if the node runs an older release and uses TLS. Such a node only reports
+/// its status to clients, so the node that serves the web UI can't poll it.
 pub(super) const TOO_OLD: &str = "its version is too old";
 
 pub(super) struct View {
-    /// The node that polled the cluster for this status. The `seconds` field holds the Unix time of that poll.
+    /// The node that collected this cluster status. The next field, `seconds`, is the Unix time at which it did so.
     pub(super) node: NodeId,
     pub(super) seconds: u64,
     pub(super) checkup: Checkup,

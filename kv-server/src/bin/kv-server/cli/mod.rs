@@ -84,11 +84,12 @@ pub(crate) struct Recover {
     /// The data directories of all surviving nodes.
     #[arg(required = true, value_name = "DIR")]
     pub(crate) directories: Vec<PathBuf>,
-    /// Modify the directories so that the cluster can restart from them. Without this option, nothing is changed.
+    /// Perform the recovery: modify the data directories so that the cluster can restart from them. Without this
+    /// option, nothing is changed.
     #[arg(long)]
     pub(crate) apply: bool,
-    /// If a directory's write-ahead log is missing or corrupt, recover it from its checkpoints. Writes after those
-    /// checkpoints are lost.
+    /// If a data directory's write-ahead log is missing or corrupt, use only the directory's checkpoints. Writes after
+    /// those checkpoints are lost.
     #[arg(long)]
     pub(crate) from_checkpoints: bool,
     /// Confirm without a prompt that these nodes are lost, for example 2,3. They must match the nodes that this command

@@ -36,8 +36,8 @@ pub(crate) struct Sockets {
     /// Allow other machines, such as a proxy in a trusted network, to connect without TLS.
     #[arg(long, env = "KV_SOCKETS_INSECURE", value_parser = flag_values::switch)]
     insecure: bool,
-    /// After SIGTERM, spread the requests for clients to disconnect over this period. Finishing their in-flight calls
-    /// can take up to 80 s longer [default: 20s].
+    /// After SIGTERM, ask clients to disconnect gradually over this period [default: 20s]. Shutdown can take up to 80 s
+    /// longer while their in-flight calls finish.
     #[arg(long, env = "KV_SOCKETS_DRAIN", value_name = "TIME", value_parser = duration)]
     drain: Option<Duration>,
     /// The log level: error, warn, info, debug, or a filter.
@@ -51,8 +51,7 @@ pub(crate) struct Sockets {
     /// [default: 1024].
     #[arg(long, env = "KV_SOCKETS_ANONYMOUS_SOCKETS", value_name = "COUNT", value_parser = count)]
     anonymous_sockets: Option<usize>,
-    /// Maximum request size. Doesn't apply to clients whose authentication ticket grants all permissions
-    /// [default: 64KiB].
+    /// Maximum size of a request [default: 64KiB]. Clients that authenticate with an all-permissions ticket are exempt.
     #[arg(long, env = "KV_SOCKETS_REQUEST_BYTES", value_name = "SIZE", value_parser = size)]
     request_bytes: Option<usize>,
     /// Maximum number of WebSockets for each user, as named in the authentication ticket [default: 16].

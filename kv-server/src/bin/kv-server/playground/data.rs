@@ -110,8 +110,8 @@ pub(super) struct SessionState {
 #[derive(Default)]
 struct PendingTransaction {
     statements: Vec<Statement>,
-    /// Whether any line was invalid. If so, the commit is rejected, so that the rest of a pasted block doesn't run
-    /// without that line.
+    /// Whether any line of the transaction was invalid. If so, `commit` is rejected, so that a pasted transaction can't
+    /// run with one of its statements missing.
     has_error: bool,
 }
 

@@ -22,8 +22,8 @@ pub(crate) struct Keys {
     node: Option<u64>,
     /// The ids and peer addresses of all members: 1=host:port,2=host:port.
     ///
-    /// A node with an empty data directory waits up to 1.5 s before it bootstraps a cluster, and doesn't bootstrap if
-    /// members of an existing cluster contact it.
+    /// A node with an empty data directory waits up to 1.5 s before bootstrapping a new cluster. If a member of an
+    /// existing cluster contacts it, it doesn't bootstrap.
     #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
@@ -85,7 +85,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_HTTP_HOSTS", value_name = "NAMES")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_hosts: Option<String>,
-    /// Web origins that may use /v1/ (CORS): https://HOST,http://HOST:PORT [default: none].
+    /// Web origins that may call the HTTP API under /v1/ (CORS), as a comma-separated list:
+    /// https://HOST,http://HOST:PORT [default: none].
     #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_origins: Option<String>,
@@ -117,7 +118,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_WEIGHT", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     weight: Option<u32>,
-    /// Allow addresses that other machines can reach, even though connections are not encrypted.
+    /// Allow unencrypted connections on addresses that other machines can reach.
     #[arg(long, env = "KV_INSECURE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -188,8 +189,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
-    /// In addition to the disk reserve (--disk-reserve-bytes), keep enough free space to compact the largest shard, so
-    /// that deletes can free up a full disk [default: true, unless the reserve is below 256MiB].
+    /// Keep enough disk space free to compact the largest shard, in addition to --disk-reserve-bytes. Deleted keys only
+    /// free their space after a compaction [default: true, unless --disk-reserve-bytes is below 256MiB].
     #[arg(long, env = "KV_MERGE_ROOM", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -199,9 +200,12 @@ pub(crate) struct Keys {
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     no_compression: Option<bool>,
-    /// Maximum bytes per second that this node sends to new replicas; 0 for no limit [default: 32MiB]. A new replica
-    /// verifies its files at four times this rate. If a shard is receiving writes, twice its write rate is added to the
-    /// limit. Lost replicas are rebuilt at 128MiB per second or more, unless you set the limit below its default.
+    /// Rate limit for the data that this node sends to new replicas, in bytes per second; 0 for no limit
+    /// [default: 32MiB].
+    ///
+    /// For a shard that is receiving writes, twice its write rate is added to the limit. A new replica verifies its
+    /// files at four times the limit. Lost replicas are rebuilt at 128MiB per second or more, unless you set the limit
+    /// below its default.
     #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,
@@ -226,7 +230,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = flag_values::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     members: Option<u16>,
-    /// Has no effect. To use more cores, set --members [default: 1].
+    /// This option has no effect [default: 1]. To use more cores, set --members instead.
     #[arg(long, env = "KV_LOOPS", hide = true, value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
@@ -260,8 +264,8 @@ pub(crate) struct Keys {
     http_connections_max: Option<usize>,
 }
 
-/// Merges two sets of node settings (`Keys`). Each listed field is taken from the first set if it has a value there,
-/// and otherwise from the second.
+/// Merges two sets of node settings (`Keys`), field by field. For each listed field, a value in the first set takes
+/// precedence over one in the second.
 macro_rules! first_of {
     ($one:ident, $other:ident; $($key:ident),*) => {
         Keys { $($key: $one.$key.or($other.$key)),* }
