@@ -62,8 +62,8 @@ use self::{
     shards::one_owner,
 };
 
-/// The set of invariant checkers that process facts during a simulation run. [`Checkers::finish`] also checks the
-/// client history at the end.
+/// All the invariant checkers of a simulation run. They check each replica event (`Fact`) as it happens. At the end of
+/// the run, [`Checkers::finish`] also checks the client history.
 #[derive(Debug)]
 pub struct Checkers {
     election_safety: election_safety::ElectionSafety,

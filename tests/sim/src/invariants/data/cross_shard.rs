@@ -215,9 +215,11 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event};
 
-    /// Returns a checker with one pending transaction, along with the transaction's two-phase commit `Decide` step and
-    /// its outcome on commit. Key `b` is at revision 1. The transaction requires that revision, writes `b`, and has
-    /// locked it at revision 2.
+    /// Returns a checker with one pending cross-shard transaction, the two-phase commit step that commits it, and the
+    /// resulting outcome.
+    ///
+    /// The transaction requires key `b` to be at its current revision, 1, and writes that key. It has locked `b` at
+    /// revision 2.
     fn called() -> (CrossShardChecker, Decide, Transacted) {
         let put = event(EventKind::Put, "b", 2);
         let transaction = Transaction {

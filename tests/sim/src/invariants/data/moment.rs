@@ -18,11 +18,11 @@ use std::collections::BTreeMap;
 
 use kv_core::types::{LogIndex, ShardId, Term};
 
-/// The name under which violations of the real-time order of cuts are reported.
+/// The property name that is reported if a snapshot or backup doesn't correspond to a single point in real time.
 pub const NAME: &str = "a cut is one moment";
 
-/// A snapshot's or backup's cut (one log position per shard), as observed by the client that requested it. Times are in
-/// simulated microseconds.
+/// A snapshot or backup as observed by the client that requested it: the times of the request and response, and the log
+/// index captured in each shard (the *cut*). Times are in simulated microseconds.
 #[derive(Clone, Debug)]
 pub struct ObservedCut {
     /// When the client requested the cut, in simulated microseconds.
@@ -48,10 +48,12 @@ struct ShardTimeline {
     proposed: BTreeMap<(Term, LogIndex), u64>,
     /// For each log entry, the time at which an async write in it was first acknowledged. The entry can still be lost.
     accepted: BTreeMap<(Term, LogIndex), u64>,
-    /// For each committed log entry, its term and the earliest time at which that entry or a later one became visible
-    /// to clients. An entry is visible once a replica applies it or an async write in it is acknowledged.
+    /// Maps each committed log index to the entry's term and the time at which clients could first observe that entry
+    /// or a later one. An entry can be observed once a replica applies it, or a leader acknowledges an async write in
+    /// it.
     visible: BTreeMap<LogIndex, (Term, u64)>,
-    /// For each log index, the latest arrival time of a read that observed the state at that index.
+    /// For each log index, the most recent time at which a read arrived that observed the shard's state as of that
+    /// index.
     read: BTreeMap<LogIndex, u64>,
 }
 
@@ -82,10 +84,10 @@ impl CutOrderChecker {
         *last = arrived.max(*last);
     }
 
-    /// Checks and records a snapshot or backup cut whose response just arrived.
+    /// Checks that a snapshot or backup that just completed corresponds to a single point in time, and records it.
     ///
     /// # Errors
-    /// Fails if no point in time is consistent with the cut.
+    /// Fails if no point in time is consistent with the log indexes that it captured.
     pub fn cut(&mut self, cut: ObservedCut) -> Result<(), String> {
         let earliest = self.earliest_moment(&cut)?;
         for (shard, index) in &cut.indexes {
@@ -95,11 +97,11 @@ impl CutOrderChecker {
         Ok(())
     }
 
-    /// Rechecks all cuts at the end of the run, taking into account the reads and async writes that completed after
-    /// them.
+    /// Checks all snapshots and backups again at the end of the run, taking into account the reads and async writes
+    /// that completed after them.
     ///
     /// # Errors
-    /// Fails if there is a cut that no point in time is consistent with.
+    /// Fails if one of them doesn't correspond to any single point in time.
     pub fn finish(&self) -> Result<(), String> {
         self.cuts.iter().try_for_each(|cut| self.earliest_moment(cut).map(drop))
     }

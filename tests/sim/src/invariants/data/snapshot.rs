@@ -19,7 +19,7 @@ use kv_core::{
 
 use crate::invariants::model::EarlierState;
 
-/// The name under which snapshots and backups with wrong contents are reported.
+/// The property name that is reported if a snapshot or backup has the wrong contents.
 pub const NAME: &str = "a cut has the model's state";
 
 /// The entries that a snapshot or backup must contain, according to the model.
@@ -27,8 +27,8 @@ pub const NAME: &str = "a cut has the model's state";
 pub struct ExpectedContents {
     /// The expected entry of each key, with an upper bound on its remaining TTL in milliseconds if it has one.
     entries: BTreeMap<Key, (Entry, Option<u64>)>,
-    /// The locked keys whose transaction outcome is unknown, because the cut doesn't include the transaction's primary
-    /// shard.
+    /// The keys that are locked by a transaction with an unknown outcome. The outcome is unknown if the snapshot
+    /// doesn't include the shard that decides whether the transaction commits.
     pub in_doubt: Vec<Key>,
     /// The TTL that a scan page first reported for each key, in milliseconds. Later pages must report the same TTL.
     reported_ttls: BTreeMap<Key, Option<u64>>,

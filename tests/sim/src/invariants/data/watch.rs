@@ -31,7 +31,8 @@ pub struct WatchChecker {
     /// Whether the watch received, or is receiving, a listing of all existing entries.
     has_listing: bool,
     is_listing: bool,
-    /// For each key, the number of versions in its history up to and including the latest one that the watch delivered.
+    /// For each key, how many of its versions the watch has covered so far. The count runs from the key's first version
+    /// to the latest one that the watch delivered.
     known: BTreeMap<Key, usize>,
 }
 

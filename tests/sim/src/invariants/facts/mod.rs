@@ -157,7 +157,8 @@ pub enum SyncedRecord {
 /// Something that a replica did or that happened to it, as reported by the simulator to the checkers.
 #[derive(Clone, Debug)]
 pub enum Fact {
-    /// A replica started in a new process of its node, with no in-memory state from before.
+    /// A replica started after its node's process was started or restarted. It has only the state that it recovered
+    /// from disk.
     Started {
         /// The replica that started.
         place: ReplicaLocation,
@@ -174,9 +175,10 @@ pub enum Fact {
         /// The recovered log entries, starting just after the truncation point.
         entries: Vec<EntryFingerprint>,
     },
-    /// A node restarted, and one of its replicas is missing from its disk because the replica's creation was not synced
-    /// yet. If a replica whose creation was synced goes missing, the checkers detect the loss later, when the recreated
-    /// replica reports its start.
+    /// A node restarted without one of its replicas, because the replica's creation had not been synced to disk.
+    ///
+    /// If a replica goes missing although its creation was synced, the checkers detect that later, when it is recreated
+    /// and starts.
     NotFound {
         /// The replica that is missing.
         place: ReplicaLocation,
@@ -237,9 +239,11 @@ pub enum Fact {
         /// The leader's last log index when it won the election, before it appended the first entry of its term.
         last_index: LogIndex,
     },
-    /// A replica *sent* a message that relies on its persistent state: a vote request, a vote, an append, or an append
-    /// response. Pre-votes are not reported, because they don't carry the sender's own term. Heartbeat responses are
-    /// not reported either, because a replica may send one before it has synced its term.
+    /// A replica *sent* a message that depends on its persistent Raft state: a vote request, a vote, an append, or an
+    /// append response.
+    ///
+    /// Two kinds of message are excluded. Pre-votes don't carry the sender's own term, and heartbeat responses may be
+    /// sent before the term is synced.
     Promised {
         /// The replica that sent the message.
         place: ReplicaLocation,
@@ -346,15 +350,16 @@ pub enum Fact {
         requested_age_micros_max: Option<u64>,
         /// The staleness reported in the response, in microseconds on the replica's clock, or `None` if unknown.
         reported_age_micros: Option<u64>,
-        /// The simulated time at which the returned data was still current, according to the response. `None` if the
-        /// response reports no age.
+        /// The simulated time at which the returned data was up to date, according to the response. `None` if the
+        /// response doesn't report its staleness.
         ///
-        /// This is the time of the response minus the reported age, both measured on the replica's clock. An age of 0
-        /// claims a linearizable read, so the request's arrival time is used in that case.
+        /// This is the time of the response minus the reported staleness, both measured on the replica's clock. A
+        /// staleness of 0 means that the read was linearizable, in which case the request's arrival time is used.
         current_at_micros: Option<u64>,
     },
-    /// A replica's applied index may have jumped, and the replica resumes applying entries after `index`. This happens
-    /// when its state is verified again, or when the simulator has corrupted that state and suspended its checks.
+    /// A replica continues applying entries after `index`, which need not be the last index that it applied. This is
+    /// reported when the replica's state is verified again, or when the simulator corrupted the state and stopped
+    /// checking it for a while.
     StateReset {
         /// The replica whose state was reset.
         place: ReplicaLocation,

@@ -6,7 +6,8 @@ use kv_core::{
     types::{Key, Revision, Ttl},
 };
 
-/// A topic command that a shard executed. Retries that are served from a session's cached outcome are not executed.
+/// One execution of a topic command on a shard. A client retry that is answered from its session's cached outcome
+/// doesn't count as an execution.
 #[derive(Clone, Debug)]
 pub struct TopicRun {
     /// The command that was executed.

@@ -57,13 +57,13 @@ pub struct Deadline<'a> {
 /// The log index of a shard's initial state after bootstrap.
 const BOOTSTRAP_INDEX: LogIndex = LogIndex(1);
 
-/// An effect of a committed command, which the model reports to the checkers for scans, watches, transactions and
-/// expiry.
+/// An effect of a committed command. The reference model reports these effects to the checkers that verify scans,
+/// watches, transactions and key expiry.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// A key was put, deleted or expired.
     Changed(Event),
-    /// A key's TTL was set by the command that is reported next.
+    /// A command set the TTL of a key. The command itself is reported after this effect.
     TtlSet(Key, Ttl),
     /// A write or transaction was executed with this outcome. Retries that are served from a session's cached outcome
     /// are not reported.
@@ -73,10 +73,10 @@ pub enum Effect {
     /// A cross-shard transaction committed with the given outcome. The effects that follow report its changes in the
     /// primary shard, which decides the commit.
     Committed(Box<Decide>, Transacted),
-    /// A topic command was executed. Its changes were reported before this effect.
+    /// A topic command was executed. The key changes that it made are reported as separate effects, before this one.
     OnTopic(Box<TopicRun>),
-    /// Keys of a topic partition expired. The expiries, and all changes that resulted from them, were reported before
-    /// this effect.
+    /// Keys of a topic partition expired. Each expiry, and each key change that it caused, is reported as a separate
+    /// effect before this one.
     ExpiredInTopic(Partition, Box<TopicStep>),
     /// A transaction lock was released, along with the resulting change to its key, if any.
     LockReleased(LockId, Option<Event>),
@@ -100,7 +100,7 @@ struct ShardHistory {
     term: Term,
     /// The log index of the shard's initial state.
     first: LogIndex,
-    /// The command outcomes of each log entry after `first`.
+    /// For each log entry after index `first`, the outcomes of its commands.
     outcomes: Vec<Vec<CommandOutcome>>,
     /// The state digest at each log index, starting at `first`.
     digests: Vec<Digest>,
@@ -293,8 +293,8 @@ impl Model {
         deadlines
     }
 
-    /// Describes a transaction lock that is still held or still on a commit list, or returns `None` if there is no such
-    /// lock.
+    /// Describes a transaction lock that has not been cleaned up, or returns `None` if there is none. Such a lock is
+    /// either still held, or still recorded as committed by the shard that decided its transaction.
     #[must_use]
     pub fn leftover_lock(&self) -> Option<String> {
         self.shards.values().find_map(|history| match &history.state {

@@ -17,8 +17,9 @@ use kv_core::{
     types::{Entry, LogIndex, Sequence, SessionId, UserId},
 };
 
-/// Size of a session's record without any cached outcomes, in bytes. The terms are the record's key, the log index and
-/// in-entry position of the session's last use, its lowest unacknowledged sequence number, and the outcome count.
+/// Size of a session's encoded record in bytes, excluding any cached outcomes. In order, the summands are the record's
+/// key, the log index of the session's last use, the command's position within that entry, the lowest unacknowledged
+/// sequence number, and the number of outcomes.
 const SESSION_BYTES: usize = (1 + 8) + 8 + 4 + 8 + 4;
 
 /// A command's position in the log: the index of its entry, and its position within that entry.
@@ -42,7 +43,8 @@ struct Session {
     last_used: CommandPosition,
     floor: Sequence,
     outcomes: BTreeMap<Sequence, CommandOutcome>,
-    /// The session's encoded record as it was last added to the shard's checksum. Empty if the session was never added.
+    /// The version of the session's encoded record that the shard's checksum currently includes. It is subtracted from
+    /// the checksum when the session changes. Empty if the checksum doesn't include the session yet.
     summed_record: Vec<u8>,
 }
 
@@ -129,8 +131,10 @@ impl Sessions {
         }
     }
 
-    /// Caches the outcome of a cross-shard transaction in its session. These outcomes may exceed the usual limit per
-    /// session, but if the session already holds twice that limit, the session is removed instead.
+    /// Caches the outcome of a cross-shard transaction in its session.
+    ///
+    /// Such outcomes may exceed the usual limit on cached outcomes per session. If the session already holds twice that
+    /// many, it is evicted instead.
     pub(super) fn record_cross_shard_outcome(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
         let session = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
         self.bytes -= session.raise_floor(stamp.floor);
@@ -191,8 +195,8 @@ impl Sessions {
         self.sessions.iter().map(|(id, session)| (*id, record_of(session)))
     }
 
-    /// Returns a copy of the sessions for the child shard of a split. None of them is included in the child's checksum
-    /// yet.
+    /// Returns a copy of the sessions for the new shard that a split creates. The copies are marked as changed, because
+    /// the new shard's checksum doesn't include them yet.
     pub(super) fn split_off(&self) -> Self {
         let uncounted =
             |(id, session): (&SessionId, &Session)| (*id, Session { summed_record: Vec::new(), ..session.clone() });

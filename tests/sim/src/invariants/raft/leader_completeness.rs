@@ -20,8 +20,8 @@ use crate::invariants::facts::{
 #[derive(Debug, Default)]
 pub struct LeaderCompleteness {
     logs: Logs,
-    /// For each shard and term, the index and term of the last entry known to have been committed in that term or
-    /// earlier.
+    /// The latest entry that is known to have been committed by the end of each term, as its index and its own term.
+    /// The map is keyed by shard and term.
     committed: BTreeMap<(ShardId, Term), (LogIndex, Term)>,
     known: BTreeMap<ReplicaLocation, LogIndex>,
 }
@@ -77,7 +77,8 @@ impl LeaderCompleteness {
         Ok(())
     }
 
-    /// Returns the index and term of the last entry known to be committed in each term before `term`.
+    /// For each term before `term`, returns the last entry that is known to have been committed by then, as its index
+    /// and its own term.
     fn before(&self, shard: ShardId, term: Term) -> impl Iterator<Item = &(LogIndex, Term)> {
         self.committed.range((shard, Term(0))..(shard, term)).map(|(_, last)| last)
     }

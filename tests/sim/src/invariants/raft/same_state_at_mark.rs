@@ -20,8 +20,8 @@ use crate::invariants::facts::{Fact, ReplicaLocation, groups::ConfigurationHisto
 pub struct SameStateAtMark {
     groups: ConfigurationHistory,
     held: BTreeMap<(ShardId, LogIndex), BTreeMap<Digest, BTreeSet<ReplicaId>>>,
-    /// The latest digest that each replica had at each log index. The replica may have had a different digest there
-    /// earlier, for example the correct one before its files were corrupted.
+    /// The state digest that each replica most recently reported for each log index. It can differ from an earlier
+    /// report for the same index, for example if the replica's files were corrupted in between.
     last: BTreeMap<(LogIndex, ReplicaId), Digest>,
     /// The replicas that lost their state and have not had a checkpoint since.
     stateless: BTreeSet<ReplicaId>,
@@ -34,8 +34,8 @@ impl SameStateAtMark {
         Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
-    /// Checks that a replica which offers a checkpoint to a peer, or discards its own state, has a quorum's support for
-    /// doing so.
+    /// Checks that a replica only offers a checkpoint to a peer if a quorum has the same state, and only discards its
+    /// own state if a quorum has a different one.
     ///
     /// # Errors
     /// Fails if a replica offers a checkpoint that its peers have not confirmed, or discards its state although no
@@ -86,9 +86,9 @@ impl SameStateAtMark {
         }
     }
 
-    /// Checks whether `predicate` holds for a quorum of the Raft configuration at `index`, or of any later
-    /// configuration. Later ones count because replicas use their current configuration when they compare the
-    /// checkpoint digests for `index`.
+    /// Checks whether `predicate` holds for a quorum of replicas, in the Raft configuration at `index` or in any later
+    /// one. Later configurations count because a replica always compares checkpoint digests using its current
+    /// configuration, even for an older index.
     fn is_quorum(&self, place: ReplicaLocation, index: LogIndex, predicate: impl Fn(ReplicaId) -> bool) -> bool {
         self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&predicate))
     }

@@ -34,8 +34,8 @@ pub(super) struct Rules<'a> {
     pub(super) attempts_max: u32,
     pub(super) tuning: Tuning,
     pub(super) is_ordered: bool,
-    /// Whether claims temporarily get no new messages, because the shard is searching for parked messages (those that
-    /// are stored but missing from the partition's offset list).
+    /// Whether the shard is still searching for messages that are stored but missing from the partition's list of
+    /// message offsets. Consumers get no new messages until the search finishes.
     pub(super) is_searching: bool,
 }
 
@@ -48,8 +48,8 @@ enum DeliveryState {
     Dead,
 }
 
-/// A message delivery that was not acknowledged yet. `token` identifies the claim that holds the delivery, and is
-/// `None` if the consumer handed the message back for redelivery.
+/// A message delivery that was not acknowledged yet. `token` identifies the consumer's claim on the message. It is
+/// `None` if the consumer gave the message back for redelivery.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenDelivery {
     token: Option<u64>,
@@ -100,8 +100,8 @@ impl HiddenPeriod {
         times.shard >= self.end()
     }
 
-    /// Checks whether the period has elapsed both on the shard's clock and in simulated time, allowing for the run's
-    /// clock rates and jumps.
+    /// Checks whether the period has elapsed on the shard's clock, and whether enough simulated time has passed for
+    /// that to be possible. The second check allows for fast clocks and clock jumps.
     pub(super) fn has_passed(self, times: &CommandTimes<'_>) -> bool {
         self.is_over(times)
             && times.expiry.elapsed_micros_max(self.called_micros, times.ran_micros, times.rate_ppm) >= self.micros
@@ -114,8 +114,8 @@ impl HiddenPeriod {
 struct ClaimCandidates {
     retry: Option<(u64, u32)>,
     new: Option<(u64, u32)>,
-    /// Whether a retry and a new message are both available and have equal priority, in which case claims must
-    /// alternate between the two kinds.
+    /// Whether a retry and a new message are both available to the consumer group, and neither has priority. The group
+    /// must then alternate between retries and new messages.
     compete: bool,
 }
 
@@ -124,8 +124,8 @@ impl Deliveries {
         offset < self.next && !self.states.contains_key(&offset)
     }
 
-    /// Checks whether this consumer group no longer needs the message in the partition's offset list. That is the case
-    /// if the group has settled the message, or if a retry of it is already scheduled.
+    /// Checks whether this consumer group allows the message to be removed from the partition's list of message
+    /// offsets. It does if it has finished with the message, or has already scheduled a retry of it.
     pub(super) fn can_unlist(&self, offset: u64) -> bool {
         offset < self.next && matches!(self.states.get(&offset), None | Some(DeliveryState::AwaitingRetry(_)))
     }
@@ -161,8 +161,8 @@ impl Deliveries {
         self.states.values().map(hidden).max().unwrap_or(0)
     }
 
-    /// Returns the offset of any pending delivery whose visibility timeout or retry delay is still running and depends
-    /// on the shard's clock. Such a message would be redelivered late if a restart reset that clock.
+    /// Returns the offset of a message that is waiting for a visibility timeout or retry delay on the shard's clock, if
+    /// there is one. The shard must keep its clock running for such a message, or a restart would delay the redelivery.
     pub(super) fn needing_clock(&self, listed: &BTreeSet<u64>, times: &CommandTimes<'_>) -> Option<u64> {
         let waits = |open: &OpenDelivery| open.hidden.needs_clock && !open.hidden.is_over(times);
         self.open().find(|(offset, open)| waits(open) && listed.contains(offset)).map(|(offset, _)| offset)
@@ -178,8 +178,9 @@ impl Deliveries {
         (self.states.values().filter(|state| matches!(state, DeliveryState::Dead)).count() as u64) < DEAD_MAX
     }
 
-    /// Discards the delivery state of messages that the partition has dropped, unless they are awaiting a retry.
-    /// Deliveries that a consumer still holds are also kept, unless the consumer group has too many pending deliveries.
+    /// Discards the delivery state of messages that the partition has deleted. Messages that await a retry keep their
+    /// state. So do messages that a consumer is still processing, unless the consumer group has too many pending
+    /// deliveries.
     pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             DeliveryState::Open(open) if open.is_running(times) => true,
@@ -297,8 +298,8 @@ impl Deliveries {
         ClaimCandidates { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
     }
 
-    /// Frees a slot for a new message if the consumer group's list of pending deliveries is full. Of the deliveries
-    /// that no consumer is processing, the one with the latest due time moves to a retry timer.
+    /// Makes space for a new delivery if the consumer group's list of pending deliveries is full. Among the deliveries
+    /// that no consumer is processing, the one that is due last is evicted from the list and scheduled as a retry.
     fn evict_idle_delivery(&mut self, times: &CommandTimes<'_>) {
         let idle = self.open().filter(|(_, open)| !open.is_running(times));
         if self.open().count() >= PENDING_MAX
@@ -317,8 +318,9 @@ impl Deliveries {
         }
     }
 
-    /// Applies an acknowledgement to a delivery that was still in progress when its consumer group, on an ordered
-    /// topic, was rewound to an earlier offset. Returns `false` if `token` doesn't identify such a delivery.
+    /// Applies a consumer's acknowledgement to a delivery that was overtaken by a rewind. This happens if a consumer
+    /// group of an ordered topic is rewound while the message is still being processed. Returns `false` if `token`
+    /// doesn't identify such a delivery.
     fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &CommandTimes<'_>) -> bool {
         let found = self.open().find(|(_, open)| open.attempts == 0 && open.token == Some(token));
         let Some((offset, &open)) = found else { return false };
@@ -423,9 +425,10 @@ impl Deliveries {
         }
     }
 
-    /// Advances the consumer group to offset `end`. Pending retries are kept, unless they were scheduled before the
-    /// group was rewound. Those older retries may have finished without the checker noticing, so it stops expecting
-    /// them.
+    /// Advances the consumer group to offset `end`.
+    ///
+    /// Pending retries are kept, except for those that predate a rewind of the group. The checker stops expecting
+    /// those, because it can't tell whether they have already finished.
     pub(super) fn skip(&mut self, end: u64, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             _ if *offset >= end => true,
@@ -443,12 +446,12 @@ impl Deliveries {
         }
     }
 
-    /// Records that a command took `retry` from the consumer group's queue of due retries while another retry of the
-    /// same offset is still waiting.
+    /// Handles a special case after a consumer group is rewound: a command dequeued `retry` while a second retry of the
+    /// same message is still waiting.
     ///
-    /// After the group is rewound, a single command can move a failed delivery to a timer and bring back an older retry
-    /// of the same message. The group's record then lists the offset both before and after the command, so
-    /// [`Self::written`] alone would miss that the delivery was moved.
+    /// A single command can then schedule a failed delivery for a later retry, and replace it with the older retry of
+    /// that message. The group's stored record lists the same offset before and after, so [`Self::written`] alone would
+    /// miss the exchange.
     pub(super) fn exchange(&mut self, retry: &Retry, record: &Group, times: &CommandTimes<'_>) {
         let Retry { offset, attempts, .. } = *retry;
         if let Some(&DeliveryState::Open(open)) = self.states.get(&offset)
@@ -460,9 +463,11 @@ impl Deliveries {
         }
     }
 
-    /// Checks a newly written consumer group record and updates the delivery states to match. The shard is free to
-    /// choose which retries it moves out of that record into timers. The checker only requires that no delivery in
-    /// progress is moved, and that no retry comes back early or unexpectedly.
+    /// Checks a consumer group's record after the shard wrote it, and updates the model's delivery states to match.
+    ///
+    /// The shard may choose which pending retries to move from the record into separate timers. The checker only
+    /// requires that no delivery is moved while a consumer is processing it, and that no retry comes back early or
+    /// unexpectedly.
     pub(super) fn written(
         &mut self,
         record: &Group,

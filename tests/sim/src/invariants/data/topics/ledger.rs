@@ -24,16 +24,19 @@ use crate::invariants::facts::{TopicRun, TopicStep};
 /// The checker's independent model of a topic partition's messages and consumer groups.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// The partition's head record, as last written by the shard. It is checked against the ledger and never trusted.
+    /// The topic partition's main metadata record, as last written by the shard. The checker never trusts it, but
+    /// compares it with its own model.
     pub(super) head: Head,
     pub(super) records: Records,
-    /// Whether the topic partition exists, meaning that its head (metadata) record was written. The next field,
-    /// `has_begun`, is set once the partition has processed its first command or expiry.
+    /// Whether the topic partition exists, which it does once its main metadata record is written. The next field,
+    /// `has_begun`, is whether the partition has since processed a command or a key expiry.
     pub(super) exists: bool,
     has_begun: bool,
-    /// Whether the topic partition's last command or expiry ran at feature level 5 or later, where messages stay in the
-    /// offset list while they await a retry. The next field, `may_search`, is set if messages that level 4 had removed
-    /// from that list also still existed at the time.
+    /// Whether the shard was at feature level 5 or later during the partition's last command or key expiry. From that
+    /// feature level on, a message that awaits a retry stays in the partition's list of message offsets.
+    ///
+    /// The next field, `may_search`, additionally requires that some stored messages were still missing from that list,
+    /// having been removed at feature level 4.
     lists_retries: bool,
     may_search: bool,
     limits: Limits,
@@ -41,16 +44,16 @@ pub struct Ledger {
     is_ordered: bool,
     /// Every message ever published to the partition, indexed by offset.
     published: Vec<Value>,
-    /// The offsets of all messages that the partition stores. The next field, `listed`, is the subset that also appears
-    /// in the partition's offset list.
+    /// The offsets of all messages that the topic partition stores. The next field, `listed`, holds only those that the
+    /// partition's metadata lists. At feature level 4, that can exclude messages that await a retry.
     stored: BTreeSet<u64>,
     listed: BTreeSet<u64>,
     delayed: Vec<(Value, HiddenPeriod)>,
     ids: BTreeMap<Vec<u8>, Publication>,
     dropped: u64,
     groups: BTreeMap<Name, Deliveries>,
-    /// The offsets and values of the messages written since the last check of a command or expiry. The next field,
-    /// `deleted`, holds the offsets deleted since then.
+    /// The offsets and values of the messages that were written since the partition was last checked. The next field,
+    /// `deleted`, holds the offsets of those that were deleted.
     written: Vec<(u64, Value)>,
     deleted: Vec<u64>,
     /// The simulated time of the partition's last command or expiry, in microseconds.
@@ -83,8 +86,8 @@ impl Ledger {
         self.tuning.dedup_window
     }
 
-    /// Returns the slots that hold the partition's delayed messages and retries. A slot is either a timer or an entry
-    /// in a consumer group's queue of due retries.
+    /// Returns the storage locations of the partition's delayed messages and scheduled retries. Each is either a timer,
+    /// or a position in a consumer group's queue of retries that are due.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.records.slots.keys().copied()
     }
@@ -112,12 +115,13 @@ impl Ledger {
             .filter(move |offset| self.groups.get(group).is_some_and(|group| group.is_dead(*offset)))
     }
 
-    /// Checks a subscriber's advance from offset `from` to offset `to`. `last` is the message that the subscriber
-    /// received in this advance, if any, and must be the one just before `to`.
+    /// Checks a subscriber's advance from offset `from` to offset `to`. `last` is the message that it received, if any,
+    /// which must be the one just before `to`.
     ///
     /// # Errors
-    /// Fails if `last` is the wrong message, or if the subscriber skipped a stored message that the partition's head
-    /// record always listed. Other messages may be skipped, because only the real client (kv-client) searches for them.
+    /// Fails if `last` is the wrong message, or if the subscriber skipped a stored message. A message may be skipped if
+    /// it was ever missing from the partition's main metadata record. Only kv-client searches for such messages, and
+    /// the simulated subscriber doesn't.
     pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> CheckResult {
         let passed = from..to - u64::from(last.is_some());
         let is_correct = (from..=self.next()).contains(&passed.end)
@@ -140,7 +144,8 @@ impl Ledger {
         }
     }
 
-    /// Initializes the ledger with the options and consumer groups in the partition's first head record.
+    /// Initializes the model of a newly created topic partition, taking its options and consumer groups from its
+    /// metadata record.
     pub(super) fn create(&mut self) {
         self.exists = true;
         self.limits = self.head.limits;
@@ -312,8 +317,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Applies a `Cancel` command to the checker's model, by removing the delayed messages and retries that the command
-    /// was allowed to delete. If the shard deleted more, the later checks of the partition's counts detect that.
+    /// Applies a `Cancel` command to the checker's model of the partition. Removes the delayed messages and scheduled
+    /// retries that the command was allowed to delete. If the shard deleted others too, its message counts will no
+    /// longer match the model, and a later check fails.
     fn cancel(&mut self, end: u64, slots: &[Slot]) {
         for (_, timer) in self.records.emptied.iter().filter(|(slot, _)| slots.contains(slot)) {
             match timer {
@@ -408,8 +414,8 @@ impl Ledger {
         self.published.push(message);
     }
 
-    /// Records the messages that the current command or expiry parked, meaning that it removed them from the
-    /// partition's offset list without deleting them. [`Self::end`] checks these messages.
+    /// Records which messages were just *parked*: removed from the partition's list of message offsets, but not
+    /// deleted. [`Self::end`] later checks that this was allowed.
     fn record_parked(&mut self) {
         let Self { listed, head, deleted, records, .. } = self;
         let parked: Vec<_> = listed
@@ -423,8 +429,9 @@ impl Ledger {
         }
     }
 
-    /// Checks that the deletion of the message at `offset` was justified, and records it. `action` is the command that
-    /// deleted the message, or `None` for an expiry. `new` holds any messages that the command publishes.
+    /// Checks that the shard was allowed to delete the message at `offset`, and removes it from the model. `action` is
+    /// the command that deleted the message, or `None` if an expiry did. `new` holds any messages that the command
+    /// publishes.
     fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> CheckResult {
         let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
         let is_abandoned =
@@ -462,7 +469,7 @@ impl Ledger {
             .all(|(has, most)| *most == 0 || has <= most)
     }
 
-    /// Checks the partition's records against the ledger after a command or expiry.
+    /// Compares the topic partition's stored records with the checker's model, after a command ran or keys expired.
     fn end(&mut self, times: &CommandTimes<'_>) -> CheckResult {
         ensure(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
 

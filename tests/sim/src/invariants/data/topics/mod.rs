@@ -33,12 +33,16 @@ pub use self::{backup::check_backup, ledger::Ledger};
 use super::expiry::ExpiryChecker;
 use crate::invariants::facts::{TopicRun, TopicStep};
 
-/// Name of the property that an append writes exactly its own messages, none of which was stored before.
+/// Name of the property that a publish stores exactly the messages that were sent, and that none of them was stored
+/// before.
 pub const STORED_ONCE: &str = "a publish is stored once";
 /// Name of the property that each append starts at the offset right after the previous append.
 pub const NO_GAP: &str = "offsets have no gap";
-/// Name of the property that messages are delivered in order. A claim gets the longest-overdue retry or the oldest new
-/// message, and only one at a time in an ordered topic. A subscriber skips no stored message.
+/// Name of the property that messages are delivered in order:
+///
+/// - A consumer gets either the most overdue retry or the oldest new message.
+/// - In an ordered topic, a consumer group gets only one message at a time.
+/// - A subscriber skips no stored message.
 pub const IN_ORDER: &str = "messages come in order";
 /// Name of the property that a consumer group's claims alternate between retries and new messages whenever both are
 /// available. Applies from cluster feature level 4.
@@ -54,23 +58,23 @@ pub const OWN_LEVEL: &str = "a partition follows the rules of its shard's level"
 /// Name of the property that a message is kept until all consumer groups have settled it, unless the topic's age or
 /// size limits drop it earlier.
 pub const KEPT: &str = "a message stays until all groups have settled it";
-/// Name of the property that a topic partition only rejects messages that exceed its limits, and that its metadata
-/// counts every message that it stores or drops.
+/// Name of the property that a topic partition enforces its limits and keeps correct counts. It may only reject
+/// messages that exceed a limit, and its metadata must count every message that it stores or drops.
 pub const COUNTED: &str = "a partition keeps its limits and counts";
 /// Name of the property that a message is not redelivered within its visibility timeout. This is measured both on the
 /// shard's clock and in simulated time, allowing for clock rates and jumps.
 pub const ONE_CONSUMER: &str = "one consumer has a message within its visibility time";
-/// Name of the property that only the current holder of a delivery can settle it. Any other acknowledgement is
-/// rejected, along with its transaction.
+/// Name of the property that only the consumer that currently holds a message can acknowledge it. An acknowledgement
+/// from any other consumer is rejected, along with the transaction that contains it.
 pub const NO_LATE_ACK: &str = "only the holder of a delivery settles it";
 /// Name of the property that every stored message is delivered once faults stop: each consumer group settles or
 /// dead-letters the message, and each subscriber reads it.
 pub const DELIVERED: &str = "in quiet, every message reaches each group and subscriber";
-/// Name of the property that a stored message always stays in its partition's offset list and is never skipped by a
-/// claim. Applies from cluster feature level 5.
+/// Name of the property that every stored message stays reachable: it remains in its partition's list of message
+/// offsets, and consumers never skip it. Applies from cluster feature level 5.
 pub const REACHES_ALL: &str = "every message that a topic counts reaches every reader and every group";
-/// Name of the property that a partition's head record, consumer groups and messages are consistent with each other in
-/// a backup.
+/// Name of the property that a backup captures each topic partition consistently: its metadata, consumer groups and
+/// messages all match.
 pub const BACKED_UP: &str = "a backup has whole partitions";
 /// Name of the property that restoring a backup invalidates all earlier message deliveries, and that each consumer
 /// group then receives the messages it had not acknowledged.
@@ -91,7 +95,7 @@ pub struct TopicChecker {
     calls: BTreeMap<String, u64>,
 }
 
-/// The times at which a topic command or expiry ran, and the topic features that the shard's feature level enabled.
+/// The context in which a topic command or key expiry ran: the times involved, and which topic features were enabled.
 struct CommandTimes<'a> {
     shard: LogTime,
     /// Whether the shard is at feature level 4 or later, where topics use timers for delayed messages and retries.
@@ -101,7 +105,8 @@ struct CommandTimes<'a> {
     lists_retries: bool,
     called_micros: u64,
     ran_micros: u64,
-    /// The rate of the fastest clock in the run, in millionths of true time.
+    /// The speed of the fastest clock in the run, in parts per million of true simulated time. A value of 1,000,000
+    /// means no drift.
     rate_ppm: u64,
     expiry: &'a mut ExpiryChecker,
 }
@@ -115,7 +120,7 @@ impl<'a> CommandTimes<'a> {
 }
 
 impl TopicChecker {
-    /// Returns the ledger of a topic partition, or `None` if the partition doesn't exist.
+    /// Returns the checker's model of a topic partition, or `None` if the partition doesn't exist.
     #[must_use]
     pub fn ledger(&self, partition: &Partition) -> Option<&Ledger> {
         self.ledgers.get(partition).filter(|ledger| ledger.exists)

@@ -11,8 +11,8 @@ use kv_core::{
 
 use super::{COUNTED, CheckResult, ensure, group_of, ledger::size_of_all};
 
-/// The auxiliary records of one topic partition, such as its timers, the reference counts that keep retried messages
-/// stored, and the overflow pages of its offset list.
+/// The records of a topic partition other than its main metadata and its messages. These include timers, reference
+/// counts for messages that await a retry, and the pages of message offsets that don't fit in the main metadata.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     pub(super) extra: Extra,
@@ -24,12 +24,16 @@ pub(super) struct Records {
     /// The retry backoff and deduplication options that the topic partition started with, taken from the first version
     /// of its `Extra` record. `None` if that record was never written.
     pub(super) first_tuning: Option<Tuning>,
-    /// The offsets of the messages that were ever missing from the offset list in the partition's head record while
-    /// they were stored.
+    /// The offsets of the stored messages that, at some point, were not listed in the partition's main metadata record.
     pub(super) ever_outside_head: BTreeSet<u64>,
-    /// The offsets of the messages parked (kept, but removed from the partition's offset list) since the last check of
-    /// a command or expiry. The next three fields hold the other changes since that check: the consumer group records
-    /// written, the retries and delayed messages that a command removed, and the deduplication ids that expired.
+    /// The offsets of the messages that were *parked* since the partition was last checked. A parked message is still
+    /// stored, but no longer in the partition's list of message offsets.
+    ///
+    /// The next three fields hold the other changes since that check:
+    ///
+    /// - `groups`: the consumer group records that were written.
+    /// - `emptied`: the retries and delayed messages that a command removed.
+    /// - `expired_ids`: the deduplication ids that expired.
     pub(super) newly_parked: Vec<u64>,
     pub(super) groups: Vec<(Name, Group)>,
     pub(super) emptied: Vec<(Slot, Timer)>,
@@ -88,8 +92,8 @@ impl Records {
         self.pins.contains_key(&offset)
     }
 
-    /// Checks whether the current topic command or expiry may have reached its limit on deletions by deleting records
-    /// other than messages.
+    /// Checks whether the current topic command or expiry may have deleted records other than messages, such as timers.
+    /// Those deletes also count towards its limit on deletions, so it may have reached that limit.
     pub(super) fn has_swept(&self) -> bool {
         !self.emptied.is_empty() || !self.pins.is_empty() || !self.extra.retired.is_empty()
     }
@@ -112,8 +116,8 @@ impl Records {
         self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
     }
 
-    /// Returns the retries that the current command or expiry took from a consumer group's queue of due retries, but
-    /// only those for which another retry of the same message is still waiting.
+    /// Returns the duplicate retries that were just taken from a consumer group's queue of due retries. A retry is a
+    /// duplicate if another retry of the same message is still waiting.
     pub(super) fn returned_duplicates(&self, name: &Name) -> Vec<Retry> {
         let returned = self.emptied.iter().filter_map(|emptied| match emptied {
             (Slot::Return { group_id, .. }, Timer::Retry(retry)) if self.name_of(*group_id) == Some(name) => {
@@ -125,8 +129,8 @@ impl Records {
         returned.filter(|retry| waiting.contains(&retry.offset)).collect()
     }
 
-    /// Checks that all counts in the topic partition's records match the keys that exist. `parked` holds the messages
-    /// that are stored but missing from the partition's offset list.
+    /// Checks that the counters in the topic partition's metadata match the keys that actually exist. `parked` holds
+    /// the messages that are stored, but missing from the partition's list of message offsets.
     pub(super) fn check_counts(&self, parked: &BTreeMap<u64, &Value>) -> CheckResult {
         let extra = &self.extra;
         let amount = |(count, bytes)| MessageTotals { count, bytes };

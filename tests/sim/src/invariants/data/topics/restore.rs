@@ -18,7 +18,8 @@ use super::{CheckResult, RESTORED, ensure};
 /// The message offsets that a consumer group must receive after a restore.
 #[derive(Debug)]
 pub(super) struct ExpectedDeliveries {
-    /// The offsets that must be delivered once: the messages that the group had not settled, and the delayed messages.
+    /// The offsets of the messages that must be delivered exactly once after the restore: those that the consumer group
+    /// had not finished with, and all delayed messages.
     pub(super) once: BTreeSet<u64>,
     /// The offsets for which the consumer group had a retry scheduled. Such a message may be delivered twice if the
     /// group was rewound, or not at all if it has no attempts left.
@@ -51,9 +52,11 @@ impl<'a> RestoredPartition<'a> {
         restored
     }
 
-    /// Consumes a restored partition as the group `name`. Checks that no consumer from before the restore can
-    /// acknowledge a message, and that a new consumer receives exactly the messages in `expected`, even those that were
-    /// on their last attempt.
+    /// Consumes the messages of a restored topic partition as the consumer group `name`, and checks two things:
+    ///
+    /// - Deliveries from before the restore can no longer be acknowledged.
+    /// - A new consumer receives exactly the messages in `expected`, even those that were on their last delivery
+    ///   attempt.
     pub(super) fn consume(&mut self, name: &Name, before: &Group, expected: &ExpectedDeliveries) -> CheckResult {
         let ack =
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);

@@ -296,8 +296,9 @@ fn a_key_of_level_4_is_refused_at_level_3() {
     assert_eq!(fixture.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
 }
 
-/// At feature level 4, a consumer group's 129th pending retry removes its message from the partition's offset list.
-/// Checks that the same behaviour is reported as a violation if the shard is at level 5.
+/// Checks that, at feature level 5, the checker reports a stored message that is missing from its partition's list of
+/// message offsets. The test causes this by applying the rules of feature level 4, which remove a message from that
+/// list when a consumer group schedules its 129th retry.
 #[test]
 fn a_stored_message_that_leaves_the_list_is_detected() {
     let postpone_by_rules_of = |level| {
@@ -321,16 +322,17 @@ fn a_stored_message_that_leaves_the_list_is_detected() {
     assert_eq!(postpone_by_rules_of(Level::TOPIC_TIMERS), Err(REACHES_ALL));
 }
 
-/// The offset of the first message whose pending retry doesn't fit in the consumer group's record, which holds 128
-/// deliveries.
+/// The offset of the first message whose retry must be stored in a separate timer, because a consumer group's record
+/// only holds 128 pending deliveries.
 const FIRST_OVERFLOW_OFFSET: u64 = 128;
 
 fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
     TopicAction::Ack(name("a"), vec![Settlement { offset, token, verdict: Verdict::RetryAfter(Ttl::clamped(millis)) }])
 }
 
-/// Sets up a queue in which a consumer group is rewound and receives a message again while an earlier retry of it is
-/// still waiting in a timer. The consumer then postpones the new delivery for a minute.
+/// Sets up a queue in which two retries of the same message are scheduled. The consumer group schedules a retry of the
+/// message, is rewound, receives the message again, and postpones it for a minute. If `old_timer_fires` is set, the
+/// first retry's timer fires before that last step.
 fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
     let mut fixture = Fixture::new();
     fixture.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();

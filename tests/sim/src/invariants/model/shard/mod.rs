@@ -52,13 +52,15 @@ pub(super) struct Shard {
     undo_log: Vec<(LogIndex, Undo)>,
     sessions: Sessions,
     sum: RecordSum,
-    /// The session records retained for child shards that were split off, by record key.
+    /// The session records that this shard still stores on behalf of the child shards split off from it, indexed by
+    /// record key.
     child_sessions: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The child shards that the last entry split off, each with the log index of the split.
     split_off: Vec<(ShardId, LogIndex, Shard)>,
     /// Total size of all entries, in bytes.
     bytes: u64,
-    /// The part of `bytes` that is left over from splits and now belongs to other shards.
+    /// The total size of the entries that this shard still stores, although a split has moved them to another shard. It
+    /// is included in `bytes`.
     leftover_bytes: u64,
     /// The peak total size of the entries that the shard owns, in bytes, since it was created or last split.
     peak_bytes: u64,
@@ -105,8 +107,8 @@ impl Shard {
         &self.header
     }
 
-    /// Returns the shard's keys that have an expiry deadline. Also includes keys whose old deadline no longer applies
-    /// but is still in the deadline index.
+    /// Returns the shard's keys that have an expiry deadline. This includes keys whose deadline was superseded by a
+    /// later write, but not yet removed from the shard's index of deadlines.
     pub(super) fn keys_with_deadlines(&self) -> impl Iterator<Item = &Key> {
         let timed = self.entries.iter().filter(|(_, stored)| stored.deadline.is_some()).map(|(key, _)| key);
         timed.chain(self.rows.iter().map(|(_, key)| key)).filter(|key| self.owns(key))
@@ -321,9 +323,11 @@ impl Shard {
         CommandOutcome::Divided
     }
 
-    /// Deletes the records that a split handed over to the child `shard`, and stores their total checksum and size in
-    /// the state header. The model computes both totals from the records themselves, so wrong totals in the log entry
-    /// make a replica's digest differ from the model's.
+    /// Deletes the records that a split moved to the child `shard`, and stores their total checksum and size in the
+    /// shard's state header.
+    ///
+    /// The model computes these totals from the records instead of taking them from the log entry. If the entry's
+    /// totals are wrong, the replicas' digests therefore differ from the model's.
     fn drop_child(&mut self, shard: ShardId) -> CommandOutcome {
         let Some(at) = self.header.offshoots.iter().position(|child| child.split.child == shard) else {
             return CommandOutcome::Divided;

@@ -135,8 +135,9 @@ impl Shard {
         outcome
     }
 
-    /// Executes the part of a cross-shard transaction that belongs to this shard, which is the transaction's primary.
-    /// Combines the results with the revisions and reads that the other shards returned when they granted their locks.
+    /// Executes this shard's part of a cross-shard transaction, for which it is the primary (deciding) shard. Returns
+    /// the outcome of the whole transaction, including the revisions and reads that the other shards returned when they
+    /// locked their keys.
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
         let whole = &decide.transaction;
         let lock_of = |key: &Key| decide.granted.iter().find(|lock| lock.key == *key);

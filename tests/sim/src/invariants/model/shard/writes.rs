@@ -143,8 +143,10 @@ impl Shard {
         self.entries.get(key).map_or(Revision(0), |held| held.entry.revision)
     }
 
-    /// Removes a key's current deadline from the deadline index. If `ttl` is set, adds a new deadline and returns it. A
-    /// blind put (one that doesn't read the old entry) doesn't call this, and so leaves the old deadline in the index.
+    /// Removes a key's current expiry deadline from the shard's index of deadlines. If `ttl` is set, adds a new
+    /// deadline and returns it.
+    ///
+    /// Puts that don't read the key's old entry don't call this, so they leave the old deadline in the index.
     pub(super) fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
         if let Some(old) = self.entries.get(key).and_then(|held| held.deadline) {
             self.set_deadline_row(old, key, false);
