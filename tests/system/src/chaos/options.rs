@@ -46,26 +46,27 @@ pub(crate) struct Options {
     /// can also add transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub(crate) workload: String,
-    /// Also check bank transfers and counters, watches, locks with fencing, and key expiry.
+    /// Also run four workloads that check invariants rather than linearizability: bank transfers and counters, watches,
+    /// locks with fencing, and key expiry.
     ///
-    /// These four workloads check invariants rather than linearizability. Their calls don't appear in the history or
-    /// its HTML report. The options --tasks, --pause-ms and --keys don't apply to them, and --patient doesn't check
-    /// their calls. Can't be used if --older is release 0.1.0, which doesn't support these operations.
+    /// Their calls don't appear in the history or its HTML report. They ignore --tasks, --pause-ms, --keys and
+    /// --patient. Can't be used if --older is release 0.1.0, which doesn't support these operations.
     #[arg(long)]
     pub(crate) data: bool,
     /// Also check publishing to, subscribing to and consuming from topics. Can't be used with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) topics: bool,
-    /// Also check that a message published through plain gRPC is stored at most once. Use this with the `stall`
-    /// nemesis. Can't be used with --older.
+    /// Also check that a message is stored at most once if it is published over raw gRPC, without the client library.
+    /// Use this with the `stall` nemesis. Can't be used with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) publishes: bool,
-    /// Also check that each snapshot reflects a single point in time.
+    /// Also check that each snapshot reflects a single point in time. Can't be used with --older.
     ///
-    /// There are three checks: the total balance of 5,000 accounts is constant, all snapshots, gets and writes fit into
-    /// a single order, and sequentially written keys have no gaps. As a control, scans without a snapshot must fail
-    /// each check. Backups are also checked for gaps, unless the `backup` nemesis is enabled. Can't be used with
-    /// --older.
+    /// There are three checks. First, the total balance of 5,000 accounts is constant. Second, all snapshots, gets and
+    /// writes fit into a single order. Third, sequentially written keys have no gaps. Backups also get the third check,
+    /// unless the `backup` nemesis is enabled.
+    ///
+    /// To show that the checks are effective, they are repeated on scans without a snapshot, which must fail them.
     #[arg(long, conflicts_with = "older")]
     pub(crate) snapshots: bool,
     /// Number of concurrent client tasks. The `transactions` workload gets five extra tasks if it runs alongside other
@@ -75,16 +76,18 @@ pub(crate) struct Options {
     /// Average delay between a task's calls, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 20)]
     pub(crate) pause_ms: u64,
-    /// Give calls a deadline of 10 seconds instead of 3, and report a violation if a call fails before its deadline or
-    /// for any reason other than a timeout. The `sessions` workload is exempt, because it uses shorter deadlines.
-    /// Intended for faults that leave a quorum available or end within the deadline.
+    /// Require the client's retries to mask all faults. Calls get a deadline of 10 seconds instead of 3, and any
+    /// failure other than a timeout at that deadline is a violation.
+    ///
+    /// Use this with faults that leave a quorum available or end within the deadline. The `sessions` workload is
+    /// exempt, because it uses shorter deadlines.
     #[arg(long)]
     pub(crate) patient: bool,
     /// Number of keys that each workload uses at a time.
     #[arg(long, value_name = "N", default_value_t = 6)]
     pub(crate) keys: u64,
-    /// Typical delay between a nemesis's faults, in milliseconds. Each delay is chosen at random between half and twice
-    /// this value.
+    /// Typical delay between two faults from the same nemesis (fault injector), in milliseconds. Each delay is chosen
+    /// at random between half and twice this value.
     #[arg(long, value_name = "MS", default_value_t = 2_500)]
     pub(crate) every_ms: u64,
     /// The kv-server binary to test. Defaults to the one in this program's directory, or else the one on the PATH.
@@ -107,8 +110,8 @@ pub(crate) struct Options {
     /// Run the nodes on loopback, even if network namespaces are available.
     #[arg(long)]
     pub(crate) loopback: bool,
-    /// Inject a bug that power cuts must expose: syncs of the write-ahead log report success without reaching the disk.
-    /// The run exits with status 1 if the bug is detected. Requires strace.
+    /// Inject a deliberate bug that makes syncs of the write-ahead log report success without reaching the disk. Power
+    /// cuts must expose this bug, in which case the run exits with status 1. Requires strace.
     #[arg(long)]
     pub(crate) lying_syncs: bool,
     /// Append a summary of the run to this JSON Lines file.
@@ -125,8 +128,8 @@ pub(crate) struct Options {
     /// Run several copies of COMMAND, and pause, kill and disconnect them. Also isolate shard leaders, so that
     /// acknowledged async writes are lost.
     ///
-    /// This adds the nemeses isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is restarted, so
-    /// COMMAND should keep working until the Unix time in KV_TEST_END.
+    /// This enables the fault types isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is restarted.
+    /// COMMAND should therefore run until the Unix time in the environment variable KV_TEST_END.
     #[arg(long, requires = "command")]
     application_faults: bool,
     /// Number of copies of COMMAND to run. Each gets its own number in KV_TEST_COPY. Defaults to 1, or to 4 with

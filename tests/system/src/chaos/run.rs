@@ -54,8 +54,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for connecting to a node with TLS. It is longer than without, because on a busy machine, clients that time
 /// out too early overload the nodes with new handshakes.
 const SECURE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that each fault injector is allowed for its first fault, in milliseconds, on top of the longest delay between
-/// faults. If a run lasts longer than that, an injector that produced no fault is an error.
+/// Time within which each fault injector must inject its first fault, in milliseconds, not counting the longest delay
+/// between faults. A longer run fails if an injector produced no fault at all.
 const TURN_MS: u64 = 20_000;
 /// Interval at which the workloads switch to a fresh set of keys, in seconds.
 const KEY_SECS: u64 = 20;
@@ -298,8 +298,10 @@ fn connection_info(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
 }
 
 /// Checks that every nemesis injected at least one fault, since the run proves nothing about a fault that never
-/// occurred. If the run is short, has a fault limit or runs a user command, such nemeses are only printed and cause no
-/// error.
+/// occurred.
+///
+/// If the run is short, limits the number of faults, or runs a user's command, an idle nemesis is not an error. Its
+/// name is only printed.
 fn check_all_faults_injected(options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
     let faults = world.faults.borrow();
     let idle = nemeses.iter().filter(|nemesis| !faults.contains_key(nemesis.name()));

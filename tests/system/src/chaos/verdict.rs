@@ -40,8 +40,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Checks a finished run and builds its report. `world` is `None` if the cluster never started. If the run ended
-    /// early, `ran` holds the reason.
+    /// Checks the results of a chaos run and builds its report. `world` is the run's shared state, or `None` if the
+    /// cluster never started. `ran` is an error if the run ended early.
     pub(super) fn new(options: &Options, nemeses: &[Nemesis], world: Option<&World>, ran: Result<(), String>) -> Self {
         let mut report = Self::default();
         let is_complete = ran.is_ok();
@@ -189,7 +189,7 @@ fn last_lines(outcome: &Outcome, has_command: bool) -> String {
     lines.join("\n")
 }
 
-/// Counts the operations and transactions in `run` by their kind of result.
+/// Counts the operations and transactions in `run` by result, such as `read`, `written` or a kind of error.
 fn answers(run: &Run) -> BTreeMap<String, u64> {
     let mut answers: BTreeMap<String, u64> = BTreeMap::new();
     for operation in run.history.operations() {

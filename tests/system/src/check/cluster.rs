@@ -45,7 +45,7 @@ const CLOCK_DRIFT_PPM: u64 = 500;
 /// Interval between polls of the shards' leaders.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The results of a run on a live cluster that are not part of its recorded history.
+/// The results of a run against a live cluster, other than the recorded history of operations.
 #[derive(Default)]
 pub(super) struct LiveRunResult {
     /// The results of the invariant-checking workloads, from `--data` and `--topics`.

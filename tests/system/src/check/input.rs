@@ -98,8 +98,8 @@ fn read_text(text: &str, read_jepsen: JepsenReader) -> Result<Input, String> {
     read_jepsen(text).map(Input::Jepsen).map_err(|fault| fault.to_string())
 }
 
-/// A reader that normalizes CR and CRLF line endings in JSON Lines input. Each CR becomes LF, and an LF that follows it
-/// becomes a space, which JSON ignores. Neither character occurs unescaped inside a JSON value.
+/// A reader that converts CR and CRLF line endings in JSON Lines input to LF. For CRLF, it replaces the two bytes with
+/// LF and a space, which JSON ignores. This is safe because JSON strings never contain an unescaped CR or LF.
 struct LineEnds<R> {
     input: R,
     after_return: bool,

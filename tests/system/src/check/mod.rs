@@ -52,16 +52,16 @@ use kv_judge::{
 pub(crate) struct Arguments {
     /// The history file to check.
     file: PathBuf,
-    /// The value of each register before its first write, such as 0, nil or '"none"'. Without this option, nil is
-    /// assumed, and a history that would only be valid with an initial value of 0 is reported as undecided.
+    /// The initial value of each register, such as 0, nil or '"none"'. Defaults to nil. If you omit this option and the
+    /// history would only be valid with an initial value of 0, the result is undecided.
     #[arg(long, value_name = "VALUE", value_parser = initial, allow_hyphen_values = true)]
     initial: Option<register::InitialValue>,
     /// Order the entries by their :time, for example if the file concatenates the logs of several processes. All
     /// processes must have used the same clock.
     #[arg(long)]
     by_time: bool,
-    /// Trust the order of the lines even if their :time fields contradict that order, for example because each process
-    /// has its own clock.
+    /// Order the entries by their position in the file, even if their :time fields disagree. Use this if each process
+    /// has its own clock, for example.
     #[arg(long, conflicts_with = "by_time")]
     by_line: bool,
     /// Write a report with diagrams to this HTML file.

@@ -29,8 +29,8 @@ struct Context {
     token: Option<String>,
 }
 
-/// The id of the cluster that responded at the endpoints of a saved connection context. These entries are stored in the
-/// `.clusters` file, next to the file that `kv context` writes.
+/// Maps the endpoints of a saved `kv context` to the id of the cluster that responded there. These entries are stored
+/// in a `.clusters` file next to the contexts file.
 #[derive(Deserialize)]
 struct KnownCluster {
     endpoints: String,

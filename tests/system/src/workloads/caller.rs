@@ -27,7 +27,8 @@ pub struct Caller {
     pub(super) recorder: Recorder,
     number: u64,
     values: u64,
-    /// Suffix appended to every key in the store. It is omitted from the history.
+    /// A suffix that this client appends to every key it sends to the cluster. The recorded history shows the keys
+    /// without it.
     suffix: String,
     /// The deadline applied to each of this client's calls.
     pub deadline: Duration,

@@ -28,7 +28,7 @@ const TRANSACTIONS_BEFORE_BACKUP: usize = 16;
 /// A backup taken under load, together with the transactions that it must contain.
 #[derive(Debug)]
 pub struct Drill {
-    /// The backup that the drill took.
+    /// The backup that was taken under load, and that `restore` will verify.
     pub backup: Backup,
     prefix: String,
     acknowledged: BTreeSet<u64>,
@@ -87,8 +87,10 @@ impl Drill {
     }
 }
 
-/// Checks that every `acknowledged` transaction was restored and that none was restored partially, and returns the
-/// number of restored transactions. `found` holds the value of each restored key, which is its transaction's number.
+/// Checks the transactions in a restored backup, and returns their number. Every `acknowledged` transaction must be
+/// present, and no transaction may be only partly present.
+///
+/// `found` holds the value of each restored key, which is the number of the transaction that wrote it.
 fn judge(acknowledged: &BTreeSet<u64>, found: &[u64]) -> Result<usize, String> {
     let mut counts: BTreeMap<_, _> = acknowledged.iter().map(|number| (number, 0)).collect();
     found.iter().for_each(|number| *counts.entry(number).or_default() += 1);

@@ -16,7 +16,8 @@ use super::{Caller, SharedState};
 
 /// The prefix of all keys in the `transactions` workload.
 pub(super) const PREFIX: &str = "transactions/";
-/// Average number of appends per key after which the tasks switch to a fresh set of keys. This keeps the lists short.
+/// The workload switches to a fresh set of keys once it has made this many appends per key, on average. This keeps the
+/// lists short.
 const APPENDS_PER_KEY: u64 = 32;
 /// Maximum number of reads and appends in one transaction.
 const STEPS_MAX: usize = 4;

@@ -45,8 +45,8 @@ use kv_judge::history::{Consistency, Name, recorder::Recorder, transactions::Ste
 /// in the store.
 const FINAL_READ_ATTEMPTS: u32 = 3;
 
-/// Number of unreadable keys after which the final reads skip the remaining keys, since the cluster is evidently
-/// unavailable.
+/// Number of keys that may fail to be read at the end of a run before the remaining keys are skipped. By then, the
+/// cluster is evidently unavailable.
 const UNREAD_MAX: usize = 3;
 
 /// Number of extra tasks for the `transactions` workload when it runs alongside others. Otherwise it might get a single
@@ -230,8 +230,8 @@ impl Load {
         takes_any.then(|| self.common.snapshots.load(Ordering::Relaxed))
     }
 
-    /// Returns the keys written so far by single-key puts and deletes. This excludes the lists of the `transactions`
-    /// workload, which must not be read with gets that are recorded in the history.
+    /// Returns the keys written so far by single-key puts and deletes. The keys of the `transactions` workload are
+    /// excluded, because the history must not contain plain gets of them.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
         self.all_keys().into_iter().filter(|key| !key.starts_with(lists::PREFIX)).collect()
@@ -281,8 +281,8 @@ impl Load {
     }
 }
 
-/// Reads `key`, and records the read in the form that the key's checker expects: as a transaction or as a get. Returns
-/// whether the read succeeded.
+/// Reads `key` at the end of the run, and returns whether the read succeeded. The history records it as a transaction
+/// for a key of the `transactions` workload, and as a get for any other key.
 async fn final_read(caller: &Caller, key: &str) -> bool {
     if key.starts_with(lists::PREFIX) {
         return caller.transact(lists::Method::Get, &[Step::Read(Name::untruncated(key), Vec::new())]).await;

@@ -31,8 +31,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Coordinates the membership changes that nemeses have in progress.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// A lock that is held while a node is leaving the cluster. During that time, shards may have only two replicas,
-    /// and couldn't survive the loss of a disk.
+    /// A mutex that is held while a node is being removed from the cluster. Some shards may have only two replicas
+    /// during that time, so they couldn't survive the loss of a disk.
     pub(crate) leaving: Mutex<()>,
     /// Nodes whose member state a nemesis is currently changing. Other nemeses must not request changes to them.
     requested: RefCell<BTreeSet<usize>>,
@@ -43,13 +43,14 @@ pub(crate) struct Change<'a> {
     world: &'a World,
     /// The node that this membership change has reserved, if any. No other change may target that node.
     node: Option<usize>,
-    /// The total number of faults in the run as of the last poll, and the time at which that number last increased.
+    /// The number of faults injected so far, as of the last poll, and the time at which that number last increased. The
+    /// timeout of the cluster change is measured from that time.
     last_fault: (u64, Instant),
     /// Maximum time that the membership change or split may take, measured from the most recent fault.
     time_limit: Duration,
     /// Number of requests sent so far, used to pick the node for the next request in round-robin order.
     operations: usize,
-    /// The error from the most recent request, if it failed.
+    /// The error from the most recent request for this membership change, if that request failed.
     refused: Option<String>,
 }
 
@@ -61,9 +62,11 @@ pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     (has_level && world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
 }
 
-/// Records the outcome of a membership change or split, and returns whether it succeeded. A successful change is
-/// recorded as an injected fault. A change that failed or timed out is recorded as a missed deadline, and stops the run
-/// because the membership is then unknown. Failures are ignored if a node is permanently down.
+/// Records the outcome of a membership change or shard split, and returns whether it succeeded.
+///
+/// A successful change counts as an injected fault. A failed or timed-out change counts as a missed deadline, and stops
+/// the run because the cluster's membership is then unknown. Failures are ignored if a node is permanently down, since
+/// that can block a change forever.
 pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done: Result<String, String>) -> bool {
     match done {
         Ok(detail) => {
@@ -115,7 +118,8 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Extends the time limit of this cluster change by `pause`, for changes that the cluster deliberately delays.
+    /// Extends the timeout of this cluster change by `pause`. Use this if the cluster deliberately waits before it
+    /// makes the change.
     pub(crate) fn after(mut self, pause: Duration) -> Self {
         self.time_limit += pause;
         self

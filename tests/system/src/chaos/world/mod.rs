@@ -48,13 +48,13 @@ use crate::{
 
 /// Deadline for a probe, a write that measures how long a shard takes to accept writes again.
 const PROBE_DEADLINE: Duration = Duration::from_secs(20);
-/// Maximum time to wait for a healthy cluster before injecting a fault. Checks that attribute a failure to that one
-/// fault only run if the cluster was healthy beforehand.
+/// Maximum time to wait for the cluster to become healthy before injecting a fault. If it stays unhealthy, later
+/// failures can't be attributed to that fault, so the checks that depend on this are skipped.
 const SOLE_FAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of replicas that every shard must have.
 pub(crate) const REPLICAS: usize = 3;
-/// Offset for the client numbers that identify probe writes in the history, so that they don't collide with the
-/// workloads' client numbers.
+/// The base for the client numbers of probe writes, which measure failover times. It is high enough that they don't
+/// collide with the workloads' client numbers in the history.
 const PROBES_FROM: u64 = 100_000;
 /// Interval at which a waiting nemesis checks whether the run is stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -63,9 +63,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct World {
     /// The user's application, once it has started. It is declared first so that it is dropped before the cluster.
     pub(crate) application: OnceCell<Application>,
-    /// The numbers of the application copies that are currently paused.
+    /// The copies of the user's application that are currently paused, each identified by its number.
     pub(crate) paused_copies: RefCell<Vec<usize>>,
-    /// Start time and length of the current pause of the user's application, or `None` if no copy of it is paused.
+    /// The start time and duration of the fault that is currently pausing copies of the user's application, if any.
     pub(crate) pause: Cell<Option<(Instant, Duration)>>,
     pub(crate) cluster: RefCell<Cluster>,
     pub(crate) links: Links,
@@ -102,7 +102,7 @@ pub(crate) struct World {
     /// Peak resident memory of each node, in bytes.
     pub(crate) resident_bytes_max: RefCell<BTreeMap<usize, u64>>,
     probes: Cell<u64>,
-    /// Two counts of fault injection attempts: how many were started, and how many are still in progress.
+    /// The number of fault injection attempts that were started, and the number that are still in progress.
     fault_rounds: Cell<(u64, u64)>,
 }
 
@@ -110,8 +110,8 @@ pub(crate) struct World {
 pub(crate) struct BlockedTraffic {
     rules: Vec<Rule>,
     links: Vec<(usize, usize)>,
-    /// The proxies' count of traffic disruptions (`Links::touched`) when the block began. It is the baseline for
-    /// measuring the block's effect.
+    /// The value of `Links::touched`, which counts how often the network proxies disrupted traffic, at the time this
+    /// traffic was blocked. Any later increase shows that blocking had an effect.
     touched: u64,
 }
 
@@ -121,8 +121,10 @@ pub(crate) struct NodeReservation<'a> {
     pub(crate) node: usize,
 }
 
-/// Tracks whether a fault is the only one affecting the cluster. Holds the total number of fault injection attempts at
-/// the time this fault began, or `None` if the cluster was already unhealthy.
+/// Tracks whether a fault is the only one affecting the cluster, so that failures can be attributed to it.
+///
+/// Holds the number of fault injection attempts that had started when this fault began, or `None` if the cluster was
+/// already unhealthy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SoleFault(Option<u64>);
 
@@ -196,13 +198,13 @@ impl World {
         self.nodes().into_iter().filter_map(|node| self.reserve(node)).collect()
     }
 
-    /// Records that a nemesis started a round of fault injection.
+    /// Records that a nemesis started an attempt to inject a fault.
     pub(crate) fn begin_round(&self) {
         let (begun, now) = self.fault_rounds.get();
         self.fault_rounds.set((begun + 1, now + 1));
     }
 
-    /// Records that a nemesis finished a round of fault injection.
+    /// Records that a nemesis finished an attempt to inject a fault.
     pub(crate) fn end_round(&self) {
         let (begun, now) = self.fault_rounds.get();
         self.fault_rounds.set((begun, now.saturating_sub(1)));
@@ -218,13 +220,14 @@ impl World {
         self.faults.borrow().values().sum()
     }
 
-    /// Returns the number of nemesis rounds that are in progress.
+    /// Returns the number of fault injection attempts that are in progress.
     pub(crate) fn active_faults(&self) -> u64 {
         self.fault_rounds.get().1
     }
 
-    /// Checks whether the cluster is healthy before a fault is injected. If no other fault is active, first waits for
-    /// the cluster to become healthy. The returned value can later show whether this fault was the only one.
+    /// Starts tracking whether the fault that is about to be injected is the only problem in the cluster. If no other
+    /// fault is active, first waits for the cluster to become healthy. Call `SoleFault::still_holds` on the result
+    /// before attributing a failure to this fault.
     pub(crate) async fn sole_fault(&self) -> SoleFault {
         let wait = if self.active_faults() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
         SoleFault(self.wait_healthy(wait).await.is_ok().then(|| self.faults_begun()))
@@ -285,8 +288,8 @@ impl World {
         .await
     }
 
-    /// Removes network blocks. Returns the number of packets that were dropped or, with proxies, the number of times
-    /// that data was held back.
+    /// Unblocks the given network traffic, and returns a measure of the effect that blocking had. With firewall rules,
+    /// this is the number of dropped packets. With proxies, it is the number of times that they held back data.
     pub(crate) async fn unblock(&self, blocked: BlockedTraffic) -> Result<u64, String> {
         blocked.links.iter().for_each(|(from, to)| self.links.unblock(*from, *to));
         let Some(network) = self.network.clone() else { return Ok(self.links.touched() - blocked.touched) };

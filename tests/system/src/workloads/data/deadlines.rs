@@ -19,7 +19,8 @@ const TASKS: usize = 8;
 const TTL_MILLIS: std::ops::Range<u64> = 200..5_000;
 /// How long a task keeps reading a key past its expiry time before moving on to a new key.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(2);
-/// Tolerated clock drift: the nodes' clocks may run faster than the clients' clock by a fraction of `1 / DRIFT_ONE_IN`.
+/// The tolerated clock drift, as one part in this many. The nodes' clocks may run that much faster than the clients'
+/// clock.
 pub(super) const DRIFT_ONE_IN: u32 = 1_000;
 /// Maximum time for all keys to expire after the last write. If all replicas were restarted, expiry can be up to a
 /// minute late.
@@ -36,7 +37,8 @@ struct Record {
 #[derive(Debug)]
 struct Lifetime {
     key: String,
-    /// Time at which the client sent the key's write or, if the TTL was renewed, the last acknowledged renewal.
+    /// The time from which the key's TTL is measured: when the client sent the write, or when it sent the last
+    /// acknowledged renewal.
     called: Duration,
     ttl: Duration,
     is_renewed: bool,
@@ -81,8 +83,8 @@ async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
     lifetimes
 }
 
-/// Reads a key repeatedly until it expires, or until `FOLLOW_TIMEOUT` after it should have expired. Sometimes renews
-/// the key's TTL once. Continues even if the workload is stopping.
+/// Reads a key repeatedly until it has expired, or is overdue by `FOLLOW_TIMEOUT`. Randomly chosen keys get their TTL
+/// renewed once along the way. This keeps running even if the workload is stopping.
 async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
     let mut renewal = (task.random.u32(..3) == 0).then(|| lifetime.called + lifetime.ttl.mul_f64(task.random.f64()));
     while lifetime.absent.is_none() && task.now() < lifetime.called + lifetime.ttl + FOLLOW_TIMEOUT {
@@ -151,7 +153,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds a workload record for the checker, with one key that was written 1 s into the run with a TTL of 2 s.
+    /// Builds test input for the expiry checker, with one key that was written 1 s into the run with a TTL of 2 s.
+    /// `absent_millis` is when the key was first found absent, and `left` lists the keys that remained at the end.
     fn record(absent_millis: Option<u64>, left: &[&str]) -> Record {
         let called = Duration::from_secs(1);
         let ttl = Duration::from_secs(2);

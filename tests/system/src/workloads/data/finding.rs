@@ -18,7 +18,8 @@ pub struct Finding {
     pub(super) summary: String,
     evidence: Vec<String>,
     violations: usize,
-    /// The reason the result is inconclusive, if some kind of operation in the workload never succeeded.
+    /// The reason why the workload's result is inconclusive, if it is. This is set when one of the workload's kinds of
+    /// operation never succeeded.
     pub(super) idle: Option<String>,
     /// The error from the workload's final read, if it failed.
     pub(super) unread: Option<String>,
@@ -36,7 +37,7 @@ impl Finding {
         }
     }
 
-    /// Marks the result as inconclusive if `count` is 0, with `otherwise` as the reason.
+    /// Marks the workload's result as inconclusive if `count` is 0. `otherwise` is the reason to report in that case.
     pub(super) fn require_nonzero(&mut self, count: usize, otherwise: &str) {
         if count == 0 {
             self.idle.get_or_insert_with(|| otherwise.to_owned());

@@ -22,7 +22,7 @@ const LOCKS: usize = 2;
 const CONTENDERS: usize = 3;
 /// TTL with which every lock is acquired.
 const TTL: Duration = Duration::from_millis(1_500);
-/// A lock holder stalls until its lock has expired with a probability of 1 in this number.
+/// On average, one in this many lock holders simulates a stall that lasts until its lock has expired.
 const STALLS_ONE_IN: u32 = 12;
 /// Maximum number of writes that a stalled lock holder attempts after its lock's TTL has passed. It stops at the first
 /// write that is rejected for its stale fencing token.
@@ -131,8 +131,8 @@ impl Contender {
         true
     }
 
-    /// Writes `token` to the key that the lock protects, in a transaction that is conditional on still holding the
-    /// lock. Returns whether that condition failed.
+    /// Makes a fenced write: stores `token` in the key that the lock protects, on the condition that the lock is still
+    /// held. Returns `true` if the write was rejected because the lock was lost.
     async fn write(&mut self, fence: &Transaction, token: Revision) -> bool {
         let write = fence.clone().get(&self.data).put(&self.data, token.0.to_string());
         let result = self.task.client().transact(write).await;
@@ -215,8 +215,9 @@ mod tests {
 
     use super::*;
 
-    /// Builds the observed history of one lock. Each element of `grants` is a fencing token, the time of the request
-    /// and the time of the response, with times in seconds.
+    /// Builds the observed history of one lock. Each element of `grants` is an acquisition: its fencing token, and the
+    /// times of the request and the response in seconds. Each element of `writes` is the token and revision of a fenced
+    /// write.
     fn record(grants: &[(u64, u64, u64)], writes: &[(u64, u64)]) -> Record {
         let grant = |&(token, asked, got)| Grant {
             token,

@@ -46,10 +46,10 @@ pub use self::{finding::Finding, publishes::Dialer};
 
 /// Maximum delay between a task's calls, in milliseconds. The average is half of this.
 const PAUSE_MILLIS_MAX: u64 = 100;
-/// How long to keep retrying a call that the workload can't proceed without. Such calls are only made while the cluster
-/// is healthy.
+/// How long to keep retrying a call that a workload needs in order to continue, such as its setup or its final scan.
+/// These calls are only made while the cluster is healthy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay between attempts of a call that the workload can't proceed without.
+/// Delay between retries of a call that a workload needs in order to continue, such as its setup or its final scan.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A handle to the running workloads that check invariants, such as transfers, watches and locks.
@@ -68,8 +68,8 @@ pub struct WorkloadSelection {
     /// Whether to run the `topics` workload. It requires nodes that support topics, and permissions on more keys than
     /// the other workloads need.
     pub topics: bool,
-    /// For each node, a function that opens a gRPC channel to it, for use by the `publishes` workload. If the list is
-    /// empty, that workload doesn't run.
+    /// One function per node that opens a gRPC channel to that node. The `publishes` workload uses these, and doesn't
+    /// run if the list is empty.
     pub publish_dialers: Vec<Dialer>,
     /// Whether to run the snapshot workloads, which require cluster level 5.
     pub snapshots: bool,

@@ -22,8 +22,8 @@ use super::{Finding, RETRY_TIMEOUT, SharedState, Task, text};
 
 const PUBLISHERS_PER_NODE: usize = 2;
 const PARTITIONS: u32 = 6;
-/// The topic's deduplication window. A node replaces an unresponsive connection after 3 s. The window is longer than
-/// that, so that a publish could still be resent on the new connection.
+/// How long the topic remembers message ids in order to drop duplicates. This exceeds the 3 s after which a node
+/// replaces an unresponsive connection, so that the node can still resend a publish on the new connection.
 const DEDUP_WINDOW: Duration = Duration::from_secs(5);
 const DEADLINE: Duration = Duration::from_secs(10);
 

@@ -31,8 +31,8 @@ struct Record {
     /// The offset and value of each message that the subscriber received, by partition.
     log: [Vec<(u64, String)>; PARTITIONS],
     deliveries: Vec<Delivery>,
-    /// The workload's keys and values at the end of the run. There is a key `sent/MESSAGE` for each queued message. A
-    /// key `GROUP/MESSAGE` holds the number of times that a consumer group processed the message.
+    /// The workload's keys and values at the end of the run. Each message that was published to the queue has a key
+    /// `sent/MESSAGE`. The key `GROUP/MESSAGE` counts how often that consumer group processed the message.
     keys: BTreeMap<String, Option<i64>>,
     /// Violations that the tasks observed directly while running.
     faults: Vec<String>,
@@ -42,8 +42,8 @@ struct Record {
 struct Publish {
     message: String,
     is_to_queue: bool,
-    /// The partition and offset at which the message was stored or, if the publish failed, whether it may still have
-    /// been applied.
+    /// The result of the publish. On success, this is the message's partition and offset. On failure, it says whether
+    /// the message may still have been stored.
     result: Result<(usize, u64), Outcome>,
 }
 

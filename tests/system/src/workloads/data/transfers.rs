@@ -230,8 +230,9 @@ mod tests {
 
     use super::*;
 
-    /// Builds a workload record for the checker. It has one read of all balances, one acknowledged transfer, and one
-    /// counter, whose increments include one with an unknown outcome.
+    /// Builds test input for the bank workload's checker. It contains one read of all balances, one acknowledged
+    /// transfer, and one counter. The counter has the acknowledged increments in `sums`, plus one with an unknown
+    /// outcome.
     fn record(balances: [Option<i64>; 2], transfers: i64, sums: &[i64], counter: i64) -> Record {
         Record {
             audits: vec![Audit { bank: 0, at: Duration::ZERO, balances: balances.to_vec() }],

@@ -14,14 +14,13 @@ use super::Source;
 use crate::workloads::data::{Finding, Task, number};
 
 const COUNTERS: [&str; 4] = ["a", "b", "{tag}c", "{tag}d"];
-/// The key prefix that each snapshot reader covers. The first two readers span shards, so their snapshots need a
-/// consistent cut across shards, which they may share. The third reads keys with one hash tag, which are all in one
-/// shard.
+/// The key prefix that each of the three snapshot readers covers. The first two cover all shards, so their snapshots
+/// must be coordinated across shards, and may share the same point in time. The third covers a single hash tag, whose
+/// keys are all in one shard.
 const PREFIXES: [&str; 3] = ["", "", "{tag}"];
 /// Number of tasks that read single counters with gets.
 const GETTERS: usize = 2;
-/// Number of times that a reader sleeps between two passes over all counters. Each sleep lasts a random time of up to
-/// `PAUSE_MILLIS_MAX` ms.
+/// Delay between two reads of all counters, as a number of random sleeps of up to `PAUSE_MILLIS_MAX` ms each.
 const READ_PAUSES: usize = 6;
 
 type Transaction = cycles::Transaction<&'static str>;
@@ -51,8 +50,8 @@ fn answered(task: &Task, what: &str, invoked: Duration) -> Transaction {
     }
 }
 
-/// Parses a counter's value as its version. An unparsable value maps to version 0, which the checker reports as a stale
-/// read.
+/// Parses a counter's value, which the checker uses as the counter's version. An unparsable value becomes version 0, so
+/// that the checker reports it as a stale read.
 fn version(value: &[u8]) -> u64 {
     number(value).map_or(0, i64::unsigned_abs)
 }

@@ -17,12 +17,12 @@ use kv_client::{Client, Entry, KeyEntry, Keys, Result, Snapshot};
 
 use super::Finding;
 
-/// Scans without a snapshot serve as a control, to show that the check can fail. A reader stops running them once this
-/// many were inconsistent, because they cost as much as snapshots.
+/// Number of inconsistent scans after which a reader stops scanning without a snapshot. Such scans only serve to show
+/// that the check can detect an inconsistency, and they cost as much as snapshots.
 const WRONG_SCANS_MAX: usize = 10;
 
-/// The source of a workload's reads: either a snapshot, or the live data, which serves as a control to show that the
-/// check can fail.
+/// Where a workload reads from: a snapshot, or the live data. Reads of the live data are expected to be inconsistent at
+/// times, which shows that the check can detect an inconsistency.
 enum Source {
     Snapshot(Snapshot),
     Plain(Client),

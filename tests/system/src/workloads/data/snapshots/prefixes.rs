@@ -19,14 +19,12 @@ use crate::workloads::data::{Finding, Task, number};
 
 /// Number of tasks that each write their own sequence of keys.
 const WRITERS: usize = 2;
-/// Number of a writer's most recently acknowledged keys that a scan checks. The scan also checks any keys written after
-/// those. Backups are checked in full.
+/// How far back a scan starts in a writer's sequence of keys, counted from the last acknowledged key. The scan checks
+/// all keys from there on. Backups are checked in full.
 const RECENT_KEYS: i64 = 50;
-/// Number of times that a reader sleeps between two scans. Each sleep lasts a random time of up to `PAUSE_MILLIS_MAX`
-/// ms.
+/// Delay between two scans by a reader, as a number of random sleeps of up to `PAUSE_MILLIS_MAX` ms each.
 const READ_PAUSES: usize = 6;
-/// Number of times that the workload sleeps between two backups. Each sleep lasts a random time of up to
-/// `PAUSE_MILLIS_MAX` ms.
+/// Delay between two backups, as a number of random sleeps of up to `PAUSE_MILLIS_MAX` ms each.
 const BACKUP_PAUSES: usize = 200;
 
 struct Writer {
@@ -106,8 +104,10 @@ async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, Che
     (snapshots, scans)
 }
 
-/// Scans a writer's recent keys in two pages, with a delay between the pages. The first page ends just after the key
-/// that the writer is about to put. Returns a description of any gap or missing key.
+/// Scans a writer's most recent keys, and describes any gap or missing key in their sequence.
+///
+/// The scan is split into two pages, with a delay between them. The first page ends just after the key that the writer
+/// will put next.
 async fn scan_slowly(task: &mut Task, source: Source, writer: &Writer, acknowledged: i64) -> Result<Option<String>> {
     let first = (acknowledged - RECENT_KEYS).max(0);
     let boundary = writer.key(writer.acknowledged() + 2);
@@ -156,8 +156,8 @@ fn numbers(entries: &[KeyEntry]) -> Vec<i64> {
     entries.iter().filter_map(|entry| number(&entry.value)).collect()
 }
 
-/// Checks that the sequence numbers in `found` are consecutive from the start of `required`, and cover that whole
-/// range. Returns a description of the problem, if there is one.
+/// Checks that the sequence numbers in `found` start at `required.start`, have no gaps, and include all of `required`.
+/// Returns a description of the problem, if there is one.
 fn flaw(prefix: &str, required: Range<i64>, mut found: Vec<i64>) -> Option<String> {
     found.sort_unstable();
     let end = required.start + found.len() as i64;

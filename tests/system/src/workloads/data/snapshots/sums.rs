@@ -18,8 +18,8 @@ const ACCOUNTS: usize = 5_000;
 const ACCOUNTS_PER_TRANSACTION: usize = 100;
 /// Number of tasks that make transfers in each bank.
 const MOVERS: usize = 2;
-/// Number of times that an auditor sleeps between two checks of a bank's total balance. Each sleep lasts a random time
-/// of up to `PAUSE_MILLIS_MAX` ms.
+/// Delay between two checks of a bank's total balance, as a number of random sleeps of up to `PAUSE_MILLIS_MAX` ms
+/// each.
 const AUDIT_PAUSES: usize = 15;
 
 fn account(task: &Task, bank: &str, account: usize) -> String {

@@ -65,7 +65,7 @@ pub(super) enum WatchObservation {
     Wrong(String),
 }
 
-/// The integer value that each acknowledged put wrote, indexed by key and then by revision.
+/// The value of each acknowledged put, indexed by key and then by revision.
 type AcknowledgedPuts<'a> = BTreeMap<&'a str, BTreeMap<u64, i64>>;
 
 pub(super) fn judge(record: &Record) -> Finding {
@@ -157,10 +157,10 @@ struct View<'a> {
     record: &'a Record,
     acknowledged: &'a AcknowledgedPuts<'a>,
     last: BTreeMap<&'a str, &'a Version>,
-    /// The key and number of every event that the watcher has received so far.
+    /// The key and integer value of every event that the watcher has received so far.
     received: BTreeSet<(&'a str, i64)>,
-    /// While the watch is listing the existing entries, the keys that have appeared in its events since the listing
-    /// began. `None` at all other times.
+    /// The keys that the watch has delivered since it began listing the existing entries. `None` while no listing is in
+    /// progress.
     listed: Option<BTreeSet<&'a str>>,
 }
 
@@ -242,8 +242,8 @@ mod tests {
         WatchObservation::Exists(version(number))
     }
 
-    /// Builds a record in which puts 1, 2 and 5 were acknowledged, put 3 has an unknown outcome, and put 4 was
-    /// rejected.
+    /// Builds test input for the watch checker, with one watcher that observed `seen`. Of five puts to one key, puts 1,
+    /// 2 and 5 were acknowledged, put 3 has an unknown outcome, and put 4 was rejected.
     fn record(seen: &[WatchObservation]) -> Record {
         let fates = [
             PutOutcome::Done(10),

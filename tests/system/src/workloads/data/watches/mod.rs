@@ -26,7 +26,8 @@ const KEYS: usize = 4;
 /// The configuration of each watcher, as two flags: whether it starts by listing the existing entries, and whether it
 /// periodically restarts its watch from a resume token.
 const WATCHERS: [(bool, bool); 3] = [(false, false), (false, true), (true, true)];
-/// How long a watcher reads events before it takes a break and resumes from its token, in milliseconds.
+/// Range of times for which a watcher reads events, in milliseconds. It then pauses, and restarts its watch from a
+/// resume token.
 const READING_MILLIS: std::ops::Range<u64> = 100..3_000;
 /// Maximum time that a watcher waits before it restarts its watch from a resume token, in milliseconds.
 const AWAY_MILLIS_MAX: u64 = 1_000;
@@ -89,8 +90,10 @@ async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
     task.retry(start).await.ok()
 }
 
-/// Records the events of a watch until the watcher has caught up with the run's final scan, or times out. If `watching`
-/// is `None`, first starts a watch that lists the existing entries.
+/// Runs one watcher and returns the events that it observed. The watcher stops once it has seen the revisions in the
+/// run's final scan, or times out waiting for them.
+///
+/// If `watching` is `None`, first starts a watch that lists the existing entries.
 async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: FinalScan) -> WatcherLog {
     let mut watched = WatcherLog { initial: watching.is_none(), seen: Vec::new() };
     let watching = match watching {
