@@ -49,8 +49,9 @@ pub(crate) struct Options {
     /// Also run four workloads that check invariants rather than linearizability: bank transfers and counters, watches,
     /// locks with fencing, and key expiry.
     ///
-    /// Their calls don't appear in the history or its HTML report. They ignore --tasks, --pause-ms, --keys and
-    /// --patient. Can't be used if --older is release 0.1.0, which doesn't support these operations.
+    /// The calls of these workloads don't appear in the history or the HTML report. The workloads ignore --tasks,
+    /// --pause-ms, --keys and --patient. Can't be used if --older is release 0.1.0, which doesn't support these
+    /// operations.
     #[arg(long)]
     pub(crate) data: bool,
     /// Also check publishing to, subscribing to and consuming from topics. Can't be used with --older.
