@@ -93,7 +93,7 @@ impl Records {
     }
 
     /// Checks whether the current topic command or expiry may have deleted records other than messages, such as timers.
-    /// Those deletes also count towards its limit on deletions, so it may have reached that limit.
+    /// Such records also count towards the limit on deletions, so the limit may have been reached.
     pub(super) fn has_swept(&self) -> bool {
         !self.emptied.is_empty() || !self.pins.is_empty() || !self.extra.retired.is_empty()
     }
