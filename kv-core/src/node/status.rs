@@ -27,8 +27,8 @@ pub struct NodeStatus {
     pub shards: Vec<ShardStatus>,
     /// Whether the node is rejecting client writes because it is low on disk space.
     pub disk_full: bool,
-    /// Whether the node is accepting puts even though its free disk space, excluding the reserve, is too small to
-    /// compact its largest replica.
+    /// Whether the node still accepts puts although it is short of space for compactions. That is, compacting its
+    /// largest replica would eat into the disk's reserved space.
     pub is_short_of_headroom: bool,
     /// Number of bytes of additional data that the node's disk can hold.
     pub usable_free_bytes: u64,
@@ -37,10 +37,11 @@ pub struct NodeStatus {
     /// The reason that the node is considered slow compared with its partners (the nodes it shares shards with), or
     /// `None` if it isn't slow.
     pub slow: Option<SlowReason>,
-    /// The median round trip time in microseconds to each partner node that has been responding for at least a few
-    /// seconds.
+    /// The median round trip time, in microseconds, to each peer that shares a shard with this node. A peer is only
+    /// listed once it has been responding for a few seconds.
     pub round_trips: Vec<(NodeId, u64)>,
-    /// Oversized shards led by this node whose data a split wouldn't divide.
+    /// The oversized shards that this node leads but that aren't worth splitting, because almost all of their data
+    /// would end up in one half.
     pub indivisible: Vec<ShardId>,
     /// Whether any acknowledged async writes are still uncommitted.
     pub has_uncommitted_async: bool,
@@ -190,9 +191,12 @@ impl Node {
         self.environment.pressure.disk.saved_headroom()
     }
 
-    /// Returns whether the node can shut down now without affecting clients any more than it would later. This requires
-    /// that it has no leadership left that another node would take over, that all acknowledged async writes are
-    /// committed, and that it leaves no transaction locks behind.
+    /// Returns whether the node is ready to shut down, meaning that waiting longer would not benefit clients. It is
+    /// ready when all of the following hold:
+    ///
+    /// - It has no leadership left that another node would take over.
+    /// - All acknowledged async writes are committed.
+    /// - It would leave no transaction locks behind.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()

@@ -21,8 +21,8 @@ use crate::{
     turn::{Context, Outbox, PeerHealth, TurnBudget, UniqueNumbers, WritePressure, io::Output, settings::Settings},
 };
 
-/// Disk space needed per byte of data. It covers the checkpoint files, including their obsolete records, and the space
-/// to compact them.
+/// Bytes of disk space needed to store one byte of data. The overhead covers obsolete records in checkpoint files, and
+/// the space needed to compact those files.
 const DISK_BYTES_PER_BYTE: u64 = 2;
 
 /// Owns the node-wide state that a [`Context`] borrows.

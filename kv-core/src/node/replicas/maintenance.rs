@@ -17,8 +17,8 @@ use crate::{
 
 /// Number of ticks between scrub steps. Each step reads at most 1 MiB, or a few hundred records.
 const SCRUB_TICKS: u64 = 20;
-/// Maximum session memory that this node's leaders free in one call to `trim_sessions`, in bytes, which bounds the work
-/// in an event loop turn. A single shard's surplus is never split up, so the limit can be exceeded.
+/// Limit on the bytes of client session memory that one call to `trim_sessions` frees. It bounds the work done in one
+/// event loop turn. Each shard is trimmed in a single step, so the last shard may overshoot the limit.
 const TRIMMED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Client sessions may use at most the node's memory budget divided by this number.
 const SESSIONS_BUDGET_DIVISOR: usize = 4;
@@ -135,14 +135,13 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
 }
 
 /// Evicts the least recently used client sessions from the shards that this node leads, if sessions use too much memory
-/// on any node.
+/// on any node. Eviction is needed because clients don't close their sessions when they exit.
 ///
-/// Eviction is needed because clients don't close their sessions when they exit. It starts when the fullest node is
-/// estimated to use three quarters of the limit. Each leader then trims its shard to an equal share of half the limit.
-/// Sessions are spread evenly across shards, so a leader estimates the fullest node's usage by scaling its own to that
-/// node's replica count.
+/// `bound` is this node's session memory limit in bytes. Eviction starts when the node with the most replicas is
+/// estimated to use three quarters of that limit. Sessions are spread evenly across shards, so the estimate is this
+/// node's average usage per replica times that replica count.
 ///
-/// `bound` is this node's session memory limit in bytes. The proposed command carries the resulting share, so all
+/// Each shard is then trimmed to an equal share of half the limit. The share is part of the proposed command, so all
 /// replicas evict the same sessions even if their limits differ.
 pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeView<'_>) {
     let memory = |replica: &Replica| replica.state().map_or(0, ShardState::sessions_memory);

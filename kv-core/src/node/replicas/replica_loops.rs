@@ -95,8 +95,8 @@ impl Replicas {
         }
     }
 
-    /// Resumes the replicas that were waiting for the WAL, now that `block` is synced. Calls `send_snapshot` for each
-    /// Raft snapshot message that they produce.
+    /// Resumes the replicas that were waiting for the WAL, now that the WAL batch `block` is synced. Calls
+    /// `send_snapshot` for each Raft snapshot message that they produce.
     pub(crate) fn synced(
         &mut self,
         block: BatchNumber,
@@ -156,7 +156,8 @@ impl Replicas {
         self.touched = touched;
     }
 
-    /// Starts any checkpoints that are due on the touched replicas. Called in event loop turns without a tick.
+    /// Starts any checkpoints that are due on the replicas that had work in this event loop turn. Called in turns
+    /// without a tick.
     pub(crate) fn checkpoint_touched(&mut self, cx: &mut Context<'_>) {
         sort_and_dedup(&mut self.touched);
         for shard in &self.touched {

@@ -78,7 +78,8 @@ struct Stream {
 enum StreamReason {
     /// Raft requested a snapshot for a follower.
     Snapshot { replica: ReplicaId, message: Box<RaftMessage> },
-    /// A replica lost its own checkpoint, and requested a replacement with a log index in the given range.
+    /// The receiving replica lost its own checkpoint, and requested a replacement whose log index is in the given
+    /// range.
     State(RangeInclusive<LogIndex>),
 }
 
@@ -339,8 +340,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Closes the shard's streams to node `to` without notifying Raft. They belong to an earlier snapshot request, and
-    /// Raft must not mistake their outcome for that of the new request.
+    /// Closes the shard's snapshot streams to node `to` without notifying Raft. They belong to an earlier snapshot
+    /// request, and Raft must not mistake their outcome for that of the new request.
     fn close_stale_streams(&mut self, shard: ShardId, to: NodeId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         while let Some((&number, _)) = self.streams.iter().find(|(_, stream)| (stream.shard, stream.to) == (shard, to))
         {
@@ -349,8 +350,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Removes a snapshot stream and releases its checkpoint files. If the stream carried a Raft snapshot, the files
-    /// that it already sent are first protected from compaction, so that they stay available.
+    /// Removes an outgoing checkpoint stream, and drops the stream's hold on its files. If Raft requested the stream,
+    /// the replica takes over protecting the already sent files from compaction.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
         if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.reason, stream.sent_index) {

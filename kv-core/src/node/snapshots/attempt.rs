@@ -15,11 +15,11 @@ use crate::{
     turn::message::{CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader},
 };
 
-/// Safety factor for how long a snapshot or backup may pause writes, as a multiple of the round trip time that the
-/// pause is expected to last.
+/// A snapshot or backup may pause writes for this many times the expected length of the pause. The expected length is
+/// based on the measured round trip times to the nodes.
 const HOLD_MARGIN: u64 = 4;
-/// Lower bound on the write hold's timeout for snapshot readers, in microseconds. `READER_HOLD_MICROS_MAX` is the upper
-/// bound.
+/// Minimum timeout for the write pause with which a cross-shard snapshot starts, in microseconds.
+/// `READER_HOLD_MICROS_MAX` is the maximum.
 const READER_HOLD_MICROS_MIN: u64 = 20_000;
 pub(super) const READER_HOLD_MICROS_MAX: u64 = 1_000_000;
 /// A node counts as distant if its round trip time exceeds both this many microseconds and [`DISTANT_FACTOR`] times the
@@ -30,7 +30,7 @@ const DISTANT_FACTOR: u64 = 4;
 /// disk IO.
 pub(super) const PIN_TIMEOUT_FACTOR: u64 = 4;
 
-/// Determines how long a cut attempt may hold back writes.
+/// Determines how long one attempt at a cross-shard snapshot or backup may pause writes.
 #[derive(Clone, Copy)]
 pub(super) enum HoldLimit {
     /// The limit on pausing writes for a snapshot: the base duration, doubled the given number of times.
@@ -50,7 +50,8 @@ impl HoldLimit {
     }
 }
 
-/// The protocol step for which a cut attempt is currently awaiting responses.
+/// The current phase of the protocol that takes a cross-shard snapshot or backup. In each phase, the coordinator sends
+/// a message to the nodes and waits for their responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Ready,
@@ -66,13 +67,14 @@ pub(super) struct Attempt {
     purpose: CutPurpose,
     keys: RangeSet,
     limit: HoldLimit,
-    /// The nodes that haven't responded to the current step yet. They must respond by `due`.
+    /// The nodes that haven't responded to the snapshot coordinator's latest message yet. They must respond by the
+    /// deadline `due`.
     awaited: BTreeSet<NodeId>,
     due: Time,
     /// The leader of each shard that reported being ready for the snapshot or backup, along with its node. If several
     /// replicas claim to lead a shard, the highest term wins.
     leaders: BTreeMap<ShardId, (NodeId, ReadyLeader)>,
-    /// How long each node took to respond to `Ready`, in microseconds.
+    /// Each node's round trip time in microseconds, measured with the `Ready` message that starts a snapshot or backup.
     round_trips: BTreeMap<NodeId, u64>,
     /// The shards that each node leads in this attempt at a snapshot or backup.
     shards: BTreeMap<NodeId, Vec<ShardId>>,
@@ -125,7 +127,8 @@ impl Attempt {
         }
     }
 
-    /// Handles a node's response to a protocol step. Returns whether the current stage is now complete.
+    /// Handles a node's response to the coordinator of a snapshot or backup. Returns whether the current phase of the
+    /// protocol is now complete.
     pub(super) fn handle_response(
         &mut self,
         from: NodeId,
@@ -213,8 +216,9 @@ impl Attempt {
         self.send(Stage::Release, steps, PIN_TIMEOUT_FACTOR * scope.timeout_micros(), scope);
     }
 
-    /// Notifies each node which of the transaction locks in its pinned state count as committed in the snapshot. The
-    /// nodes keep only the pinned shards that overlap a hash range in `needed`.
+    /// Resolves the transactions that were in progress when the snapshot was taken, by sending each node the list of
+    /// its locks whose transactions had committed. Also makes the nodes release the pinned shards that overlap none of
+    /// the hash ranges in `needed`.
     pub(super) fn settle(&mut self, needed: &[Arc], scope: &mut SnapshotScope<'_>) -> Result<(), CutRefusal> {
         // A shard's log may have contained a split before the cut index. In that case no pin covers the child shard's
         // keys.
@@ -244,8 +248,8 @@ impl Attempt {
         parts
     }
 
-    /// Returns the reason to fail the attempt if it timed out or is waiting for a lost node, or `None` if it can keep
-    /// waiting.
+    /// Checks whether this attempt at a snapshot or backup timed out, or is waiting for a node that is down. Returns
+    /// the reason to fail the attempt, or `None` if it can keep waiting.
     pub(super) fn overdue(&self, scope: &SnapshotScope<'_>) -> Option<CutRefusal> {
         let is_late = scope.time() >= self.due;
         if self.stage == Stage::Ready {

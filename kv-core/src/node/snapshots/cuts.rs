@@ -23,11 +23,11 @@ use crate::{
     },
 };
 
-/// How long failed attempts are retried silently, in microseconds. A request that has waited this long receives the
-/// next failure, so that the client can report the cause when its deadline passes.
+/// How long a snapshot or backup request is silently retried, in microseconds. After that, the next failure is returned
+/// to the client, so that it has a cause to report when its deadline passes.
 const QUIET_MICROS: u64 = 1_000_000;
-/// Maximum number of times that the write hold's timeout is doubled. This is enough to take it from its minimum to its
-/// maximum.
+/// Maximum number of times that the limit on a snapshot's write pause is doubled. This is enough to take the limit from
+/// its minimum to its maximum.
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Default)]
@@ -52,9 +52,8 @@ pub(super) struct CutScheduler {
     /// Number of times to double the limit on how long a snapshot may pause writes. It grows when attempts fail by
     /// exceeding that limit.
     doublings: u32,
-    /// If set, the next attempt only serves the snapshot requests for this key range. This happens after a node reports
-    /// that it has no capacity for several ranges at once, and keeps a large range from blocking the snapshot of a
-    /// small one.
+    /// If set, the next snapshot attempt only serves the requests for this key range. It is set when a node has no
+    /// capacity for all requested ranges together, so that a large range can't block the snapshot of a small one.
     exclusive_range: Option<KeyRange>,
 }
 
@@ -140,7 +139,8 @@ impl CutScheduler {
         }
     }
 
-    /// Moves the attempt to its next stage, or finishes it, once the current stage is complete.
+    /// Moves a snapshot or backup attempt to the next phase of the protocol, or finishes it after its last phase.
+    /// Called when the current phase is complete.
     fn advance_stage(&mut self, mut attempt: Attempt, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         match attempt.stage {
             Stage::Ready => {

@@ -72,7 +72,7 @@ const USER_SNAPSHOTS_MAX: usize = 256;
 pub struct SnapshotStatus {
     /// Number of open snapshots that this node coordinates.
     pub open: usize,
-    /// Number of snapshot cuts for which this node holds pinned state.
+    /// Number of distinct points in time for which this node retains shard state on behalf of snapshots.
     pub pinned_cuts: usize,
     /// Bytes of memory that are only retained because snapshots pin them.
     pub memory_bytes: u64,
@@ -209,8 +209,8 @@ impl Snapshots {
         self.pins.recount_soon();
     }
 
-    /// Records that the checkpoint thread finished freeing a batch of shard states that were pinned for snapshots. The
-    /// batch is identified by `first`, the id under which its first state was pinned in the key index.
+    /// Records that the checkpoint thread freed a batch of shard states that snapshots no longer need. `first` is the
+    /// id of the batch's first state, and identifies the batch.
     pub(super) fn unpinned(&mut self, first: ReplicaId) {
         self.pins.unpinned(first);
     }

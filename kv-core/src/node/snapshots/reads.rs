@@ -49,7 +49,8 @@ pub(super) enum Target {
 /// The outcome of one step of work on a snapshot read.
 enum Progress {
     Done(Result<Answer, Error>),
-    /// The read isn't done yet. This step only applied a committed transaction's pending write to the snapshot's state.
+    /// The snapshot read isn't done yet. A committed transaction's write had to be applied to the snapshot first, and
+    /// nothing was read.
     Prepared,
     Missed(FetchNumber),
 }

@@ -20,8 +20,8 @@ use crate::{
     turn::message::CutRefusal,
 };
 
-/// How long a single-shard snapshot request waits for cross-shard transactions to release their write locks in its
-/// range, in microseconds. After that, the snapshot must be coordinated across all shards.
+/// How long a request for a single-shard snapshot waits while cross-shard transactions hold write locks in its key
+/// range, in microseconds. After that, it falls back to a snapshot that is coordinated across all shards.
 const LOCKED_MICROS_MAX: u64 = 20_000;
 
 #[derive(Default)]
@@ -30,8 +30,8 @@ pub(super) struct SingleShardOpener {
     waiting: Vec<PendingOpen>,
     /// For each recently pinned shard, the earliest time at which it may be pinned again.
     next_at: BTreeMap<ShardId, Time>,
-    /// The earliest time at which a single-shard snapshot may be opened on any shard. This cooldown keeps the data
-    /// copying for snapshots from starving writes.
+    /// The earliest time at which this node may open another single-shard snapshot. Opening a snapshot copies data, and
+    /// this cooldown keeps that work from starving writes.
     cooldown_until: Time,
 }
 

@@ -37,12 +37,12 @@ pub(super) struct SnapshotRegistry {
 
 struct OpenCut {
     parts: Vec<SnapshotPart>,
-    /// The open snapshots that read from this point in time, keyed by the number in their id.
+    /// The open snapshots that share the same pinned shard states, keyed by the `number` field of their `SnapshotId`.
     snapshots: BTreeMap<u64, OpenSnapshot>,
     opened: Time,
-    /// When a renewal was last sent to the nodes that hold the snapshots' pinned state.
+    /// When this coordinator last asked the nodes to keep their state pinned for this group of snapshots.
     last_renew_sent: Time,
-    /// When each node last confirmed that it still holds the snapshots' pinned state.
+    /// When each node last confirmed that it still has its state pinned for this group of snapshots.
     confirmed: BTreeMap<NodeId, Time>,
 }
 
@@ -55,9 +55,9 @@ struct OpenSnapshot {
 }
 
 impl OpenSnapshot {
-    /// Returns a sort key for evicting the snapshot, or `None` if it isn't abandoned. The key is whether the client
-    /// renewed the snapshot after marking it as evictable, followed by the time of the last renewal. The smallest key
-    /// is evicted first.
+    /// Returns the snapshot's eviction priority as a sort key, or `None` if the snapshot isn't abandoned. The smallest
+    /// key is evicted first. Snapshots that were never renewed after becoming evictable sort first, and ties go to the
+    /// least recently renewed.
     fn abandoned(&self, now: Time) -> Option<(bool, Time)> {
         let was_renewed = self.renewed > self.evictable_since?;
         let micros_min = if was_renewed { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
@@ -93,7 +93,8 @@ impl SnapshotRegistry {
         self.cuts.values().flat_map(|cut| cut.snapshots.values()).map(|snapshot| snapshot.user)
     }
 
-    /// Returns whether any snapshots are open at the point in time `cut`, and rely on state pinned on `node`.
+    /// Returns whether any open snapshot relies on state that `node` pinned for `cut`. A cut is the point in time that
+    /// a group of snapshots shares.
     pub(super) fn depends_on(&self, cut: CutName, node: NodeId) -> bool {
         self.cuts.get(&cut).is_some_and(|cut| cut.confirmed.contains_key(&node))
     }
@@ -135,9 +136,11 @@ impl SnapshotRegistry {
         true
     }
 
-    /// Frees capacity on `node`, which reported that it can't pin more state for the owners of the snapshots at
-    /// `named`. Looks for a cut (a point in time pinned for snapshots) that those users have on that node and whose
-    /// snapshots are all abandoned, and evicts it.
+    /// Tries to free capacity on `node` after it refused to pin more state for some users. Those users are the owners
+    /// of the snapshots taken at `named`.
+    ///
+    /// Snapshots taken at the same point in time share their pinned state. This therefore looks for such a group that
+    /// involves those users and that node, and evicts it if all of its snapshots are abandoned.
     pub(super) fn end_abandoned_cut(&mut self, named: CutName, node: NodeId, scope: &mut SnapshotScope<'_>) {
         let Some(named) = self.cuts.get(&named) else { return };
         let users = distinct(named.snapshots.values().map(|snapshot| snapshot.user));
@@ -173,20 +176,22 @@ impl SnapshotRegistry {
         Ok(())
     }
 
-    /// Records a confirmation from `node` that it still holds the state pinned for the snapshots at `cut`.
+    /// Records that `node` confirmed that its state for `cut` is still pinned. A cut is the point in time that a group
+    /// of snapshots shares.
     pub(super) fn confirm(&mut self, cut: CutName, node: NodeId, now: Time) {
         if let Some(confirmed) = self.cuts.get_mut(&cut).and_then(|cut| cut.confirmed.get_mut(&node)) {
             *confirmed = now;
         }
     }
 
-    /// Ends all snapshots that were taken at the point in time `cut`, and releases their pinned state.
+    /// Ends all snapshots that were taken at `cut` (their shared point in time), and releases their pinned state.
+    /// `loss` is the reason to report to their clients.
     pub(super) fn end_cut(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.end(cut, loss, |_, _| true, scope);
     }
 
-    /// Ends the snapshots taken at the point in time `name` for which `picks` returns `true`. Releases their pinned
-    /// state if no other snapshots share it.
+    /// Ends selected snapshots among those taken at the point in time `name`. `picks` selects them, and `loss` is the
+    /// reason to report to their clients. The pinned state is released once no snapshot uses it.
     fn end(
         &mut self,
         name: CutName,

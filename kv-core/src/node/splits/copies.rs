@@ -52,7 +52,8 @@ impl SplitScope<'_> {
 /// effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopyTrigger {
-    /// A routine check, which only reports a finished copy to the meta shard.
+    /// A routine check of a split's progress. It starts no work, and only notifies the meta shard if the child shard's
+    /// data has been copied.
     Step,
     /// A less frequent check, which also starts copying the child shard's data if there is no copy yet.
     Retry,
@@ -129,8 +130,9 @@ impl SplitCopies {
         });
     }
 
-    /// Starts creating the first checkpoint of each child shard that was split off from `parent`. Returns whether any
-    /// child is still waiting for a quorum to confirm a parent checkpoint to copy from.
+    /// Starts copying the data of each shard that was split off from `parent` into that child's first checkpoint. The
+    /// source must be a parent checkpoint that a quorum has confirmed. Returns whether any child is still waiting for
+    /// such a checkpoint.
     pub(super) fn copy_after_cut(parent: ShardId, scope: &mut SplitScope<'_>) -> bool {
         let Some(replica) = scope.replicas.get(parent) else { return false };
         let Some(state) = replica.state() else { return false };
@@ -190,11 +192,11 @@ impl SplitCopies {
         });
     }
 
-    /// Creates empty replicas of split-off shards whose data this node can no longer copy, because the parent shard
-    /// already dropped it.
+    /// Creates an empty replica of each split-off shard that this node is missing and can no longer copy, because the
+    /// parent shard already dropped the data.
     ///
-    /// This is safe for Raft. The replica never existed on this node, so it has never voted. And a split only finishes
-    /// once a quorum of the child's replicas exists, so the empty replicas can't elect a leader among themselves.
+    /// This is safe for Raft. The replica never existed on this node, so it has never voted. Empty replicas also can't
+    /// elect a leader among themselves, because a split only finishes once a quorum of the child's replicas exists.
     pub(super) fn create_missing(&mut self, scope: &mut SplitScope<'_>) {
         let map = scope.view.map.map();
         let members = scope.view.members();

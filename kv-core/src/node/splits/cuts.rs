@@ -15,14 +15,14 @@ use crate::model::{
 
 /// Number of ticks after which a step of a shard split is retried, in case its message or proposal was lost.
 pub(super) const RETRY_TICKS: u64 = 10;
-/// Maximum number of checkpoints that a leader takes before proposing a split, in order to reduce the data left to copy
-/// afterwards.
+/// Maximum number of checkpoints that a leader takes before it proposes a split. These checkpoints reduce the data that
+/// has to be copied to the child shard afterwards.
 const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
 /// A leader prefers to propose a split when the shard's memtable is small: at most the memtable size limit divided by
 /// this number.
 const SMALL_MEMTABLE_DIVISOR: usize = 32;
-/// Upper bound in bytes on the memtable size that a leader waits for before proposing a split. Without this bound, a
-/// larger memory budget would make requests wait longer during the split.
+/// A leader waits for its memtable to be small before it proposes a split. This constant caps the size that counts as
+/// small, in bytes. Without the cap, a larger memory budget would make requests wait longer during the split.
 const SMALL_MEMTABLE_BYTES_MAX: usize = 512 * 1024;
 
 /// The shard splits that this node is about to propose as the parent shard's leader, keyed by child shard.

@@ -32,7 +32,8 @@ pub(super) struct Leftovers {
 
 #[derive(Debug)]
 struct LeftoverScan {
-    /// The search covers the records left over from all splits that finished by this log index.
+    /// The log index of the latest split whose leftover records this scan looks for in the parent shard. The leftovers
+    /// of earlier splits are covered too.
     since: LogIndex,
     /// The leader's term when the search for leftover records started. The search restarts in a new term, because the
     /// deletions that it proposed may have been lost.

@@ -181,7 +181,8 @@ impl Splits {
         }
     }
 
-    /// Updates or starts the copies for a shard's split children after one of its checkpoints is confirmed.
+    /// Handles the confirmation of a checkpoint of `parent` by a quorum. Starts or continues copying data from that
+    /// checkpoint to the shards that are being split off from `parent`.
     pub(super) fn checkpoint_confirmed(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         if let Some(split) = scope.view.members().splits.get(&parent) {
             self.copies.copy_ahead(parent, split, CopyTrigger::NewCheckpoint, scope);

@@ -22,9 +22,9 @@ use crate::{
 
 /// Removes a child shard's records from its parent once their split has finished.
 ///
-/// The removal command needs the totals of those records: their count, size and contribution to the state digest. This
-/// maps each local parent replica to the totals requested most recently, or to `None` while the checkpoint thread is
-/// still computing them.
+/// The removal command must include the totals of those records: their count, their size and their contribution to the
+/// state digest. The map holds the most recently requested totals for each local parent replica. A value is `None`
+/// while the checkpoint thread is still computing it.
 #[derive(Debug, Default)]
 pub(super) struct ChildSettler(BTreeMap<ReplicaId, Option<DroppedChild>>);
 
@@ -67,7 +67,8 @@ impl ChildSettler {
         };
     }
 
-    /// Discards the record totals that were computed for parent replicas that no longer exist on this node.
+    /// Discards the split bookkeeping (the totals of a child shard's records) for parent replicas that no longer exist
+    /// on this node.
     pub(super) fn discard_removed(&mut self, replicas: &Replicas) {
         self.0.retain(|replica, _| replicas.shard_of(*replica).is_some());
     }

@@ -6,9 +6,9 @@ fn role(cluster: &Cluster, node: NodeId, shard: ShardId) -> Role {
     cluster.nodes[&node].shard_status(shard).unwrap().role
 }
 
-/// Runs an election in which only three of five replicas detect the loss of the leader, so the winner needs all three
-/// votes. The first has a shorter log, the second is on a slow node, and the third is its rival. `slow` and `rival` are
-/// the indexes of the last two in the list of followers.
+/// Tests an election in which one candidate is on a slow node. Only three of five replicas detect the loss of the
+/// leader, so the winner needs all three votes. One of the three has a shorter log, and the other two compete. `slow`
+/// and `rival` are the indexes of those two in the list of followers.
 fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     let mut cluster = Cluster::bootstrap(None, 5, 1, 5, &Settings::default());
     let (shard, leader) = cluster.shard_and_leader(&key("a"));

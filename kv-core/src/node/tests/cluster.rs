@@ -114,7 +114,8 @@ pub(super) struct TestHooks {
     pub(super) unwritten: Option<VecDeque<Vec<Input>>>,
     /// Completion events of slow checkpoints, to be delivered in the next event loop turn.
     written: Vec<Input>,
-    /// Checkpoint jobs of the kinds that a healthy cluster never requests.
+    /// Checkpoint thread jobs that would need real files, such as offering a snapshot to a peer. A healthy test cluster
+    /// never requests them, so they are only recorded.
     pub(super) other_jobs: Vec<CheckpointJob>,
 }
 

@@ -17,7 +17,8 @@ const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: BOUND_MICROS
 /// A three-node cluster with two shards that have different leaders.
 struct Fixture {
     cluster: Cluster,
-    /// The transaction's primary shard, which holds the key "home". Its leader is `coordinator`.
+    /// The shard that decides the outcome of the test's transaction. It holds the key "home", and is led by the
+    /// fixture's `coordinator` node.
     primary: ShardId,
     coordinator: NodeId,
     /// The shard in which the test's transaction locks a key. It is led by the fixture's `leader` node, while the

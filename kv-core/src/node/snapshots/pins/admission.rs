@@ -52,7 +52,8 @@ impl<'a> PinRequest<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct MemoryShortage {
     at: Time,
-    /// Whether memory for snapshots was still short even though checkpoints had been triggered shortly before.
+    /// Whether this memory shortage closely followed an earlier one, meaning that the checkpoints triggered then didn't
+    /// free enough memory.
     is_persistent: bool,
 }
 
@@ -120,8 +121,8 @@ impl Pins {
         replaced(self.all(), scope).memory_bytes as usize + final_bytes(costs)
     }
 
-    /// Returns the bytes of memory that all pinned snapshots need, except for the largest. If this is small, evicting
-    /// more snapshots wouldn't free enough capacity.
+    /// Returns the total bytes of memory that the pinned snapshots need, not counting the largest snapshot. If the
+    /// result is small, evicting those other snapshots isn't worthwhile.
     fn bytes_excluding_largest(&self) -> usize {
         let sizes =
             self.cuts.values().map(|cut| cut.shards.values().map(|pinned| pinned.cost().narrow_bytes).sum::<usize>());
@@ -147,8 +148,8 @@ impl Pins {
         *self.shortage.insert(MemoryShortage { at: now, is_persistent })
     }
 
-    /// Evicts the newest pinned snapshot of the user who has the most, provided that one of `users` has at least two
-    /// fewer. Returns whether anything was evicted.
+    /// Makes space for a snapshot of `users` by evicting the newest snapshot of the user who has the most. Does nothing
+    /// unless that user has at least two more snapshots than one of `users`. Returns whether a snapshot was evicted.
     fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
         let most_cuts = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
@@ -159,15 +160,15 @@ impl Pins {
         true
     }
 
-    /// Counts the cuts (points in time pinned for snapshots) that each of `users` has on this node, and returns the
-    /// lowest count. Returns `None` if `users` is empty.
+    /// Returns the lowest number of pinned snapshots that any of `users` has on this node, or `None` if `users` is
+    /// empty. Snapshots that share the same pinned state count as one.
     fn cuts_of(&self, users: &[UserId]) -> Option<usize> {
         users.iter().map(|user| self.cuts.values().filter(|cut| cut.users.contains(user)).count()).min()
     }
 
-    /// Prompts the snapshot coordinators to close any abandoned snapshots of `users`, since only a coordinator knows
-    /// which are abandoned. Each coordinator gets one `NoCapacity` message, which names its oldest snapshot of these
-    /// users.
+    /// Asks the nodes that coordinate the snapshots of `users` to close abandoned ones, since only a coordinator knows
+    /// which those are. The request is one `NoCapacity` message per coordinator. It identifies the users by naming
+    /// their oldest snapshot on that coordinator.
     fn request_abandoned_eviction(&self, users: &[UserId], scope: &mut SnapshotScope<'_>) {
         let mut oldest = BTreeMap::new();
         for (name, cut) in &self.cuts {

@@ -13,7 +13,8 @@ pub(super) struct PinBudget {
     pub(super) max: usize,
     /// Bytes of memory that snapshots may pin regardless of write load, as long as checkpoints are making progress.
     pub(super) guaranteed: usize,
-    /// Total bytes of memory that snapshots can pin while still counting as a small load on the node.
+    /// Threshold in bytes up to which the memory pinned by snapshots is considered small. It is an eighth of the
+    /// memtable budget.
     pub(super) small: usize,
     /// The fair share of memory for one pinned snapshot, in bytes: the guaranteed memory divided by the maximum number
     /// of pinned snapshots.
@@ -68,8 +69,8 @@ pub(super) fn by_replica(costs: impl Iterator<Item = Cost>) -> BTreeMap<PinOrigi
     costs.chunk_by(|a, b| a.origin == b.origin).map(|costs| (costs[0].origin, total(costs))).collect()
 }
 
-/// Estimates the bytes of memtable memory that snapshots with the given costs will eventually retain. For each replica,
-/// this is the cheaper of sharing whole memtables and copying out key ranges.
+/// Estimates the bytes of memtable memory that snapshots will retain in the long run. For each replica, the snapshots
+/// can either share whole memtables or copy out their key ranges, and the estimate assumes the cheaper option.
 pub(super) fn final_bytes(costs: impl Iterator<Item = Cost>) -> usize {
     by_replica(costs).values().map(|cost| cost.shared_bytes.min(cost.narrow_bytes)).sum()
 }
@@ -89,8 +90,9 @@ pub(super) fn replaced<'a>(pinned: impl Iterator<Item = &'a PinnedShard>, scope:
     scope.cx.store.replaced(&pinned.map(|pinned| pinned.pin.tree()).collect::<Vec<_>>())
 }
 
-/// Returns the total memory footprint of several pinned shard states, in bytes. A memtable that several of them share
-/// is counted once, at its largest size, because the latest state includes all records of the earlier ones.
+/// Returns the total memory footprint of several pinned shard states, in bytes. A memtable that several states share is
+/// counted only once. Its size is taken from the state that saw it at its largest, which includes the records of the
+/// earlier states.
 fn sum(footprints: impl Iterator<Item = (PinOrigin, Footprint)>) -> usize {
     let mut memtables = BTreeMap::new();
     let mut copied_bytes = 0;

@@ -33,12 +33,13 @@ use crate::{
     turn::message::{CUT_ITEMS_MAX, CutRefusal, CutStep, PinReport},
 };
 
-/// Maximum number of snapshot cuts for which a node holds pins. Additional cuts are rejected.
+/// Maximum number of snapshots for which a node pins state. Snapshots that share the same pinned state count as one.
+/// Additional snapshots are rejected.
 const CUTS_MAX: usize = 64;
 /// How long a node keeps state pinned for a snapshot without any contact with the snapshot's coordinator, in
 /// microseconds.
 pub(super) const CONTACT_TIMEOUT_MICROS: u64 = 30_000_000;
-/// Maximum number of ended cuts or snapshots for which a node remembers why they ended.
+/// Maximum number of ended snapshots for which a node keeps the reason why they ended.
 pub(super) const ENDED_MAX: usize = 4_096;
 /// Assumed rate at which data is copied when a shard's state is pinned for a snapshot, in bytes per microsecond. It
 /// can't be measured, because the node's core logic never reads a clock.
@@ -52,8 +53,8 @@ pub(super) struct Pins {
     /// The memory and files that are only retained for snapshots, as of the last recount.
     kept: Replaced,
     must_recount: bool,
-    /// The memory and files of ended snapshots that the checkpoint thread hasn't freed yet. There is one entry per
-    /// `Unpin` job, keyed by the id of the first pinned state in that job.
+    /// The memory and files of ended snapshots that are still waiting to be freed by the checkpoint thread. Each entry
+    /// is one batch of shard states (an `Unpin` job), keyed by the id of its first state.
     freeing: BTreeMap<ReplicaId, Replaced>,
     /// The pinned shard states that are waiting to be reduced to their snapshots' key ranges. The last element is
     /// processed next.
@@ -149,8 +150,9 @@ impl Pins {
         Ok(report)
     }
 
-    /// Makes the pinned state of `shards` readable for the snapshot `name`, and drops the other shards pinned for it.
-    /// Reads will see the pending writes of the `committed` transaction locks as applied.
+    /// Opens the snapshot `name` for reads of `shards` on this node, and releases any other shards that were pinned for
+    /// it. `committed` lists the locks of the transactions that committed before the snapshot. Reads will include the
+    /// writes of those transactions.
     pub(super) fn settle(
         &mut self,
         name: CutName,
@@ -186,9 +188,9 @@ impl Pins {
         self.cuts.entry(cut).and_modify(|cut| cut.is_readable = true);
     }
 
-    /// Returns the shard that is pinned for the snapshot `name` at the hash ring position `position`. Returns `None` if
-    /// this node has no such shard, or can't serve `keys` from it. Fails if the snapshot is unknown or not readable
-    /// yet.
+    /// Looks up the shard that owns the hash ring `position` among the shards pinned for the snapshot `name`. Returns
+    /// `None` if this node has no such shard, or can't serve `keys` from it. Fails if the snapshot is unknown or not
+    /// readable yet.
     pub(super) fn find(
         &mut self,
         name: CutName,

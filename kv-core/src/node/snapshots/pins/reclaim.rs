@@ -56,9 +56,8 @@ impl Pins {
         }
     }
 
-    /// Returns whether checkpoints can't be expected to free memory for waiting writes, because the disk is full or the
-    /// memtables have been full for too long. Writes need memory even on a full disk, since deletes are what frees up
-    /// space.
+    /// Returns whether checkpoints are unlikely to free memory for waiting writes. That is the case if the memtables
+    /// have been full for too long, or if the disk is full. A full disk still accepts deletes, which need memory too.
     fn are_checkpoints_stuck(&mut self, scope: &SnapshotScope<'_>) -> bool {
         let now = scope.time();
         let is_full = scope.cx.pressure.are_memtables_full() && !self.cuts.is_empty();
