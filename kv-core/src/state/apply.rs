@@ -150,8 +150,9 @@ impl ShardState {
         Ok(())
     }
 
-    /// Discards the Raft configurations that were no longer in effect at log index `index`. The configuration in effect
-    /// at `index` is kept, because a checkpoint needs every configuration from the start of the log onwards.
+    /// Discards the Raft configurations that were superseded at or before `index`, the Raft log's truncation point. The
+    /// configuration in effect at `index` is kept, because a checkpoint needs every configuration from the start of the
+    /// log onwards.
     pub fn discard_configurations_before(&mut self, index: LogIndex) {
         let upto = self.header.configurations.partition_point(|(from, _)| *from <= index);
         self.header.configurations.drain(..upto.saturating_sub(1));
@@ -309,10 +310,10 @@ impl ShardState {
     }
 
     /// Adjusts the shard's state after a recovery from quorum loss. Bumps the revision, so that no revision issued by
-    /// the lost replicas is reused. New session ids are chosen by the `BeginGeneration` command that follows.
+    /// the lost replicas is reused. A separate `BeginGeneration` command follows, and chooses the new session ids.
     ///
-    /// Also ends any splits in progress. The shard's hash range now ends at `last`, and the records beyond it are
-    /// treated like those left behind by a split.
+    /// Also ends any splits in progress, and makes `last` the end of the shard's hash range. Records beyond it no
+    /// longer belong to the shard, and are deleted later, like those left over from a split.
     fn recover(&mut self, level: Level, last: Position, revision_bump: Option<Leap>) -> CommandOutcome {
         // A major compaction may already have removed the records of dropped child shards, so their arcs can't be taken
         // back.
@@ -415,9 +416,9 @@ impl ShardState {
 struct KeyAccess {
     /// Whether all of the command's keys belong to this shard.
     is_own: bool,
-    /// Whether the shard is closed to the command because a restore is running.
+    /// Whether the shard rejects client writes because a backup is being restored.
     is_closed: bool,
-    /// Whether a cross-shard transaction holds a lock on any of the command's keys. Also set to defer a topic command
-    /// to a later log entry, once the current entry has read too much topic metadata.
+    /// Whether the command has to wait, usually because a cross-shard transaction holds a lock on one of its keys. A
+    /// topic command also has to wait if its log entry has already read too much topic metadata.
     is_locked: bool,
 }

@@ -50,14 +50,15 @@ pub struct Pin {
     in_doubt: Vec<KeyLock>,
     /// The locks of committed transactions whose writes still have to be applied to this point-in-time view.
     committed: Vec<KeyLock>,
-    /// The shard's list of locks that belong to committed transactions, used to resolve locks whose outcome is unknown.
-    /// Cleared once this point-in-time view's own locks are resolved.
+    /// The locks of the transactions that this shard had recorded as committed when this point-in-time view was
+    /// created. A snapshot uses them to resolve locks whose outcome is unknown. Cleared once the view's own locks are
+    /// resolved.
     pub(crate) commit_list: Vec<(Position, LockId)>,
 }
 
 impl ShardState {
-    /// Creates a point-in-time view of the state's entries. Earlier in the same event loop turn, the caller must have
-    /// pinned the replica's checkpoint files in the key index under the id `tree`.
+    /// Creates a point-in-time view of the shard's entries. The caller must first pin the replica's checkpoint files,
+    /// in the same event loop turn. `tree` is the id under which the files were pinned.
     pub(crate) fn pin(&mut self, tree: ReplicaId, arc: Arc, time: LogTime) -> Pin {
         let in_doubt: Vec<_> = self.locks().filter(|lock| lock.intent != Intent::Keep).cloned().collect();
         let mut footprint = self.footprint();
@@ -133,8 +134,9 @@ impl Pin {
         self.in_doubt.iter().chain(&self.committed).map(KeyLock::bytes).sum()
     }
 
-    /// Returns the locks of transactions whose outcome is unknown. Each is given as the hash ring position that
-    /// identifies the transaction's primary shard, and the lock's id, as in [`ShardState::commit_list`].
+    /// Returns the locks in this point-in-time view whose transaction outcome is unknown. Each lock id is paired with a
+    /// hash ring position, which identifies the shard that decides the transaction. [`ShardState::commit_list`] uses
+    /// the same format.
     pub(crate) fn locks(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.in_doubt.iter().map(|lock| (lock.owner.primary, lock.id()))
     }

@@ -28,14 +28,14 @@ use crate::{
     topics::{ExpiredKey, prefetch_keys},
 };
 
-/// Size in bytes above which a topic partition's head (metadata) record is ignored when working out which records to
-/// prefetch. Decoding oversized heads, which a malicious user can write, would cost more than the blocking disk reads
-/// that prefetching avoids.
+/// Maximum size in bytes of a topic partition's metadata record (its head) that is decoded to find more records to
+/// prefetch. Larger heads, which a malicious user can write, are ignored. Decoding them would cost more than the disk
+/// reads that prefetching saves.
 const DRY_RUN_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 impl ShardState {
-    /// Calls `on_key` with the key of each record that `commands` may have to read from the key index. Returns whether
-    /// those records may in turn refer to more records.
+    /// Finds the records to prefetch for `commands`: those that the commands may read, but that are not in memory.
+    /// Calls `on_key` with the key of each. Returns whether another call may find more records once these are loaded.
     #[inline]
     pub(crate) fn missing_records(&self, commands: &[Command], mut on_key: impl FnMut(RecordKey)) -> bool {
         let mut may_compute = false;
@@ -53,9 +53,9 @@ impl ShardState {
         may_compute && self.missing_topic_records(commands, &mut on_key)
     }
 
-    /// Calls `on_key` for each record that the topic commands and expiries in `commands` will read but that is not in
-    /// memory. This includes records that are only referenced by other records, such as a partition's metadata or a
-    /// consumer group. Returns whether any record is missing.
+    /// Finds the records to prefetch for the topic commands and expiries in `commands`, and calls `on_key` for each one
+    /// that is not in memory. Follows references between records, for example to a partition's metadata or a consumer
+    /// group. Returns whether any record is missing.
     #[inline(never)]
     fn missing_topic_records(&self, commands: &[Command], on_key: &mut dyn FnMut(RecordKey)) -> bool {
         // The entry may set the time and raise the feature level before its topic commands run.

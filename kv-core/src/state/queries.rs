@@ -46,7 +46,8 @@ impl ShardState {
         self.header.revision
     }
 
-    /// Returns the epoch of the shard's arc (hash range).
+    /// Returns the shard's epoch, a version number for its hash range. This is the epoch as of the shard's creation or
+    /// last split.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.header.epoch
@@ -94,7 +95,8 @@ impl ShardState {
         writer::stored(&self.memtables, tree, key)
     }
 
-    /// Calls the closure `rule` with a function that looks up entries in this shard state, as the topic code requires.
+    /// Runs the closure `rule`, passing it a function that looks up this shard's entries by key. This is how the topic
+    /// code reads the state.
     pub(crate) fn with_lookup<T>(&self, tree: &Tree<'_>, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
         writer::with_lookup(&self.memtables, tree, rule)
     }
@@ -264,8 +266,8 @@ impl ShardState {
         self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 
-    /// Returns the locks of the committed transactions that this shard decided as their primary shard. Each lock comes
-    /// with the hash ring position that identifies that primary shard.
+    /// Returns the locks of the cross-shard transactions for which this shard made the decision to commit. Each lock id
+    /// is paired with the hash ring position that identifies this shard as the transaction's primary shard.
     pub fn commit_list(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.locks.commit_list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
     }

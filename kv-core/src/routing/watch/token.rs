@@ -15,11 +15,11 @@ use crate::model::{
 };
 
 const FORMAT: u8 = 1;
-/// The format version of a watch token that includes generation ids, which let a shard detect revisions lost in a
-/// restore from disk copies. Release 0.1.1 can't decode this format.
+/// The format version of watch tokens that include generation ids. These random ids let a shard detect that the token's
+/// revisions were lost when the cluster was restored from disk copies. Release 0.1.1 can't decode this format.
 const FORMAT_WITH_GENERATIONS: u8 = 2;
-/// Maximum number of hash ranges for which a watch token holds a position. This allows one per shard, and as many again
-/// for ranges whose shards were merged by a recovery from quorum loss.
+/// Maximum number of hash ranges in a watch token. It is twice the maximum number of shards, because a token may also
+/// hold the ranges of shards that were merged during a recovery from quorum loss.
 const POSITIONS_MAX: usize = 2 * Level::NEWEST.shards_max();
 
 /// A position in a watch's stream of events. A watch that resumes from the token receives exactly the events that came
@@ -101,8 +101,8 @@ impl WatchToken {
         }
     }
 
-    /// Returns the watch token without its generation ids, for older clients that can't decode them. The ids let a
-    /// shard detect revisions lost in a restore from disk copies.
+    /// Returns the watch token without its generation ids, for older clients that can't decode them. These random ids
+    /// let a shard detect that the token's revisions were lost when the cluster was restored from disk copies.
     #[must_use]
     pub fn without_generations(mut self) -> Self {
         self.positions.iter_mut().for_each(|place| place.generation = None);

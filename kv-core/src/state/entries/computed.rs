@@ -28,28 +28,31 @@ use crate::{
 /// work is deferred to later entries. The limit is needed because every topic command or expiry may rewrite a head, and
 /// a malicious user can write one of up to 1 MiB.
 const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Size in bytes up to which a topic's metadata record is too small to need limiting. A log entry stays cheap to apply
-/// even if each of its keys involves a record of this size.
+/// Topic metadata records up to this size, in bytes, are never held back by a log entry's metadata budget. The entry
+/// stays cheap to apply even if each of its keys involves a record of this size.
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
 
-/// The result of executing a transaction's topic command and increments. On success, holds the topic command's result
-/// and the revision of each increment. Otherwise holds the reason for the rejection.
+/// The result of the parts of a transaction whose writes the shard computes: its topic command and its counter
+/// increments. `Ok` holds the topic command's result and the revision of each increment. `Err` holds the reason why the
+/// shard rejected them.
 type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 
-/// Returns whether the value of a topic timer (the key that holds a delayed message) is larger than the size declared
-/// in the key. Only a user who writes to the topic's keys directly can cause this.
+/// Returns whether a delayed topic message is larger than its key declares. Such a message is stored under a timer key,
+/// which includes the message's size. Only a user who writes to the topic's keys directly can cause a mismatch.
 ///
-/// The leader sizes an expiry batch from the keys alone. An oversized timer therefore expires like an ordinary key, and
-/// its value is neither kept nor rewritten.
+/// The leader limits the size of an expiry batch by looking only at the keys. An oversized timer therefore expires like
+/// an ordinary key, and its value is discarded.
 pub(crate) fn is_oversized_timer(kind: KeyKind, entry: &Entry, level: Level) -> bool {
     let KeyKind::Slot(Slot::Timer { bytes, .. }) = kind else { return false };
     let message_bytes = entry.value.as_bytes().len().saturating_sub(VALUE_BYTES_MAX - DELAYED_BYTES_MAX);
     level >= Level::FAIR_EXPIRY && message_bytes as u64 > bytes
 }
 
-/// Returns whether `key` holds topic metadata that commands rewrite as they do the partition's head record, and that
-/// therefore counts towards `HEAD_BYTES_MAX`. Returns false for the head itself, which is counted when it is read, and
-/// for messages and timers, whose size is bounded by their log entry.
+/// Returns whether `key` is an auxiliary metadata record of a topic partition. Topic commands rewrite these records, so
+/// they count towards a log entry's metadata budget, `HEAD_BYTES_MAX`.
+///
+/// The partition's main metadata record (its head) is excluded, because it is already counted when it is read. Messages
+/// and timers are excluded because the size of their log entry bounds their size.
 fn extends_a_head(key: &Key) -> bool {
     let Some((_, kind)) = Partition::of_key(key.as_bytes()) else { return false };
     !matches!(kind, KeyKind::Head | KeyKind::Message(_) | KeyKind::Slot(_))
@@ -62,8 +65,9 @@ impl Writer<'_> {
         *self.head_bytes < HEAD_BYTES_MAX || self.header.level < Level::FAIR_EXPIRY
     }
 
-    /// Counts a topic partition's metadata records towards the current log entry's budget, before keys in that
-    /// partition are expired. Returns false if the budget is exhausted, in which case the keys must not expire yet.
+    /// Charges the size of a topic partition's metadata records to the current log entry's metadata budget. Call this
+    /// before expiring keys in that partition. Returns `false` if the budget is exhausted, in which case the keys must
+    /// not expire yet.
     pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
         if self.header.level < Level::FAIR_EXPIRY {
             return Ok(true);

@@ -38,8 +38,9 @@ const TIME_RECORD_INTERVAL_DIVISOR: u64 = 30;
 /// from the state digest that replicas compare.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadlines {
-    /// A lower bound on the first row of the TTL index, which is sorted by deadline. Rows that were deferred to
-    /// `backlogs` are not considered. `None` if there are no other rows.
+    /// Where the next search for expired keys starts in the TTL index, which is sorted by deadline. Any earlier rows
+    /// belong to keys whose expiry was deferred, and are tracked in `backlogs`. `None` if the index has no rows other
+    /// than those.
     pub(super) first_row: Option<RecordKey>,
     pub(super) backlogs: [Option<Backlog>; BacklogKind::ALL.len()],
     /// Number of rows added to the TTL index since the last search for expired keys.

@@ -27,16 +27,17 @@ use crate::{
     topics::ExpiredKey,
 };
 
-/// Maximum number of keys that expire in one log entry. This is also how many keys each scan of the TTL index may
-/// collect, if no write has set a TTL since the last expiry.
+/// Maximum number of keys that expire in one log entry. It is also the base limit on the keys that one scan of the TTL
+/// index collects, which `EXTRA_KEYS_MAX` extends when writes set new TTLs.
 pub(crate) const EXPIRY_KEYS_MAX: usize = 256;
-/// Maximum number of keys that one scan of the TTL index may collect beyond `EXPIRY_KEYS_MAX`. A scan may collect one
-/// extra key for each TTL set since the last expiry, so that expiry keeps up with writes even when commits are slow.
+/// Maximum number of extra keys that one scan of the TTL index may collect, on top of `EXPIRY_KEYS_MAX`. The scan gets
+/// one extra key for each TTL that was set since the previous search. This lets expiry keep up with writes even when
+/// commits are slow.
 const EXTRA_KEYS_MAX: usize = 2_048;
 /// Maximum total size in bytes of the expired keys that one scan of the TTL index collects.
 const KEY_BYTES_MAX: usize = 512 * 1024;
-/// Maximum work in bytes that one search for expired keys spends on new rows of the TTL index. Each backlog of deferred
-/// keys has a separate budget of `BACKLOG_SEARCH_BYTES_MAX`.
+/// Maximum number of bytes of the TTL index that one search for expired keys scans. Rescanning keys whose expiry was
+/// deferred doesn't count: each backlog of such keys has its own limit, `BACKLOG_SEARCH_BYTES_MAX`.
 const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BACKLOG_SEARCH_BYTES_MAX: usize = 1024 * 1024;
 
@@ -60,11 +61,11 @@ pub(crate) struct DueKeys {
 /// whose expiry was deferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BacklogKind {
-    /// A key whose expiry needs no topic handling, and can only be delayed by a lock on the key itself. This covers
-    /// everything except a topic's messages, timers and clock keys.
+    /// An ordinary key, whose expiry can only be delayed by a lock on the key itself. This covers all keys except those
+    /// whose expiry affects a topic partition: its messages, its timers and its `clock` key.
     Ordinary,
-    /// A topic key: a message that has exceeded its maximum age, a retry timer, or the partition's clock key. A lock on
-    /// any key in the partition delays its expiry.
+    /// A topic key whose expiry can be delayed by a lock on any key in its partition. It is a message that exceeded its
+    /// maximum age, a retry timer, or the `clock` key whose TTL keeps the shard's clock running.
     OfTopic,
     /// The timer of a delayed topic message. Its expiry waits for locks in its partition, and also for free space,
     /// because the message is then appended to the partition.
@@ -113,7 +114,7 @@ struct ExpiryShare {
     rows: Vec<Row>,
     count_max: usize,
     key_bytes: usize,
-    /// The scan's remaining work budget, in bytes.
+    /// Number of bytes that this scan of the TTL index may still read.
     budget: usize,
 }
 
@@ -171,8 +172,8 @@ impl Deadlines {
         Ok(due)
     }
 
-    /// Scans the rows of the TTL index that earlier searches haven't deferred. Collects the expired keys that are
-    /// neither locked nor part of a topic, and defers the other expired keys to the backlogs.
+    /// Scans the TTL index for newly expired keys. Collects those that can expire right away. Keys that are locked or
+    /// belong to a topic are instead added to a backlog, which is scanned separately.
     fn walk_new_rows(&mut self, search: &mut ExpirySearch<'_>, count_max: usize) -> Result<ExpiryShare, StoreError> {
         // The first row may have been deleted long before its deadline. Check that it still exists before the leader
         // records the time because of it.

@@ -29,7 +29,7 @@ use crate::{
 /// Maximum work for one scan page, in bytes. The page ends at this limit even if it is empty. Tombstones and keys
 /// outside the requested hash range count towards the limit.
 const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
-/// Maximum number of records that a shard aggregates for one response to a count request.
+/// Maximum number of records that a shard counts for one page of a count request.
 const COUNTED_RECORDS_MAX: usize = 4_096;
 
 /// Reads the first page of entries in the requested range that lie in `arc`. Also returns the work done, in bytes. The
@@ -108,8 +108,8 @@ pub(crate) fn page(
     Ok((Page { arc, entries, next: None, left_out: None, groups: Vec::new() }, cost))
 }
 
-/// Computes the totals of the first entries in `span` that lie in `arc`, without copying the entries. Also returns the
-/// work done, in bytes.
+/// Computes one page of a count request. Aggregates the first entries in `span` by `grouping`, without copying them,
+/// and skips keys outside the hash range `arc`. Also returns the work done, in bytes.
 fn totals(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -176,8 +176,8 @@ fn visit_entries(
     Ok((last, cost))
 }
 
-/// Returns the range of tombstones at the start of a scan of `span`. The range ends at the first live record, or at the
-/// last key visited if the scan found no live record.
+/// Returns the tombstone-only key range that a scan of `span` passed before it reached its first live record. If the
+/// scan found no live record, the range ends at the last key visited.
 fn passed_gap(span: &Span<'_>, first_live: Option<Bytes>, last: Option<&Bytes>, tombstones: usize) -> Gap {
     let mut from = Bytes::copy_from_slice(span.from);
     let mut to = Bytes::copy_from_slice(span.to);

@@ -72,8 +72,9 @@ fn deadline_after(ttl: Ttl, now: LogTime) -> LogTime {
     LogTime(now.0.saturating_add(ttl.millis() * 1_000))
 }
 
-/// Calls the closure `rule` with a function that looks up entries, as the topic code requires. After a lookup fails,
-/// all keys appear absent to `rule`, and the lookup error is returned instead of the closure's result.
+/// Runs the closure `rule`, passing it a function that looks up entries by key. The topic code needs this function to
+/// be infallible. If a lookup fails, that key and all later ones therefore appear absent, and the error is returned
+/// instead of the closure's result.
 pub(crate) fn with_lookup<T>(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -150,8 +151,9 @@ impl Writer<'_> {
         Ok(CachedOutcome::Written { revision, previous })
     }
 
-    /// Finds the transaction's first failed precondition, and returns its index together with the key's current
-    /// revision. Keys in `granted` are skipped, because their preconditions were checked when they were locked.
+    /// Finds the transaction's first failed precondition. Returns the precondition's index, and the current revision of
+    /// the key that it checks. Keys in `granted` are skipped, because they were already checked when the transaction
+    /// locked them.
     pub(crate) fn first_unmet(
         &mut self,
         transaction: &Transaction,
@@ -167,8 +169,8 @@ impl Writer<'_> {
         Ok(None)
     }
 
-    /// Executes a transaction whose size is `bytes`. `granted` lists the keys that other shards have locked for the
-    /// transaction. Those shards handle the operations on those keys.
+    /// Executes a transaction on this shard. `bytes` is the transaction's size. `granted` lists the transaction's keys
+    /// on other shards, which have locked those keys and perform the operations on them.
     pub(crate) fn run_transaction(
         &mut self,
         transaction: &Transaction,

@@ -112,7 +112,8 @@ impl Arena {
         self.bytes - self.chunks.iter().map(|chunk| chunk.len()).sum::<usize>()
     }
 
-    /// Seals all records except those in the last chunk, making them immutable so that a clone can share them.
+    /// Makes the arena's records immutable, so that a clone can share them instead of copying them. Only the last
+    /// chunk, which is still being filled, stays mutable.
     pub(crate) fn seal(&mut self) {
         for chunk in self.chunks.iter_mut().rev().skip(1) {
             let Chunk::Open(bytes) = chunk else { break };
@@ -204,8 +205,8 @@ impl Arena {
         }
     }
 
-    /// Returns the next record after the cursor `cursor` in insertion order, and advances the cursor. A record that was
-    /// moved is returned again at its new location, and its old location still holds its key.
+    /// Returns the record after `cursor` in insertion order, and advances the cursor. A record that was relocated
+    /// within the arena is returned once for each location. Its key can still be read at the old locations.
     pub(crate) fn next_added(&self, cursor: &mut ArenaCursor) -> Option<RecordOffset> {
         if !self.has_records_after(*cursor) {
             return None;

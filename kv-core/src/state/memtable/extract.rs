@@ -10,12 +10,13 @@ use super::{
 };
 use crate::{model::range::RangeSet, state::record::SPACE_ENTRIES};
 
-/// Number of records sampled from each memtable to estimate the size of a copy.
+/// Number of records sampled from each memtable to estimate how much memory a copy of some key ranges would need.
 const SAMPLES: usize = 128;
 /// Memory used by a memtable record in addition to its key and value, in bytes: its header, its hash table slot and its
 /// element in the sorted order.
 const RECORD_OVERHEAD_BYTES: usize = 32;
-/// The work charged for visiting a record, whether or not it is copied, in bytes.
+/// Bytes charged to the work budget for each memtable record that is examined while copying key ranges, even if the
+/// record is skipped.
 const PASS_COST_BYTES: usize = 32;
 
 /// An incremental copy of selected key ranges out of the memtables of a pin (a point-in-time view). The memtables must
@@ -23,7 +24,7 @@ const PASS_COST_BYTES: usize = 32;
 #[derive(Clone, Debug)]
 pub(crate) struct RangeExtractor {
     copy: Memtable,
-    /// The copy's progress through each memtable, newest first.
+    /// The position up to which each source memtable has been copied, newest memtable first.
     cursors: [ArenaCursor; 2],
 }
 
@@ -46,12 +47,13 @@ impl RangeExtractor {
         whole_bytes.min(memtables.newest_first().map(|table| table.estimate(SAMPLES, weigh)).sum())
     }
 
-    /// Returns the memory used by the copy so far, in bytes.
+    /// Returns the memory used by the records extracted from the memtables so far, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.copy.bytes() + self.copy.slot_bytes() + self.copy.order_bytes()
     }
 
-    /// Continues copying until `budget` (in bytes) runs out. Returns whether the copy is complete.
+    /// Copies more of the records in `keys` from `memtables` into a new memtable, until `budget` (in bytes) runs out.
+    /// Returns whether all of those records have been copied.
     pub(crate) fn advance(&mut self, memtables: &Memtables, keys: &RangeSet, budget: &mut usize) -> bool {
         for (table, cursor) in memtables.newest_first().zip(&mut self.cursors) {
             while *budget > 0
@@ -76,7 +78,7 @@ impl RangeExtractor {
         true
     }
 
-    /// Replaces the memtables with the completed copy, and returns the old memtables.
+    /// Replaces `memtables` with the new memtable that holds only the extracted key ranges. Returns the old memtables.
     pub(crate) fn finish(self, memtables: &mut Memtables) -> Vec<FrozenMemtable> {
         memtables.replace_all(self.copy)
     }

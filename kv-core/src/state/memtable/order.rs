@@ -19,18 +19,19 @@ pub(crate) const RUN_RECORDS_MAX: usize = 4_096;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyOrder {
     runs: Vec<Vec<RecordOffset>>,
-    /// The arena position up to which records have been added to the runs.
+    /// The position in the memtable's arena up to which records have been sorted. Records after it are not in any
+    /// sorted run yet.
     end: ArenaCursor,
 }
 
 impl KeyOrder {
-    /// Returns whether the order includes every key in `table`.
+    /// Returns whether every key in the memtable `table` has been sorted into a run.
     pub(crate) fn is_complete(&self, table: &Memtable) -> bool {
         !table.records.has_records_after(self.end)
     }
 
-    /// Adds unsorted records to the last run, or to a new run if that one is full, and sorts it. Returns the run's
-    /// length.
+    /// Performs one step of sorting the memtable `table`. Adds records that aren't sorted yet to the last run, or to a
+    /// new run if the last one is full. Then sorts that run, and returns its length.
     pub(crate) fn step(&mut self, table: &Memtable, run_records_max: usize) -> usize {
         let mut run = self.runs.pop_if(|last| last.len() < run_records_max).unwrap_or_default();
         let capacity = run_records_max - run.len();

@@ -31,7 +31,7 @@ pub(crate) struct WalkResult {
     pub(crate) records: Vec<(Bytes, Bytes)>,
     /// The last key visited, if more records may follow.
     pub(crate) last: Option<Bytes>,
-    /// The work that the walk did, in bytes.
+    /// The cost of scanning these records in bytes, to be charged against a work budget.
     pub(crate) cost: usize,
 }
 
@@ -78,8 +78,8 @@ impl Footprint {
         self.copied_bytes + self.shared.iter().flatten().map(|(_, bytes)| bytes).sum::<usize>()
     }
 
-    /// Returns this memory footprint minus the shared memtables that also appear in `later`, a newer footprint of the
-    /// same shard state.
+    /// Returns this memory footprint, excluding the memtables that are still in use according to `later`. `later` must
+    /// be a newer footprint of the same shard state.
     pub(crate) fn without(self, later: Self) -> Self {
         let is_gone = |number: u64| later.shared.iter().flatten().all(|(other, _)| *other != number);
         Self { shared: self.shared.map(|table| table.filter(|(number, _)| is_gone(*number))), ..self }

@@ -65,8 +65,8 @@ impl ClusterState {
         })
     }
 
-    /// Changes the active nodes of the server process `host` to `Filling`, so that the process's replicas and
-    /// leaderships are rebalanced among its nodes.
+    /// Triggers a rebalancing of replicas and leaderships among the nodes that run in the server process `host`. It
+    /// does so by changing their membership state from `Active` to `Filling`, the state of a newly added node.
     pub(super) fn refill(&mut self, host: NodeId, changes: &mut Changes) {
         for member in self.hosts.members(host) {
             if self.member_state(member) == Standing::Active {
@@ -75,8 +75,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns the initial membership state for a new node that runs in an existing server process. `host` is the id of
-    /// that process's first node.
+    /// Returns the initial membership state for a node that is added to an existing server process. A process can run
+    /// several nodes, and `host` is the id of its first one.
     fn initial_member_state(
         &self,
         host: NodeId,
@@ -92,8 +92,8 @@ impl ClusterState {
         }
     }
 
-    /// Changes a node's membership state. A server process can run several nodes, and an operator's command for its
-    /// first node applies to all of them.
+    /// Changes a node's membership state, for example to drain it. A server process can run several nodes. An
+    /// operator's command for the first node of a process applies to all nodes in that process.
     pub(super) fn set_host_member_states(
         &mut self,
         node: NodeId,

@@ -76,15 +76,15 @@ pub struct ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterRow {
     row: ShardRow,
-    /// The index in the shard's Raft log of the configuration that `row` reflects. Used to ignore delayed reports of
-    /// older configurations.
+    /// The Raft log index of the last configuration change that was recorded in this shard map row. Used to ignore
+    /// delayed reports of older configurations.
     reported_index: LogIndex,
     plan: Option<Plan>,
 }
 
-/// After a recovery from quorum loss, new node ids continue from the next multiple of this value. The jump is kept
-/// small because operators have to type node ids. Reusing an id would be harmless, since a lost node that the cluster
-/// no longer knows can't rejoin.
+/// After a recovery from quorum loss, the node id counter skips ahead to the next multiple of this value. The jump is
+/// kept small because operators have to type node ids. If an id is reused anyway, that is harmless, because the lost
+/// node that had it can't rejoin.
 const RECOVERY_NODE_ID_BUMP: u64 = 1_000;
 
 /// The records that a cluster command changed. A value of `None` means that the record was deleted.
@@ -103,7 +103,8 @@ const KIND_POLICY: u8 = 18;
 const KIND_HOST: u8 = 19;
 const KIND_CHOSEN_LEADER: u8 = 20;
 
-/// Returns the key of a cluster state record. The keys of node descriptions, which share the key space, are shorter.
+/// Builds the key of a cluster state record from its kind and id. Node descriptions are stored under the same key
+/// prefix, and are distinguished by their shorter keys.
 fn key(kind: u8, id: u64) -> RecordKey {
     let mut key = RecordKey::new();
     key.extend_from_slice(&[SPACE_NODES, kind]);
@@ -383,7 +384,8 @@ impl ClusterState {
 }
 
 impl ClusterRow {
-    /// Returns all of the shard's replicas that may exist, including those that are only in its plan.
+    /// Returns all of the shard's replicas that may exist: the current ones, and those that a planned move may already
+    /// have created.
     fn possible_replicas(&self) -> BTreeSet<ReplicaPlace> {
         let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
         self.row.replicas.iter().chain(planned).copied().collect()

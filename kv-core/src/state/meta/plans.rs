@@ -95,8 +95,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Records that an operator chose the shard's preferred leader, so that the planner doesn't change it. Does nothing
-    /// during a move, which will set a different preferred leader.
+    /// Records that an operator chose the shard's preferred leader, so that automatic rebalancing doesn't change it.
+    /// Does nothing while the shard's replicas are being moved, because the move will set a different preferred leader.
     pub(super) fn mark_chosen(&mut self, shard: ShardId, changes: &mut Changes) {
         if self.rows.get(&shard).is_some_and(|row| row.plan.is_none()) && self.chosen_leaders.insert(shard) {
             changes.push((key(KIND_CHOSEN_LEADER, shard.0), Some(vec![1])));

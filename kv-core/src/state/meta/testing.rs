@@ -31,8 +31,8 @@ impl TestCluster {
         outcome
     }
 
-    /// Completes all plans and splits, and deletes the removed replicas. Returns the number of replicas that the plans
-    /// created.
+    /// Instantly completes all planned replica moves and shard splits, and deletes the removed replicas. Returns the
+    /// number of new replicas that the moves created.
     pub(crate) fn complete_plans(&mut self) -> usize {
         let mut new = 0;
         for (shard, plan) in self.map().members.plans {

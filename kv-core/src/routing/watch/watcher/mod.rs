@@ -112,7 +112,8 @@ struct RetryState {
     tried: BTreeSet<NodeId>,
     /// The nodes that reported that they no longer have the change history for the watch's position.
     missing_history: BTreeSet<NodeId>,
-    /// The time and retry round of the first report that the change history is missing.
+    /// When a replica first reported that it no longer has the changes that the watch needs, given as the time and the
+    /// retry round.
     missing_history_since: Option<(Time, u32)>,
     rounds: u32,
     failing_since: Option<Time>,
@@ -444,9 +445,11 @@ fn initial_positions(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Ve
     range.arcs(map.map()).into_iter().map(place).collect()
 }
 
-/// Returns the shard map row of the shard to query for the watch position `place`. If that shard is missing from the
-/// map, it was either just created by a split or removed by a recovery from quorum loss. After enough retries, the
-/// range's current owner is returned instead.
+/// Looks up the shard to query for the watch position `place` in the shard map.
+///
+/// The shard may be missing from the map, because a split just created it or a recovery from quorum loss removed it. In
+/// that case this returns `None` at first. After enough retries, it returns the shard that owns the hash range
+/// according to the map.
 fn row_of<'a>(place: &ArcPosition, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);
