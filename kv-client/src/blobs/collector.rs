@@ -27,11 +27,11 @@ use crate::{
 
 /// Maximum number of piece deletes that a garbage collection has in flight.
 const CONCURRENT_DELETES_MAX: usize = 64;
-/// Maximum number of unfinished or obsolete uploads that a writer checks for garbage after committing a blob. Each
-/// commit makes at most one more upload obsolete.
+/// Maximum number of uploads that the small garbage collection after each blob put examines. This is enough to keep up,
+/// because a put makes at most one upload obsolete.
 const WRITER_REGISTRATIONS_MAX: u64 = 8;
-/// Maximum number of garbage pieces (stored chunks of obsolete blobs) that a writer deletes after committing a blob.
-/// The writer may delete two more for each piece of the blob that it wrote.
+/// Base limit on the number of blob pieces (stored chunks) that the small garbage collection after each put deletes.
+/// The limit grows by two for each piece that the put wrote.
 const WRITER_PIECES_MAX: u64 = 256;
 
 /// Statistics from a garbage collection of a blob bucket.
@@ -48,16 +48,17 @@ pub struct Collected {
 }
 
 impl Bucket {
-    /// Deletes all of the bucket's garbage whose [grace period](Bucket::grace) has expired, and starts the grace period
-    /// of abandoned uploads. Every put also does some of this work automatically. It is safe to collect concurrently
-    /// with writers, readers and other collections.
+    /// Garbage-collects the data of replaced and deleted blobs whose [grace period](Bucket::grace) has expired. Also
+    /// starts the grace period of abandoned uploads. Every put does some of this work automatically. It is safe to run
+    /// concurrently with writers, readers and other collections.
     ///
-    /// If a disk is full, a grace period can't be recorded, so abandoned uploads are deleted immediately.
+    /// Starting a grace period requires a write. If a disk is full, abandoned uploads are therefore deleted
+    /// immediately.
     ///
     /// # Errors
     /// Fails for the same reasons as [`Client::delete`](crate::Client::delete), and is always safe to retry. Returns
     /// `Invalid`, naming the key, if one of the bucket's keys has an unrecognized value. If that key is the record that
-    /// tracks an upload, the collection still deletes all other garbage before it returns the error.
+    /// tracks an upload, all other garbage is still deleted before the error is returned.
     pub fn collect_garbage<'a>(&self) -> Collect<'a> {
         Collect {
             bucket: self.clone(),
@@ -76,9 +77,10 @@ impl Bucket {
         self.collect_garbage().delete_pieces(upload).await
     }
 
-    /// Collects a bounded amount of garbage after a writer commits a blob. The scan of uploads starts at the new blob's
-    /// upload id, which is random. With a fixed starting point, uploads still in their grace period could keep the scan
-    /// from reaching expired ones.
+    /// Runs a small, bounded garbage collection after the blob `written` was committed.
+    ///
+    /// It examines a few uploads, starting at that blob's upload id, which is random. With a fixed starting point, it
+    /// could keep examining the same uploads that aren't due yet, and never reach the expired ones.
     pub(super) async fn collect_some(&self, written: &Blob) {
         let pieces_max = WRITER_PIECES_MAX + 2 * written.size.div_ceil(PIECE_BYTES as u64);
         let mut collect = Collect { pieces_max, ..self.collect_garbage() };
@@ -100,19 +102,19 @@ impl Bucket {
     }
 }
 
-/// A request to garbage-collect a bucket, created by [`Bucket::collect_garbage`].
+/// A request to garbage-collect a bucket of blobs, created by [`Bucket::collect_garbage`].
 ///
-/// Every blob put also runs a small collection, which checks up to 8 uploads for expired garbage. That collection
-/// deletes at most 256 pieces, plus two for each piece that the put wrote.
+/// Every blob put also runs a small garbage collection, which examines up to 8 uploads. It deletes at most 256 pieces
+/// (stored chunks of blobs), plus two for each piece that the put wrote.
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct Collect<'a> {
     bucket: Bucket,
     is_deep: bool,
-    /// Whether a write that marks an upload as garbage was rejected because a disk is full. If so, the collection
-    /// attempts no more such writes, since each would only fail once its deadline expires.
+    /// Whether a full disk made the cluster reject a write that marks an upload as garbage. If so, this garbage
+    /// collection skips all further such writes, because each would take its whole timeout to fail.
     is_disk_full: bool,
-    /// The error for the first bucket record that could not be decoded. The collection continues, and returns this
-    /// error when it is done.
+    /// The error for the first record in the bucket that could not be decoded. The garbage collection continues past
+    /// that record, and returns this error at the end.
     decode_error: Option<Error>,
     pieces_max: u64,
     on_progress: OnProgress<'a>,
@@ -120,12 +122,12 @@ pub struct Collect<'a> {
 }
 
 impl<'a> Collect<'a> {
-    /// Makes this a deep collection, which also collects orphaned pieces: stored chunks that belong to no blob and no
-    /// registered upload. One deep collection starts their grace period, and a later one deletes them. For each blob in
-    /// the bucket, a deep collection makes one scan request and keeps one id in memory.
+    /// Makes the garbage collection also remove orphaned pieces, which are stored chunks that belong to no blob and no
+    /// known upload. One such deep collection starts their grace period, and a later one deletes them. A deep
+    /// collection costs one scan request and one id in memory for each blob in the bucket.
     ///
-    /// An interrupted restore can leave orphaned pieces behind. So can a writer that is suspended for longer than its
-    /// lease plus the grace period, then writes more pieces, and then crashes.
+    /// An interrupted restore can leave orphaned pieces behind. So can a writer that resumes after its lease and the
+    /// grace period have expired, writes more pieces, and then crashes.
     ///
     /// If a disk is full, orphaned pieces are deleted only if the [grace period](Bucket::grace) is zero.
     pub fn deep(mut self) -> Self {
@@ -183,9 +185,9 @@ impl<'a> Collect<'a> {
         self.decode_error.map_or(Ok(self.done), Err)
     }
 
-    /// Decodes the registration record of a blob upload, and garbage-collects the upload if its lease or grace period
-    /// has expired. If the registration or the blob's manifest can't be decoded, saves the error for later so that the
-    /// collection can continue.
+    /// Garbage-collects one blob upload if its lease or grace period has expired. `entry` is the record that tracks the
+    /// upload. If that record or the blob's manifest can't be decoded, the error is saved for later, so that the other
+    /// uploads are still collected.
     async fn visit(&mut self, entry: &KeyEntry) -> Result<()> {
         let advanced = match self.bucket.registration_of(entry) {
             Ok(registration) => self.advance(registration).await,
@@ -200,8 +202,8 @@ impl<'a> Collect<'a> {
         }
     }
 
-    /// Starts the grace period for an orphaned blob upload, which has stored pieces but no manifest or registration. If
-    /// the grace period is zero, deletes the pieces immediately.
+    /// Starts the grace period of an orphaned blob upload, whose data is stored but not referenced by any blob or
+    /// tracking record. If the grace period is zero, deletes the data immediately.
     async fn collect_orphan(&mut self, upload: UploadId) -> Result<()> {
         let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
         match self.mark(&mut orphan, Stage::Orphan).await? {
@@ -239,8 +241,9 @@ impl<'a> Collect<'a> {
         }
     }
 
-    /// Returns whether a registered upload holds the contents of a live blob. Committing a blob normally unregisters
-    /// its upload, but restoring a key prefix can mix keys from two points in time.
+    /// Returns whether an upload that is tracked as unfinished or obsolete actually holds the data of a live blob.
+    /// Committing a blob removes the tracking record, so this is normally false. It can be true after a key prefix was
+    /// restored, which may mix keys from two points in time.
     async fn is_blob(&mut self, registration: &Registration) -> Result<bool> {
         let blob = self.bucket.head(&registration.name).await?;
         Ok(blob.is_some_and(|blob| blob.upload == registration.upload))
@@ -284,8 +287,8 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Removes an abandoned blob upload without any puts, which a full disk would reject. Deletes the upload's
-    /// registration record first, and then its pieces.
+    /// Removes an abandoned blob upload using only deletes, because a full disk rejects puts. Deletes the record that
+    /// tracks the upload first, and then the upload's data.
     async fn remove_unmarked(&mut self, registration: &Registration) -> Result<()> {
         // A writer's bounded collection could stop halfway, and leave pieces that nothing references.
         if self.pieces_max < u64::MAX {
@@ -312,7 +315,8 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Deletes an upload's pieces, up to this collection's remaining limit.
+    /// Deletes a blob upload's pieces (stored chunks). Stops early if this garbage collection reaches its limit on
+    /// deleted pieces.
     async fn delete_pieces(&mut self, upload: UploadId) -> Result<()> {
         let allowed @ 1.. = self.pieces_max.saturating_sub(self.done.pieces) else { return Ok(()) };
         let client = self.bucket.client.clone();

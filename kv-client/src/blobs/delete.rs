@@ -10,12 +10,13 @@ use crate::{
 };
 
 impl Bucket {
-    /// Deletes a blob, and returns whether it existed. The blob's pieces are garbage-collected later.
+    /// Deletes a blob, and returns whether it existed. The blob's data is garbage-collected later, after the [grace
+    /// period](Bucket::grace).
     ///
     /// # Errors
-    /// Fails for the same reasons as [`Client::delete`](crate::Client::delete). If a disk is full, the [grace
-    /// period](Bucket::grace) can't be recorded, so the call returns `DiskFull`. With a grace period of zero, it
-    /// instead deletes the pieces itself.
+    /// Fails for the same reasons as [`Client::delete`](crate::Client::delete). Starting the grace period requires a
+    /// write, so the call returns `DiskFull` if a disk is full. To delete a blob from a full disk, use a grace period
+    /// of zero, with which the call deletes the data itself.
     pub fn delete(&self, name: impl AsRef<str>) -> DeleteBlob {
         DeleteBlob { bucket: self.clone(), name: name.as_ref().to_owned(), condition: None }
     }
@@ -51,9 +52,9 @@ impl DeleteBlob {
         Err(Error::not_applied(ErrorKind::DiskFull, message).with_retry_after(refusal.retry_after()))
     }
 
-    /// Deletes the blob's manifest and then its pieces, without the puts that a full disk would reject. The pieces are
-    /// not registered as garbage, so if any are left behind, only a deep garbage collection (`Collect::deep`) can find
-    /// them.
+    /// Deletes the blob using only deletes, because a full disk rejects puts. Deletes the manifest first, and then the
+    /// blob's data. The data is never marked as garbage, so only a deep garbage collection (`Collect::deep`) can find
+    /// any that is left behind.
     async fn run_without_puts(&self) -> Result<bool> {
         let bucket = &self.bucket;
 

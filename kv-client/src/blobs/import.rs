@@ -90,8 +90,8 @@ pub(crate) enum BlobImportOutcome {
 pub(crate) struct BucketImport {
     bucket: Bucket,
     overwrites: bool,
-    /// The ids of the unfinished or garbage blob uploads that the target cluster already had when the import started.
-    /// Loaded on first use.
+    /// The ids of the blob uploads that were unfinished or awaiting garbage collection in the target cluster when the
+    /// import started. Loaded on first use.
     registered: OnceCell<BTreeSet<UploadId>>,
     deferred: Mutex<DeferredKeys>,
 }
@@ -99,8 +99,8 @@ pub(crate) struct BucketImport {
 #[derive(Debug, Default)]
 struct DeferredKeys {
     manifests: BTreeMap<String, Blob>,
-    /// The imported records that track unfinished or garbage uploads (registrations and their timers). Maps each key to
-    /// its upload id, value and time to live.
+    /// The imported keys that track unfinished or obsolete blob uploads. Each such upload has a registration key, and
+    /// may have a timer key with a TTL. Maps each key to its upload id, value and time to live.
     registrations_and_timers: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
 }
 
@@ -161,8 +161,8 @@ impl BucketImport {
         Ok((written, left_out))
     }
 
-    /// Commits an imported blob's manifest if all of the blob's pieces exist. Returns the blob's name, the outcome, and
-    /// whether to include the manifest in the import's count of written keys.
+    /// Makes an imported blob visible by committing its manifest, provided that all of its data is present. Returns the
+    /// blob's name, the outcome, and whether the manifest counts as a written key in the import's statistics.
     async fn commit(&self, blob: Blob) -> Result<(String, BlobImportOutcome, bool)> {
         let present = self.bucket.head(&blob.name).await?;
         let is_same = present.as_ref().is_some_and(|present| present.upload == blob.upload);
@@ -198,9 +198,9 @@ impl BucketImport {
         checks.try_all(|piece| ready(piece.is_some())).await
     }
 
-    /// Returns the id under which to import a blob upload. This is normally the upload's original id. If the cluster
-    /// has already registered that id, a new id is derived from it deterministically, so that a repeated import picks
-    /// the same id.
+    /// Returns the id under which to import a blob upload, which is normally its original id. If the cluster already
+    /// tracks an unfinished or obsolete upload with that id, a new id is derived by hashing it. A repeated import
+    /// therefore picks the same id.
     async fn free_id(&self, mut upload: UploadId) -> Result<UploadId> {
         let registered = self.registered.get_or_try_init(|| self.registered_uploads()).await?;
         while registered.contains(&upload) {

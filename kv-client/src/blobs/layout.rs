@@ -62,8 +62,8 @@ pub(super) enum Stage {
     Writing = 0,
     /// The upload was replaced, deleted or abandoned, and can no longer be committed.
     Garbage = 1,
-    /// A deep garbage collection found stored pieces of this upload, but no blob manifest or upload registration that
-    /// references them. The name of the blob is therefore unknown.
+    /// The upload's data is stored, but no blob or earlier tracking record referenced it when a deep garbage collection
+    /// found it. The name of its blob is therefore unknown.
     Orphan = 2,
 }
 
@@ -147,8 +147,9 @@ impl Bucket {
         decode().ok_or_else(|| unrecognized_record_error(key))
     }
 
-    /// Extends the transaction `to` so that it registers a blob upload in `stage` and sets the upload's timer key. The
-    /// timer's TTL is the lease duration for an upload in progress, and the grace period for any other stage.
+    /// Adds two writes to the transaction `to`. The first records that a blob upload is in `stage`. The second sets a
+    /// timer, a key with a TTL that protects the upload from garbage collection. The TTL is the writer's lease for an
+    /// upload in progress, and the grace period otherwise.
     pub(super) fn register(&self, to: Transaction, upload: UploadId, stage: Stage, name: &str) -> Transaction {
         let registered = to.put(self.registration_key(upload), [&[VERSION, stage as u8], name.as_bytes()].concat());
         match if stage == Stage::Writing { LEASE } else { self.grace } {

@@ -78,8 +78,8 @@ pub(crate) const BLOBS: &str = "blobs/";
 const BUCKET_BYTES_MAX: usize = 128;
 /// Maximum number of blob pieces that one upload or download transfers concurrently.
 const CONCURRENT_PIECES_MAX: usize = 16;
-/// Timeout for each request of a blob transfer, as a multiple of the client's deadline. It is generous because a
-/// request can queue behind 8 MiB of blob data, and one failed request wastes the whole transfer.
+/// Timeout for each request of a blob upload or download, as a multiple of the client's usual timeout. It is generous
+/// because a request can queue behind 8 MiB of blob data, and one failed request wastes the whole transfer.
 const DEADLINES_PER_STEP: u32 = 6;
 
 impl Client {
@@ -120,9 +120,9 @@ pub struct Blob {
 }
 
 impl Bucket {
-    /// Sets the grace period for garbage collection. When this handle replaces or deletes a blob, the old data is kept
-    /// for this long so that readers can finish. Abandoned uploads found through this handle are also kept for this
-    /// long, so that their in-flight writes can land first.
+    /// Sets how long obsolete blob data is kept before it is garbage-collected. This grace period lets readers finish
+    /// after a blob is replaced or deleted through this handle. It also applies to the abandoned uploads that this
+    /// handle finds, so that their in-flight writes can land first.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
@@ -196,8 +196,8 @@ impl Bucket {
             .with_key(self.manifest_key(name).as_bytes()))
     }
 
-    /// Commits the transaction `change`, which replaces or deletes a blob, and atomically registers the old blob's data
-    /// as garbage. The first write in `change` must be to the blob's manifest.
+    /// Commits the transaction `change`, which replaces or deletes a blob. The same transaction marks the old blob's
+    /// data as garbage. The first write in `change` must be to the blob's manifest.
     async fn replace(&self, name: &str, condition: Option<Revision>, change: Transaction) -> Result<Revision> {
         let register = |change, old| self.register(change, old, Stage::Garbage, name);
         self.replace_with(name, condition, change, register).await.map(|(revision, _)| revision)

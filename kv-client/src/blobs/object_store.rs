@@ -25,8 +25,8 @@ use crate::model::{
 
 /// Maximum number of blob deletes that `delete_stream` has in flight.
 const CONCURRENT_DELETES_MAX: usize = 16;
-/// Maximum number of blobs that `list_with_delimiter` reads from one subdirectory before it starts a new scan to skip
-/// the rest of that subdirectory.
+/// Maximum number of blobs in one subdirectory that `list_with_delimiter` reads and discards. After that many, it
+/// starts a new scan that seeks past the subdirectory.
 const SKIPPED_BLOBS_MAX: usize = 1_000;
 /// Maximum size of a blob read, in bytes, that trusts the size recorded in the blob's manifest. A larger read first
 /// verifies that size by checking that [`SAMPLES`] random pieces exist.

@@ -58,8 +58,8 @@ impl Bucket {
 
 /// A request to write a blob, created by [`Bucket::put`], [`Bucket::put_stream`] or [`Bucket::put_reader`].
 ///
-/// In addition to writing the pieces, a put costs two transactions and up to two scans. Only the final commit can have
-/// an unknown outcome.
+/// In addition to writing the data, a put costs two transactions and up to two scans. Only a failure of the final
+/// commit can leave it unknown whether the blob was written.
 #[must_use = "nothing is written until it is awaited"]
 pub struct PutBlob<'a> {
     bucket: Bucket,

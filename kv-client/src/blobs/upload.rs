@@ -48,8 +48,8 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Registers a new upload and starts renewing its lease. Fails early if the name is invalid or `condition` already
-    /// does not hold.
+    /// Starts a blob upload: records it in the cluster, and starts renewing the lease that protects it from garbage
+    /// collection. Fails early if the name is invalid, or if the blob is not at the revision that `condition` requires.
     pub(super) async fn begin(bucket: &Bucket, name: &str, condition: Option<Revision>) -> Result<Self> {
         bucket.head_if(name, condition).await?;
         let random = rand::generate(&rand::SystemRandom::new())
@@ -159,8 +159,9 @@ impl Upload {
         }
     }
 
-    /// Aborts the upload by registering it as garbage. The registration is written even if a garbage collector already
-    /// removed it, because a writer that was suspended for a long time may have stored more pieces since then.
+    /// Aborts the blob upload by marking it as garbage. This recreates the upload's tracking record even if a garbage
+    /// collector already removed it, because a writer that was suspended for a long time may have stored more data
+    /// since then.
     pub(super) async fn abort(self) -> Result<()> {
         self.renewals.abort();
         let garbage = self.bucket.register(Transaction::new(), self.id, Stage::Garbage, &self.name);
@@ -170,8 +171,8 @@ impl Upload {
         }
     }
 
-    /// Deletes the upload's pieces immediately, which works even if a disk is full. The upload stays registered, so
-    /// that a later garbage collection finds any piece whose write was still in flight.
+    /// Deletes the data of this blob upload immediately, which works even if a disk is full. The record that tracks the
+    /// upload is kept, so that a later garbage collection finds any data whose write was still in flight.
     async fn free_space(self) -> Result<()> {
         self.renewals.abort();
         self.bucket.delete_pieces(self.id).await
@@ -190,9 +191,9 @@ impl fmt::Debug for Upload {
     }
 }
 
-/// Periodically renews a blob upload's lease, until the upload's registration changes. Each renewal recreates the
-/// lease's TTL key, so the upload survives an outage of any length unless a garbage collector claims it in the
-/// meantime.
+/// Periodically renews the lease that protects a blob upload from garbage collection. Stops when the record that tracks
+/// the upload changes. A renewal also recreates an expired lease, so the upload survives an outage of any length,
+/// unless a garbage collector gets to it first.
 async fn renew(bucket: Bucket, id: UploadId, registered: Revision) {
     let renewal = Transaction::new()
         .put_with_ttl(bucket.timer_key(id), "", LEASE)

@@ -35,8 +35,8 @@ struct TopicKeys {
 
 #[derive(Debug, Default)]
 struct BucketKeys {
-    /// The blobs whose manifest keys are selected to be restored. Selecting a manifest also selects the blob's data
-    /// pieces.
+    /// The blobs that are selected to be restored. A blob is selected through its manifest key, which implicitly
+    /// selects the keys that hold its data.
     selected: Vec<Blob>,
     uploads: BTreeMap<UploadId, UploadKeys>,
 }
@@ -45,20 +45,22 @@ struct BucketKeys {
 struct UploadKeys {
     pieces: u64,
     has_selected_pieces: bool,
-    /// Whether the backup has a blob manifest or an upload registration that references this upload.
+    /// Whether the backup has a record that refers to this upload's data: either a blob's manifest, or the record that
+    /// tracks an unfinished or obsolete upload.
     is_referenced: bool,
 }
 
-/// The topics and blobs that a restore will write, along with the results of comparing them with the cluster.
+/// The topics and blobs that a restore will write. Also records which of them are missing from the cluster, and which
+/// would overwrite existing data.
 #[derive(Debug, Default)]
 pub struct Chosen {
     topics: BTreeMap<Name, u64>,
     /// The blobs to write, keyed by bucket name and upload id.
     blobs: BTreeMap<(String, UploadId), Blob>,
-    /// Number of chosen topic and blob keys that are missing from the cluster.
+    /// Total number of keys in the topics and blobs that are to be restored and don't exist in the cluster.
     pub missing_keys: u64,
-    /// Total number of keys of the blobs that the restore skips because the cluster already has a different blob under
-    /// the same name.
+    /// Total number of keys in the blobs that the restore skips. A blob is skipped if the cluster already has a
+    /// different blob under the same name.
     pub present_keys: u64,
     /// The manifest keys of the cluster's blobs that the restore would overwrite.
     pub overwritten: BTreeSet<Bytes>,
@@ -127,8 +129,8 @@ impl Catalog {
 }
 
 impl BucketKeys {
-    /// Returns a warning if some blob pieces selected for the restore will be skipped because their blob's manifest is
-    /// missing or not selected. A piece that was already garbage in the source is not expected to have a manifest.
+    /// Returns a warning if the restore will skip blob data that was selected, because the manifest of its blob is
+    /// missing or not selected. Data that was already garbage in the source cluster is not expected to have a manifest.
     fn pieces_left_out(&self, bucket: &str) -> Option<String> {
         let mut selected = self.uploads.values().filter(|upload| upload.has_selected_pieces);
         if let unnamed @ 1.. = selected.clone().filter(|upload| !upload.is_referenced).count() {
@@ -175,7 +177,7 @@ impl Chosen {
         Ok(())
     }
 
-    /// Returns the total number of keys in the chosen topics and blobs.
+    /// Returns the total number of keys in the topics and blobs to be restored.
     pub fn keys(&self) -> u64 {
         self.topics.values().sum::<u64>() + self.blobs.values().map(|blob| 1 + blob.pieces()).sum::<u64>()
     }

@@ -6,8 +6,7 @@ use std::{ffi::OsString, ops::RangeInclusive, time::Duration};
 pub(crate) use kv_client::text::{loose_duration as duration, size};
 use kv_client::{NodeId, ShardId, text::exact_size};
 
-/// Prefixes accepted before a node id on the command line, as in `node2` or `n2`, longest first. The constant `SHARD`
-/// lists the prefixes for shard ids.
+/// Prefixes accepted before a node id on the command line, as in `node2` or `n2`. They are ordered longest first.
 const NODE: [&str; 3] = ["nodes", "node", "n"];
 const SHARD: [&str; 3] = ["shards", "shard", "s"];
 

@@ -19,7 +19,7 @@ pub(crate) enum Exit {
     NotFound,
     /// The cluster or the backup store is not ready. The exit code is 5, or 6 if the command timed out waiting.
     NotReady {
-        /// The error message, which describes what is not ready.
+        /// The error message, which says why the cluster or the backup store is not ready.
         message: String,
         /// Whether the command waited for readiness before failing. If so, the exit code is 6 instead of 5.
         waited: bool,

@@ -20,11 +20,11 @@ use crate::output::shown;
 pub(crate) struct Record {
     /// The operation to perform, such as `put` or `get`. Valid only in `kv txn`.
     pub(crate) op: Option<String>,
-    /// Whether a put keeps the key's time to live. Valid only in `kv txn`, which clears this field after reading it.
-    /// Anywhere else, `Record::ttl` rejects a value of `true`.
+    /// Whether a put keeps the key's existing time to live. Only `kv txn` supports this field, and clears it after
+    /// reading it. If it is still `true`, `Record::ttl` returns an error.
     pub(crate) keep_ttl: Option<bool>,
-    /// The amount to add to a counter. Valid only for the `incr` operation of `kv txn`, which clears this field after
-    /// reading it. Anywhere else, `Record::ttl` rejects the field.
+    /// The amount to add to a counter. Only the `incr` operation of `kv txn` supports this field, and clears it after
+    /// reading it. If it is still set, `Record::ttl` returns an error.
     pub(crate) by: Option<Value>,
     key: Option<Value>,
     key64: Option<Value>,
@@ -34,7 +34,8 @@ pub(crate) struct Record {
     value_hex: Option<Value>,
     ttl_ms: Option<Value>,
     revision: Option<Value>,
-    /// Ignored. The field is accepted because `kv get -o json` prints it.
+    /// The `age_ms` field that `kv get -o json` prints. It is accepted and ignored, so that this output can be used as
+    /// input.
     #[serde(rename = "age_ms")]
     _age_ms: Option<Value>,
 }

@@ -28,7 +28,8 @@ pub(super) struct Object {
     pub(super) line: u64,
     /// The byte offset of the object's start within its line.
     pub(super) offset: usize,
-    /// The first line on which the next object can start.
+    /// The input line at which to resume after this JSON object. It is the line on which the object ends, or the
+    /// following line if nothing else comes after the object.
     pub(super) next_line: u64,
     pub(super) text: String,
     /// Which part of an etcd dump this object is: an element of the `kvs` array, or the outer object that contains the
@@ -56,7 +57,7 @@ pub(super) struct InputError {
 pub(super) struct Objects<R> {
     text: Text<R>,
     from_line: u64,
-    /// The line number of the next unread byte. `offset` is the byte's position within that line.
+    /// The input line that contains the next unread byte.
     line: u64,
     offset: usize,
     is_in_array: bool,
@@ -168,8 +169,8 @@ impl<R: Read> Objects<R> {
     /// Skips the whitespace, commas and array brackets between JSON objects. Stops at the next object, the end of the
     /// line or the end of an etcd dump's `kvs` array.
     ///
-    /// Any other character is an error. It is reported at line `behind`, where the preceding object started, or at the
-    /// current line if `behind` is `None`.
+    /// Any other character is an error. `behind` is the line on which the preceding object started, and the error is
+    /// reported for that line. If `behind` is `None`, it is reported for the current line.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), InputError> {
         let mut strange = Vec::new();
         let mut column = 0;
@@ -269,9 +270,9 @@ impl Brackets {
         Self { open: Vec::new(), quotes: Quotes::default(), last: b':' }
     }
 
-    /// Scans the next chunk of input for the end of the current JSON object. Returns how many bytes of the chunk belong
-    /// to the object. If the object ends in this chunk, the second value is `Ok`, or the reason why the object is
-    /// malformed.
+    /// Scans the next chunk of input for the end of the current JSON object. Returns the number of bytes in the chunk
+    /// that belong to the object, and a status. The status is `None` if the object continues, `Ok` if it is complete,
+    /// and `Err` if it is malformed.
     ///
     /// Stops early when a top-level field opens an array, so that the caller can check for the `kvs` array of an etcd
     /// dump.

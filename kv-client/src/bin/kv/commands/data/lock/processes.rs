@@ -30,8 +30,7 @@ static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(
 struct Commands {
     /// The running child commands by process id, each with a cell that is set to its exit status when it is reaped.
     running: BTreeMap<u32, Arc<OnceLock<Termination>>>,
-    /// Number of child commands started so far. The `live_trees` field counts the commands whose `ProcessTree` has not
-    /// been dropped yet.
+    /// Number of child commands that this process has started so far.
     started: u64,
     live_trees: usize,
 }
@@ -69,8 +68,8 @@ impl Commands {
 /// A child command and all of its descendant processes.
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
-    /// The process id of the child command. The OS can't reuse this id until the command is reaped, which also sets
-    /// `termination`.
+    /// The process id of the child command. The OS can't reuse the id until the command is reaped, so it is valid as
+    /// long as `termination` is unset.
     command: u32,
     /// The command's sequence number among all commands started by this process, counting from 1.
     number: u64,
@@ -78,9 +77,9 @@ pub(crate) struct ProcessTree {
     /// The known processes of the tree, as a map from process id to start time. The start time guards against process
     /// id reuse.
     members: BTreeMap<u32, String>,
-    /// The system's processes just before the command started, or an empty map if `kv` had no children then. Used to
-    /// recognize children that `kv` inherited (for example through a shell's `exec`), which don't belong to the
-    /// command.
+    /// The processes that already existed when the command started. They are used to recognize children of `kv` that
+    /// don't belong to the command, for example ones inherited through a shell's `exec`. The map is empty if `kv` had
+    /// no children at that time.
     ///
     /// `None` if `kv` can't adopt orphaned processes, or if another command was running at the time.
     preexisting_children: Option<BTreeMap<u32, Process>>,
@@ -183,9 +182,10 @@ impl ProcessTree {
         }
     }
 
-    /// Returns whether a child process of `kv`, such as an adopted orphan, descends from this command. This is normally
-    /// determined from the process's environment. If no other command has run concurrently, every new child counts as a
-    /// descendant, even if it cleared its environment.
+    /// Returns whether the given child process of `kv`, such as an adopted orphan, was spawned by this tree's command.
+    ///
+    /// If no other command has run concurrently, any child that is newer than the command qualifies. Otherwise the
+    /// process must have the command's id in its environment.
     fn is_own(&self, id: u32, process: &Process) -> bool {
         match &self.preexisting_children {
             Some(preexisting) if Commands::lock().started == self.number => {

@@ -23,7 +23,8 @@ use crate::{
     output::exit::Exit,
 };
 
-/// How long the worker waits for a cancelled job to finish. This is longer than [`lock::terminate`] takes.
+/// How long `kv consume` waits for a cancelled job to finish. This is longer than [`lock::terminate`] takes to kill the
+/// job's processes.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// State shared by all jobs of `kv consume`.

@@ -17,8 +17,8 @@ use crate::{
     output::{Output, exit::Exit},
 };
 
-/// How long to wait on exit for the response to an in-flight claim request, so that any messages it claimed can be
-/// released back to the consumer group.
+/// How long `kv consume` waits for an in-flight fetch of messages when it exits. Any messages that the fetch returns
+/// are released, so that other consumers in the group can receive them.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -59,8 +59,9 @@ pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Resul
     Ok(failed)
 }
 
-/// Fetches batches of messages for `kv consume`. With `--limit` or `--wait`, each batch is claimed separately instead
-/// of being streamed. This costs a few extra reads per batch, but avoids claiming more messages than needed.
+/// Fetches batches of messages for `kv consume`. Batches normally come from a continuous stream. With `--limit` or
+/// `--wait`, each batch is requested separately instead. That costs a few extra reads, but avoids taking more messages
+/// from the consumer group than needed.
 struct BatchSource {
     consume: topics::Consume,
     is_endless: bool,
