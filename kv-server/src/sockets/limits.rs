@@ -16,8 +16,8 @@ pub struct Limits {
     pub user_sockets: usize,
     /// Maximum number of calls per user per second.
     pub user_calls_per_sec: usize,
-    /// Maximum number of bytes that a user may send per second. The user's reads from the cluster are limited to 16
-    /// times this rate, not counting topic reads that are shared with other sockets.
+    /// Maximum number of bytes that a user may send per second. The user may read 16 times as many bytes per second.
+    /// Topic messages that the server reads once for several sockets don't count towards that read limit.
     pub user_bytes_per_sec: usize,
     /// Maximum number of feeds. A feed reads a single-partition topic once on behalf of all sockets that subscribe to
     /// it.

@@ -118,8 +118,8 @@ impl From<DiskError> for Failure {
     }
 }
 
-/// Returns the "node is shutting down" error. A stopping node uses it to terminate scans and watches, and returns it in
-/// place of overload errors.
+/// Returns the "node is shutting down" error. A stopping node terminates scans and watches with this error, and also
+/// returns it for requests that it would otherwise reject as overloaded.
 pub(crate) fn stopping() -> Error {
     Error::not_applied(ErrorKind::NoQuorum, "the node is shutting down; continue on another node")
 }

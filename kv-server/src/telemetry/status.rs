@@ -16,17 +16,20 @@ use super::vitals::disruptions::Cause;
 /// A snapshot of a node's status, produced by its event loop.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
-    /// The core's status, or `None` until the cluster is bootstrapped.
+    /// The status of the kv-core node and its replicas, or `None` until the cluster is bootstrapped.
     pub(crate) node: Option<NodeStatus>,
-    /// Whether the node is considered slow only because of the network distance between its zone and the other zones.
+    /// Whether the node only counts as slow because it is in a distant zone, and so has high network latency to its
+    /// peers.
     pub(crate) is_distant: bool,
     /// The cause of each recent disruption (an election, restart or broken connection).
     pub(crate) disruptions: Vec<Cause>,
-    /// The changes that the cluster is about to make automatically. Only set on the meta shard's leader.
+    /// The changes that the cluster plans to make automatically, such as repairs, splits and leader changes. Only set
+    /// on the meta shard's leader.
     pub(crate) planner: Option<PlannerStatus>,
     /// Information about the last backup and the last restore. Only set on the meta shard's leader.
     pub(crate) backups: Option<BackupNotes>,
-    /// The status of the read snapshots that this node coordinates, or for which it retains a shard's state.
+    /// Statistics about read snapshots: those that this node coordinates, and the shard state that it retains for
+    /// snapshots.
     pub(crate) snapshots: SnapshotStatus,
     /// How many node and zone failures the cluster can tolerate, from this node's point of view.
     pub(crate) tolerance: Tolerance,
@@ -54,7 +57,7 @@ pub(crate) struct Report {
     pub(crate) requests_outstanding: usize,
     /// Number of response bytes that clients have not read yet.
     pub(crate) unread_bytes: usize,
-    /// Number of bytes held by open calls and partially received messages.
+    /// Bytes of memory used by in-flight client requests, including partially received ones.
     pub(crate) request_bytes: usize,
     /// Number of messages queued for sending to peers.
     pub(crate) peer_queue_messages: usize,

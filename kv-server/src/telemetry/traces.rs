@@ -46,7 +46,8 @@ tokio::task_local!(static CURRENT: Option<Trace>);
 /// while 2,048 are queued.
 pub(crate) struct Traces {
     provider: SdkTracerProvider,
-    /// The current second, and the number of calls that requested tracing during it.
+    /// The state of the rate limit on traced calls: the current second, and the number of calls that requested tracing
+    /// in that second.
     rate_window: Mutex<(u64, u32)>,
 }
 

@@ -79,11 +79,13 @@ impl fmt::Display for Fault {
 }
 
 impl TestCluster {
-    /// Injects `faults` random faults of the given `kinds`, one at a time, recovering from each before the next.
-    /// Returns the injected faults. Afterwards, the cluster is healthy again once its nodes have reconnected (see
-    /// [`TestCluster::ready`]). Run the application's workload concurrently with this call.
+    /// Injects a series of `faults` random faults of the given `kinds`, and returns a record of each. Run the
+    /// application's workload concurrently with this call.
     ///
-    /// Each fault lasts up to `lasts_max`, and is followed by a pause of up to the same length. With a value of two
+    /// Each fault is cleared before the next is injected. After the last one, the cluster is healthy as soon as its
+    /// nodes have reconnected (see [`TestCluster::ready`]).
+    ///
+    /// Each fault lasts up to `lasts_max`, and is followed by a pause of up to the same length. If `lasts_max` is two
     /// seconds, some faults last longer than an election and some are shorter.
     ///
     /// # Errors

@@ -12,8 +12,8 @@ use tokio::{
 
 use super::Hub;
 
-/// Maximum time that a read holds its memory reservation. A slower read releases the reservation and keeps running, so
-/// that reads from an unavailable shard don't block all other reads.
+/// Maximum time for which a read from the cluster keeps memory reserved for its response. A slower read releases the
+/// reservation and keeps running, so that reads from an unavailable shard don't block all other reads.
 const RESERVATION_MAX: Duration = Duration::from_secs(1);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -21,13 +21,13 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 pub(crate) enum ReadKind {
     Value = 1,
-    /// A read of one page of key-value entries or topic messages. Its 4 MiB reservation also covers any prefetched
-    /// data.
+    /// A read of one page of key-value entries or topic messages. It reserves 4 MiB of memory, which covers the
+    /// response and any prefetched data.
     Page = 4,
 }
 
-/// Creates the semaphore from which reads reserve memory, with one permit per MiB. It covers a quarter of
-/// `memory_bytes`, but always has enough permits for the largest single read.
+/// Creates the semaphore from which reads reserve memory for their responses, with one permit per MiB. Its capacity is
+/// a quarter of `memory_bytes`, or the size of the largest single reservation if that is more.
 pub(super) fn permits(memory_bytes: usize) -> Semaphore {
     Semaphore::new(((memory_bytes / 4) >> 20).max(ReadKind::Page as usize))
 }

@@ -41,7 +41,7 @@ pub(crate) struct Socket {
     /// When the socket became blocked, meaning that it has frames that the kernel won't accept. `None` if it isn't
     /// blocked.
     pub(crate) blocked_since: Cell<Option<Instant>>,
-    /// The time until which the socket's access ticket is known to be valid.
+    /// The time until which the socket's access ticket (the client's credential) is known to be valid.
     trusted_until: Cell<Instant>,
     ending: OnceCell<CloseReason>,
     waker: AtomicWaker,
@@ -59,8 +59,8 @@ impl Socket {
         self.waker.wake();
     }
 
-    /// Returns whether the server may read requests from this socket. Reading pauses while the client isn't accepting
-    /// outgoing frames, and while the socket's access ticket is being revalidated.
+    /// Returns whether the server may read requests from this socket. Reading pauses while the client isn't reading its
+    /// responses, and while the client's access ticket is being revalidated.
     pub(crate) fn is_readable(&self, now: Instant) -> bool {
         self.blocked_since.get().is_none() && now < self.trusted_until.get()
     }

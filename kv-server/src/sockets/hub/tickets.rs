@@ -26,8 +26,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before restarting the watch on access tickets after it fails. Also the minimum delay before retrying a failed
 /// read of a ticket.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Interval at which sockets reread their access tickets while the watch for ticket changes can't be started. A watch
-/// that is running but failing reports an error at the same interval.
+/// Interval at which sockets reread their access tickets, as a fallback while the watch for ticket changes can't be
+/// started. If the watch has started but is failing, it reports errors at the same interval, which also trigger a
+/// reread.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Average spacing between reads when all sockets must reread their access tickets from the cluster.
 const READ_SPACING: Duration = Duration::from_micros(200);
@@ -200,10 +201,10 @@ impl Hub {
         }
     }
 
-    /// Returns whether the cluster can serve a read of at least one of a few sample access ticket keys.
+    /// Checks whether the cluster can serve any reads of access tickets, by trying a few sample keys.
     ///
-    /// This is the server's readiness check while its watch on tickets is failing. That watch needs every shard, but a
-    /// single unavailable shard must not take all WebSocket servers out of their load balancer.
+    /// This is the server's readiness check while its watch for ticket changes is failing. That watch fails if any
+    /// shard is unavailable, but one such shard must not take all WebSocket servers out of their load balancer.
     async fn can_read_any_ticket(&self) -> bool {
         let keys = (0..8).map(|number| format!("{TICKETS}{number}"));
         self.client.get_many(keys).deadline(READ_TIMEOUT).await.iter().any(|read| read.is_ok())

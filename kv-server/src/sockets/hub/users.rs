@@ -12,11 +12,12 @@ use crate::sockets::protocol::failure::{Failure, Result};
 
 /// The burst allowance of a rate limiter: this much time's worth of its rate can be used in one go.
 const BURST: Duration = Duration::from_secs(2);
-/// A user's limit on bytes read from the cluster per second, as a multiple of the user's limit on bytes sent. Messages
-/// from a topic reader that is shared between sockets don't count towards the limit.
+/// Ratio of a WebSocket user's two bandwidth limits: the user may read this many times as many bytes per second as the
+/// user may send. Topic messages that the server reads once for several sockets don't count towards the read limit.
 const READ_FACTOR: usize = 16;
-/// Maximum number of watches and multi-partition subscriptions per user. These streams can't share a reader with other
-/// sockets, and without this limit two users could use up the server-wide quota for them.
+/// Maximum number of watches and multi-partition subscriptions per user. Unlike other subscriptions, these can't share
+/// one read from the cluster with other sockets. Without this limit, two users could use up the server-wide quota for
+/// such streams.
 const UNSHARED_STREAMS_MAX: usize = 128;
 
 /// A leaky bucket rate limiter.
@@ -69,8 +70,8 @@ impl User {
         Ok(())
     }
 
-    /// Returns whether the user's read rate limit allows the user's subscriptions and watches to read more data. They
-    /// may only use half of the burst allowance, which leaves the rest for single calls.
+    /// Returns whether the user's subscriptions and watches may read more data under the user's rate limit. These
+    /// streams may only use half of the burst allowance, which leaves the rest for other requests.
     pub(crate) fn may_stream(&self) -> bool {
         self.read_bytes.backlog() <= BURST / 2
     }

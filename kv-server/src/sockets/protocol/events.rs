@@ -67,12 +67,12 @@ pub(crate) fn of_watch(event: &Event, token: &WatchToken, keys_only: bool) -> Bo
     text(name, fields.with("token", token.to_string()))
 }
 
-/// Encodes the event for a transient error, after which the stream continues.
+/// Encodes a transient error as a JSON event of a subscription or watch. The stream continues after this event.
 pub(crate) fn transient_error(failure: &Failure) -> Box<str> {
     text("trouble", Object::default().with("error", failure.json()))
 }
 
-/// Encodes the event for an error that terminated the stream.
+/// Encodes a fatal error as the final JSON event of a subscription or watch.
 pub(crate) fn failed(failure: &Failure) -> Box<str> {
     text("failed", Object::default().with("error", failure.json()))
 }

@@ -17,8 +17,8 @@ pub(super) const BEAT: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{}}"#
 /// A heartbeat that announces a large message, so that a client on a slow link doesn't mistake the wait for a dead
 /// connection.
 pub(super) const BEAT_BEFORE_LONG: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{"next":"long"}}"#;
-/// A heartbeat notification that announces that the socket is closing. It guarantees to the client that calls without a
-/// response did not take effect.
+/// A heartbeat notification that announces that the socket is about to close. It guarantees to the client that any call
+/// it hasn't received a response to did not take effect.
 pub(super) const BEAT_BEFORE_CLOSE: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{"next":"close"}}"#;
 /// A notification that asks the client to reconnect to another server.
 pub(super) const LEAVE: &str = r#"{"jsonrpc":"2.0","method":"leave","params":{}}"#;

@@ -48,8 +48,8 @@ pub(super) struct SocketLimits {
     pub(super) streams: usize,
     /// Maximum number of messages in one `publish_batch` call.
     pub(super) batch_messages: usize,
-    /// Maximum number of large event batches that the socket may have read from the cluster but not yet sent to its
-    /// client.
+    /// Limit on the events that the server has read from the cluster but not yet sent on this socket, measured in large
+    /// batches of events.
     pub(super) batches: usize,
 }
 
@@ -57,8 +57,8 @@ pub(super) struct Caller {
     pub(super) hub: Rc<Hub>,
     pub(super) socket: Rc<Socket>,
     pub(super) rights: Rights,
-    /// The limits shared by all of the user's sockets, and a guard that counts this socket against them. `None` if the
-    /// access ticket has the `all` permission, which is exempt from per-user limits.
+    /// The state of the per-user limits, which all of the user's sockets share, and a guard that counts this socket
+    /// towards them. `None` if the client has the `all` permission, and is therefore exempt from these limits.
     user: Option<(Rc<User>, Charge)>,
     pub(super) limits: SocketLimits,
     pub(super) outbox: Outbox,
@@ -144,8 +144,9 @@ impl Caller {
         self.outbox.push(Message::text(text));
     }
 
-    /// Replaces the message of a cluster error that could reveal nodes, addresses or the server's own user. The
-    /// original text only goes to the log and to backends (tickets with the `all` permission).
+    /// Hides internal details from untrusted clients. Replaces the message of a cluster error if it could reveal nodes,
+    /// addresses or the user as which this server connects. The original message is logged. Clients with the `all`
+    /// permission get it unchanged.
     pub(super) fn redact(&self, mut failure: Failure) -> Failure {
         if self.rights.all || !failure.is_from_cluster {
             return failure;

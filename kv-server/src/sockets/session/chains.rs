@@ -45,8 +45,8 @@ pub(super) fn predecessor(caller: &Caller, params: &mut Params) -> Result<Option
     }
 }
 
-/// Returns a future that runs a write once the preceding write has succeeded or failed permanently. Only then is
-/// `method` called to parse `params` again, so that the write's timeout is the time that remains.
+/// Returns a future that runs a write once the preceding write has succeeded or failed permanently. The handler
+/// `method` is only called at that point, and is given the part of `timeout` that remains.
 pub(super) fn run_after(
     predecessor: Receiver<()>,
     caller: Rc<Caller>,
@@ -75,8 +75,8 @@ pub(super) fn run_after(
     })
 }
 
-/// Records an accepted write as the socket's most recent, so that the next write can name it in its `follows`
-/// parameter. Returns a future that runs the write, and releases the next write on success or permanent failure.
+/// Records `write` as the socket's most recent write, so that the next write can name it in its `follows` parameter and
+/// wait for it. Returns a future that runs `write`, and unblocks that next write on success or permanent failure.
 pub(super) fn append(caller: &Caller, id: &Id, write: Call) -> Call {
     let (settle, settled) = oneshot::channel();
     caller.last_write.set(Some((id.clone(), settled)));

@@ -24,9 +24,9 @@ use crate::sockets::hub::socket::CloseReason;
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of the header of a control frame from a client, in bytes.
 const CONTROL_HEADER_BYTES: usize = 6;
-/// Maximum bytes on the wire for one WebSocket message, as a multiple of the message size limit. Even a message that is
-/// split into one-byte fragments only takes seven times its size, so this can only be exceeded by sending empty
-/// fragments.
+/// Maximum size of one WebSocket message on the wire, as a multiple of the message size limit. Even splitting a message
+/// into one-byte fragments only makes it seven times larger. A client can therefore only exceed this limit by sending
+/// empty fragments.
 const FRAGMENTED_FACTOR: usize = 8;
 /// How long a closing socket waits for the client to close its side. Up to `LINGER_BYTES` of input are discarded in
 /// that time.

@@ -137,10 +137,11 @@ pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> R
     }))
 }
 
-/// Rejects a watch resume token that lists implausibly many hash ranges (arcs) for the number of shards.
+/// Rejects a watch resume token that lists far more hash ranges than the cluster has shards.
 ///
-/// Each range counts against a node's overall watch limit, and any client could craft a token with thousands of them.
-/// The threshold leaves a margin for shard splits that are not in this server's shard map yet.
+/// The check is needed because each range counts against a node's limit on watches, and any client could craft a token
+/// with thousands of ranges. The threshold leaves a margin for recent shard splits that this server doesn't know about
+/// yet.
 async fn check_arcs(client: &Client, token: &WatchToken) -> Result<()> {
     let places = watch::WatchToken::decode(&token.as_bytes().to_vec().into()).map_err(kv_client::Error::from)?;
     let shards = client.partitions(..).await?.len();

@@ -50,7 +50,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of messages read from one socket before yielding to other sockets.
 const READS_PER_POLL_MAX: usize = 16;
 /// Maximum rate at which the server reads messages and bytes from a socket, as a multiple of the per-user rate limits.
-/// This bounds the work spent on rejecting calls and responding to pings.
+/// Calls above the user's limits are rejected, and this factor bounds the work spent on those rejections and on
+/// responding to pings.
 const INTAKE_FACTOR: usize = 10;
 
 const ONLY_TEXT: CloseReason = CloseReason::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
@@ -157,9 +158,9 @@ impl Session {
         self.poll_frames(connection, context)
     }
 
-    /// Stops the socket's streams, and waits up to a timeout for its in-flight calls to finish. If all of them finish,
-    /// notifies the client that calls without a response had no effect, and can safely be retried with a new access
-    /// ticket.
+    /// Winds down a socket that is being closed. Stops its streams, and waits a limited time for its in-flight calls.
+    /// If they all finish, notifies the client that any requests still without a response were never executed. The
+    /// client can safely retry those with a new access ticket.
     async fn finish_calls(&mut self, connection: &mut Connection) {
         self.jobs.clear();
         let answering = poll_fn(|context| {

@@ -36,7 +36,8 @@ impl Outbox {
         self.frames.borrow_mut().push(frame);
     }
 
-    /// Waits until it is the calling stream's turn to send an event notification.
+    /// Acquires the permit to send an event notification on this socket. The socket's subscriptions and watches take
+    /// turns, so that at most one notification is queued at a time.
     pub(super) async fn turn(&self) -> SemaphorePermit<'_> {
         self.turn.acquire().await.expect("nothing closes the semaphore")
     }

@@ -32,9 +32,9 @@ use crate::sockets::protocol::{
     params::{Params, missing},
 };
 
-/// Minimum deduplication window that a topic must have for a client to resend a publish safely. The original and the
-/// resend can reach the topic this far apart: a server may read a request as late as the idle timeout, and then retry
-/// it until the call's timeout.
+/// Minimum deduplication window that a topic needs for a client to resend a publish safely. It is the longest time by
+/// which the original publish can lag behind: a server may read the request as late as the socket's idle timeout, and
+/// may then keep retrying it until the call times out.
 const DEDUP_WINDOW_MIN: Duration = IDLE_TIMEOUT.saturating_add(TIMEOUT_MAX);
 
 /// A socket's pending publishes, with one FIFO queue per topic. Only the publish at the head of a queue runs. Each
@@ -109,7 +109,7 @@ fn with_delay_and_id(mut publish: Publish, caller: &Caller, params: &mut Params,
     }
 }
 
-/// The deadline and resend flag of one publish call.
+/// The deadline of one publish call, and whether the client marked the call as a resend of an earlier one.
 #[derive(Clone, Copy)]
 struct Attempt {
     deadline: Instant,
@@ -148,8 +148,8 @@ impl Attempt {
 struct Batch {
     place: QueueSlot,
     attempt: Attempt,
-    /// The deduplication id shared by all messages of the batch, if any. A topic partition records one id per write, so
-    /// messages can only be combined into a single write if they share an id.
+    /// The deduplication id that all messages of the batch share, if any. Only with a shared id can the messages be
+    /// combined into a single write, because a topic partition records one id per write.
     shared_id: Option<Digest>,
     publishes: Vec<Publish>,
 }
@@ -210,12 +210,12 @@ impl Batch {
         results
     }
 
-    /// Returns whether the client should resend messages one by one, under new deduplication ids, after publishing them
-    /// in a single write failed.
+    /// Decides what to do after publishing a batch of messages in a single write failed. Returns whether the client
+    /// should resend the messages one by one, under new deduplication ids.
     ///
-    /// New ids are only safe if no earlier attempt can succeed. That holds if the write was invalid, because an earlier
-    /// attempt would be invalid too. If the topic was full, it only holds for a first attempt, because an earlier
-    /// attempt could still be in flight.
+    /// New ids are only safe if no earlier attempt at the batch can still succeed. If the batch was invalid, any
+    /// earlier attempt is invalid too. If the topic was full, an earlier attempt could still be in flight, so the batch
+    /// must not be a resend.
     fn may_succeed_individually(&self, failure: &Failure) -> bool {
         let is_too_much = match failure.kind {
             ErrorKind::Invalid => true,

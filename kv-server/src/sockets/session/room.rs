@@ -22,7 +22,8 @@ use crate::sockets::{
     protocol::failure::{Failure, Result},
 };
 
-/// Timeout for one catch-up read. Without it, a reader would wait forever for a message that a restore rolled back.
+/// Timeout for one read with which a lagging topic subscriber catches up from the cluster. Without it, the subscriber
+/// would wait forever for a message that was lost when the cluster was restored.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Reader {
@@ -31,11 +32,12 @@ pub(super) struct Reader {
     topic_id: u64,
     feed: FeedHandle,
     cursor: Cursor,
-    /// The lowest topic offset that this subscriber may read from the shared event buffer. The buffer may hold earlier
-    /// messages, but the topic had already removed them when the subscription started.
+    /// The offset of the topic's oldest message when this subscription started. The server's shared message buffer may
+    /// still hold older messages, but this subscriber must not receive them.
     shared_from: u64,
-    /// The timestamp of the most recent transient error of the topic's shared reader that needs no reporting, because
-    /// the client was already notified or the error predates this subscription.
+    /// The time of the last transient error that this subscriber doesn't need to report to its client. The errors come
+    /// from the topic reader that all subscribers share. An error needs no report if the client was already notified,
+    /// or if it predates the subscription.
     reported: Option<Instant>,
 }
 
@@ -139,9 +141,9 @@ impl Reader {
         batch
     }
 
-    /// Returns the error for this subscriber when the topic's shared reader (feed) failed at a different position. The
-    /// feed's error can't be reused: after a restore, the subscriber's position may be valid even though the feed's is
-    /// not.
+    /// Determines the error to report to this subscriber after the topic's shared reader failed. The reader's own error
+    /// can't be used, because the subscriber is at a different position in the topic. After a restore, for example,
+    /// that position may be valid even though the reader's is not.
     async fn failure_at_cursor(&self) -> Failure {
         match self.subscriber().await {
             Err(error) if !error.may_pass() => error.into(),

@@ -156,8 +156,9 @@ impl Stream {
         }
     }
 
-    /// Returns whether the stream may read another batch of events. This requires that the server is within its memory
-    /// budget, the socket has few enough unsent events, and the user is within the read rate limit.
+    /// Returns whether this subscription or watch may read another batch of events from the cluster. It may not if the
+    /// server's memory budget is used up, if the socket has too many unsent events, or if the user is over the read
+    /// rate limit.
     fn may_read(&self) -> bool {
         let caller = &self.caller;
         let has_capacity = caller.batch_memory.used() < caller.limits.batches * BATCH_BYTES / 2;
@@ -170,8 +171,8 @@ impl Stream {
         }
     }
 
-    /// Polls `source` for all available events, up to `BATCH_BYTES`. Taking them eagerly keeps the memory accounting
-    /// accurate, because events that are buffered inside `source` aren't counted against the budget.
+    /// Takes all available events from `source`, up to `BATCH_BYTES`. Draining the source keeps the memory accounting
+    /// accurate, because events only count against the server's memory budget once they are taken.
     pub(super) fn poll_batch(&self, source: &mut Source, context: &mut Context<'_>) -> Poll<Batch> {
         let mut batch = Batch { events: Vec::new(), bytes: self.caller.batch_memory.charge(0), interruption: None };
         while batch.interruption.is_none() && batch.bytes.amount() < BATCH_BYTES {
@@ -235,7 +236,8 @@ impl Stream {
     }
 }
 
-/// A batch of events that one socket read from the cluster, and the error that followed them, if any.
+/// A batch of subscription or watch events that was read from the cluster for one socket. If an error ended the batch,
+/// it is included.
 pub(super) struct Batch {
     events: Vec<Box<str>>,
     bytes: Charge,
@@ -262,8 +264,9 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// Returns whether this is a subscription that has not yet read all messages that existed when it was opened. A
-    /// source without such a backlog mostly waits for new events, and must not hold a memory reservation while waiting.
+    /// Returns whether this is a topic subscription that is still reading the messages that existed when it was opened.
+    /// Only such a source reserves memory for its reads. Any other source mostly waits for new events, and must not
+    /// hold a reservation while it waits.
     fn has_backlog(&self) -> bool {
         let Self::Topic(subscriber) = self else { return false };
         let mut partitions = subscriber.position().cursors().iter().zip(subscriber.stored_at_start());

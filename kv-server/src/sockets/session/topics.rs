@@ -91,8 +91,9 @@ pub(super) fn history(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
     Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(history)))
 }
 
-/// Opens a topic subscription. The start position is always resolved by the cluster, even if this server already has a
-/// shared reader for the topic, because that reader may lag and may not have seen a deletion yet.
+/// Opens a topic subscription. The start position is always looked up in the cluster, even if this server is already
+/// reading the topic for other sockets. That shared reader may be lagging, and may not have noticed yet that the topic
+/// was deleted.
 pub(super) fn subscribe(stream: Stream, params: &mut Params, _timeout: Duration) -> Result<OpenStreamFuture> {
     let topic = stream.caller.readable_topic(params)?;
     let start = params.text("from")?.map_or(Ok(Start::Now), |from| from.parse())?;

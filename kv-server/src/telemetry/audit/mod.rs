@@ -48,7 +48,7 @@ const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 const CALLERS_MAX: usize = 1_024;
 /// Interval at which queued audit lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// All rejections of the same client within this interval are aggregated into one audit line.
+/// Interval over which the rejected requests of one client are aggregated into a single audit line.
 const REFUSAL_AGGREGATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for its remaining audit lines to be written.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,7 +115,8 @@ struct Record {
     line: Line,
     outcome: &'static str,
     reason: String,
-    /// The number of rejections or dropped lines that this record aggregates, or 0 for an ordinary record.
+    /// Number of events that this audit record summarizes, which are either rejected requests or dropped audit lines.
+    /// It is 0 for an ordinary record.
     count: u64,
 }
 
@@ -151,8 +152,8 @@ struct Queues {
     /// The two queues of unwritten audit lines, each with its size in bytes: one for administrative operations, and one
     /// for reads and writes of keys.
     lines: [(Vec<Record>, usize); 2],
-    /// Rejected requests that are waiting to be written to the audit log. Rejections with the same user, IP address and
-    /// outcome are aggregated into the record of the first.
+    /// Rejected requests that are waiting to be written to the audit log, keyed by user, IP address and outcome.
+    /// Further rejections with the same key are only counted in the existing record.
     refusals: BTreeMap<(String, Option<IpAddr>, &'static str), Record>,
     /// Number of dropped lines that have not been reported in the audit log yet.
     unreported: u64,

@@ -74,7 +74,8 @@ pub(crate) struct PortCounters {
     pub(crate) slowed: IntCounter,
 }
 
-/// Counters for the streams and connections that were closed because a port's connections exhausted their memory limit.
+/// Counts the streams and connections that the node closed because a listening port's connections had used up their
+/// shared memory limit.
 pub(crate) struct UnreadCounters {
     pub(crate) streams: IntCounter,
     pub(crate) connections: IntCounter,
@@ -112,8 +113,8 @@ pub(crate) struct Metrics {
     log_lines_lost: IntCounter,
 }
 
-/// Metrics for event loop iterations (turns), WAL writes, the disk size, and peer connections that use the framed
-/// protocol instead of gRPC.
+/// Metrics for event loop iterations, WAL writes and the disk size. Also counts the peer connections that use kv's own
+/// framed protocol instead of gRPC.
 struct WorkMetrics {
     turns: IntCounter,
     turn_inputs: Histogram,
@@ -214,8 +215,8 @@ impl Metrics {
         }
     }
 
-    /// Returns the counters for streams and connections that are closed because a port's connections exhausted their
-    /// memory limit.
+    /// Returns the counters of the streams and connections that the node closes when a listening port's connections
+    /// have used up their shared memory limit.
     pub(crate) fn unread_closed(&self) -> UnreadCounters {
         let closed = |what| self.refusals.unread_closed.with_label_values(&[what]);
         UnreadCounters { streams: closed("stream"), connections: closed("connection") }
@@ -267,7 +268,7 @@ impl Metrics {
         self.work.disk_size_bytes.set(bytes as f64);
     }
 
-    /// Counts an inbound peer connection that uses the framed protocol instead of gRPC.
+    /// Counts an inbound peer connection that uses kv's own framed protocol instead of gRPC over HTTP/2.
     pub(crate) fn peer_framed(&self) {
         self.work.framed.inc();
     }
@@ -287,8 +288,8 @@ impl Metrics {
         self.refusals.peers.with_label_values(&[reason]).inc();
     }
 
-    /// Counts a skipped checkpoint: a replica of `shard` reached a log entry that calls for a checkpoint (a mark) while
-    /// it was still busy with another checkpoint.
+    /// Counts a checkpoint that a replica of `shard` skipped. This happens if the Raft log calls for a checkpoint while
+    /// the replica is still busy with another one.
     pub(crate) fn mark_skipped(&self, shard: ShardId) {
         self.refusals.marks_skipped.with_label_values(&[label(shard)]).inc();
     }

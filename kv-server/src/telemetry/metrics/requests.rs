@@ -22,8 +22,8 @@ const BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-/// The message prefix that identifies errors caused by per-user limits. These errors have no kind of their own: they
-/// use `Overloaded`, which every client understands.
+/// The message prefix that identifies errors caused by per-user limits. A prefix is needed because these errors have
+/// the generic kind `Overloaded`, which every client understands.
 const AT_LIMIT: &str = "the user is at its limit";
 
 /// The outcome of a client request, as used in metric labels.
@@ -118,8 +118,8 @@ impl RequestMetrics {
         }
     }
 
-    /// Returns the combined latency histogram of the key operations that were executed, excluding methods that wait by
-    /// design.
+    /// Returns the combined latency histogram of all executed key-value requests. Methods that block by design, such as
+    /// long polls, are excluded.
     pub(super) fn latency_buckets(&self) -> Buckets {
         let is_timed = |method: &Method| {
             method.label() != "other" && !matches!(method, Method::WaitDurable | Method::Snapshot) && !method.is_poll()

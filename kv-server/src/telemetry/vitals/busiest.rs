@@ -26,11 +26,12 @@ const REPORTED_MAX: usize = 10;
 pub(super) struct HotspotSampler {
     window_start: Option<Instant>,
     samples: u32,
-    /// Number of requests that are skipped before the next sample.
+    /// Number of requests to skip before the next one is sampled for hotspot detection.
     gap: u32,
     shards: BTreeMap<ShardId, u64>,
     prefixes: BTreeMap<Vec<u8>, u64>,
-    /// The busiest shards, the busiest prefixes and the total operations per second in the last complete window.
+    /// The results of the last complete sampling window: the busiest shards, the busiest key prefixes, and the total
+    /// operations per second.
     last_window: (Vec<v1::Busy>, Vec<v1::Busy>, f64),
 }
 

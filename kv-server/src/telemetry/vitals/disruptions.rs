@@ -11,8 +11,8 @@ use crate::support::locks::lock;
 
 /// Length of the sliding window in which disruptions are counted, in seconds.
 const WINDOW_SECONDS: u64 = 15 * 60;
-/// Number of disruptions of one kind within the window at which that kind counts as frequent. A few rolling restarts
-/// stay below this threshold. The alert rules use the same value.
+/// Elections, restarts or broken connections count as frequent once this many of the same kind occur within the sliding
+/// window. A few rolling restarts stay below this threshold. The alert rules use the same value.
 const FREQUENT_COUNT: usize = 4;
 /// Maximum number of disruptions retained per kind. Beyond that, the oldest is evicted.
 pub(crate) const KEPT_MAX: usize = 100;
@@ -85,10 +85,10 @@ impl Cause {
 
 struct Disruption {
     cause: Cause,
-    /// A human-readable description of the cause.
+    /// A human-readable description of what caused this election, restart or broken connection.
     text: String,
-    /// When the disruption stops counting as recent. This is stored instead of the time of the disruption, which after
-    /// a reboot may precede the monotonic clock's zero point.
+    /// When this election, restart or broken connection stops counting as recent. The time at which it occurred isn't
+    /// stored, because the monotonic clock may be unable to represent a time before the last reboot.
     expires: Time,
 }
 
@@ -130,7 +130,8 @@ impl Disruptions {
         lock(&self.0).values().flatten().filter(|kept| kept.expires > now).map(|kept| kept.cause).collect()
     }
 
-    /// Returns the count and the most common cause of recent disruptions of `kind`, or `None` if they are not frequent.
+    /// Summarizes the recent disruptions of one `kind`, such as elections, by their count and their most common cause.
+    /// Returns `None` if there were too few to count as frequent.
     pub(crate) fn instability(&self, kind: Kind, now: Time) -> Option<v1::Instability> {
         let all = lock(&self.0);
         let recent: Vec<_> = all.get(&kind)?.iter().filter(|kept| kept.expires > now).collect();

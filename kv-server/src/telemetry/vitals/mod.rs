@@ -63,7 +63,7 @@ impl Vitals {
         slow.push_back(operation);
     }
 
-    /// Builds a `v1::Vitals` message with the fields that these statistics cover.
+    /// Converts these statistics to a `v1::Vitals` protobuf message. The message's other fields keep their defaults.
     pub(crate) fn to_wire(&self) -> v1::Vitals {
         let mut vitals = v1::Vitals { slow: lock(&self.slow).iter().cloned().collect(), ..v1::Vitals::default() };
         lock(&self.rates).fill(&mut vitals);
