@@ -113,7 +113,8 @@ pub(super) enum Event {
     Envelope { from: usize, to: usize, build: Level, messages: Vec<PeerMessage>, connection: Option<Connection> },
     /// A node is notified that messages it sent to the node `to` were lost.
     Undelivered { node: usize, start: u64, to: usize },
-    /// A node that was paused in the middle of an event loop iteration resumes, and performs that iteration's outputs.
+    /// A node that was paused in the middle of an event loop iteration resumes, and carries out the messages and disk
+    /// writes that the iteration produced.
     Release { node: usize, start: u64 },
     /// A burst of faults begins, continues or ends.
     Burst { next: BurstEvent },
@@ -141,7 +142,7 @@ pub(super) enum Event {
     PlannedStop(PlannedStopEvent),
     /// An event of the fault scenario in which a leader is lost, together with writes that it had acknowledged.
     LeaderLoss(LeaderLossEvent),
-    /// An event of the fault scenario in which a deposed leader is kept from learning that it was replaced.
+    /// A step of the stale leader fault, which keeps a deposed leader from learning that it was replaced.
     StaleLeader(StaleLeaderEvent),
     /// The simulator makes one of the next directory operations on a node's disk fail.
     DirectoryFault,
@@ -213,8 +214,8 @@ pub struct World {
     pub(super) own_requests: u64,
     /// The simulator's internal requests whose responses are retained, each with its response once that arrives.
     pub(super) awaited: BTreeMap<RequestId, Option<Result<Answer, Error>>>,
-    /// The in-progress recording of one machine's disk images and durability events, or `None` if this run doesn't
-    /// record a disk.
+    /// A recording of one machine's disk, or `None` if this run doesn't record a disk. It holds a series of disk
+    /// images, and the events that determine what each image must contain.
     pub(super) tape: Option<Tape>,
     /// RNG for the extra latency of WAL syncs that include a Raft snapshot install.
     pub(super) installs_rng: Rng,
@@ -231,10 +232,10 @@ pub struct World {
     pub(super) maps_pushed: BTreeMap<(usize, usize, u64), MapVersion>,
     /// RNG for the start times and faults during cluster bootstrap.
     pub(super) bootstrap_rng: Rng,
-    /// RNG for the times at which disks are copied and rolled back to the copy.
+    /// RNG that chooses when a node's disk is copied, and when the disk is rolled back to that copy.
     pub(super) copies_rng: Rng,
-    /// The cluster id that took effect during bootstrap. It is `None` until a member adopts a bootstrap record that
-    /// another node created.
+    /// The cluster id on which the nodes agreed during bootstrap. It is `None` until some node accepts an id that
+    /// another node generated.
     pub(super) adopted: Option<ClusterId>,
     /// Checkpoint files that the simulator corrupted, as node index and path. A node is allowed to stop with a fatal
     /// error once for each of its corrupted files.
@@ -245,7 +246,7 @@ pub struct World {
     pub(super) fault_placement: Option<FaultPlacement>,
     /// Filters that a test scenario installs to drop matching peer messages when they arrive.
     pub(super) mutes: Vec<Mute>,
-    /// The completed client operations. Recorded only if a scenario checks their timing.
+    /// The client operations that have completed, or `None` unless a test scenario checks their timing.
     pub(super) completed_calls: Option<Vec<CompletedCall>>,
 }
 

@@ -134,9 +134,8 @@ impl World {
         (report, self.observer.history)
     }
 
-    /// Returns the number of clients that perform the final writes, which is limited to the number of sessions that a
-    /// shard is sure to retain. More clients would keep evicting each other's sessions and starting over, with no
-    /// guarantee that any of them succeeds.
+    /// Returns the number of clients that perform the writes at the end of a run. It is at most the number of sessions
+    /// that a shard is sure to retain. More clients could keep evicting each other's sessions, and never finish.
     fn final_writer_count(&self) -> usize {
         let bounds = self.plan.settings.session_bounds;
         let remembered = bounds.sessions_max.min(bounds.bytes_max / SESSION_BYTES_ESTIMATE);
@@ -170,9 +169,11 @@ impl World {
         }
     }
 
-    /// Waits until every replica state that the simulator deliberately corrupted has been replaced. This must precede
-    /// the run's final operations, because responses from corrupted replicas are dropped. Meanwhile, it periodically
-    /// opens a session, which makes the replicas take a checkpoint without changing any key.
+    /// Waits until the cluster has repaired every replica that the simulator deliberately corrupted. Call this before
+    /// the run's final operations, because the simulator drops responses from corrupted replicas.
+    ///
+    /// While waiting, it periodically opens a session. That makes the replicas take a checkpoint, without changing any
+    /// key.
     fn wait_until_repaired(&mut self, limit: u64) {
         while self.failure.is_none() {
             let Some(what) = self.still_diverged() else { return };

@@ -9,8 +9,8 @@ use kv_core::{
 
 use crate::checkpoint::{bench::Bench, history::History, install::offer, offers::read_all};
 
-/// Upper bound on the combined size of a checkpoint file's footer and tail, in bytes. They are read twice: once to open
-/// the file, and once to hash it.
+/// Upper bound on the size in bytes of the metadata at the end of a checkpoint file: the footer and the bytes that
+/// follow it. This part is read twice, once to open the file and once to hash it.
 const END_BYTES_MAX: usize = 4 * 1024;
 
 /// A file source that serves the same file for every path, and counts the reads of each byte.

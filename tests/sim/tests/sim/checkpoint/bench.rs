@@ -53,7 +53,8 @@ impl Bench {
         Self::on(self.disk, self.store)
     }
 
-    /// Returns a new harness with a copy of this disk and an empty key index.
+    /// Returns a new test harness with a copy of this harness's disk. The in-memory key index is not copied, and starts
+    /// out empty.
     pub(crate) fn fork(&self) -> Self {
         Self::on(self.disk.fork(), MemoryStore::default())
     }
@@ -181,8 +182,8 @@ impl Bench {
         records.into_iter().collect()
     }
 
-    /// Makes one second pass for the checkpoint worker without scrubbing the test replica. It does so by submitting a
-    /// scrub job for a nonexistent replica.
+    /// Advances the checkpoint worker's time by one second. The worker counts each scrub job as a second, so this
+    /// submits a scrub job for a nonexistent replica, which leaves the test replica untouched.
     pub(crate) fn pass_second(&mut self) {
         self.submit_scrub(ReplicaId(0), false, u64::MAX);
     }
@@ -193,8 +194,8 @@ impl Bench {
         self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica, is_disk_full, free_bytes });
     }
 
-    /// Runs `slices` scrub jobs, and returns the emitted events. Each job stands for one second, and rereads the next
-    /// part of the replica's files.
+    /// Runs `slices` scrub jobs, and returns the emitted events. Each job rereads the next part of the replica's files,
+    /// and counts as one second of the checkpoint worker's time.
     pub(crate) fn scrub(&mut self, slices: usize) -> Vec<CheckpointEvent> {
         let slice = |_| {
             self.submit_scrub(REPLICA, false, u64::MAX);

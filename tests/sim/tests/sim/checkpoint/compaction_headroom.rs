@@ -31,8 +31,8 @@ fn scrub(bench: &mut Bench, is_disk_full: bool) -> Option<u64> {
     None
 }
 
-/// Returns a history whose first checkpoint writes `values` large values, followed by one checkpoint for each range of
-/// keys to delete.
+/// Returns a series of checkpoints. The first writes `values` large values, and each later one deletes one of the key
+/// ranges in `deleted`.
 fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
     let mut changes = vec![Vec::from_iter((0..values).map(|key| (key, Some(VALUE_BYTES))))];
     changes.extend(deleted.iter().map(|keys| Vec::from_iter(keys.clone().map(|key| (key, None)))));
@@ -83,8 +83,8 @@ fn a_compaction_without_space_is_retried_as_soon_as_deletes_shrink_the_state() {
     assert_eq!(bench.tree(), history.points[4].records);
 }
 
-/// Makes one second pass on a full disk without scrubbing the test replica, and returns the number of compactions that
-/// ran out of space.
+/// Advances the checkpoint worker's time by one second while the disk is full, without scrubbing the test replica.
+/// Returns the number of compactions that ran out of space.
 fn failures_after_a_second(bench: &mut Bench, free_bytes: u64) -> u64 {
     bench.submit_scrub(ReplicaId(0), true, free_bytes);
     bench.run();

@@ -14,7 +14,8 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// Returns a history and a disk with a base and two deltas, small enough to test corruption at every position.
+/// Returns a series of three checkpoints, and a disk that holds them as a base file and two delta files. The files are
+/// small enough to test corruption at every position.
 fn small() -> (History, SimDisk) {
     let history = History::new(6, 3, 3, 12);
     let mut bench = Bench::bootstrap(&history);
@@ -23,9 +24,9 @@ fn small() -> (History, SimDisk) {
     (history, bench.disk.clone())
 }
 
-/// Asserts that loading a replica from a corrupt disk never yields wrong data. A load that requires the newest
-/// checkpoint must either return that checkpoint or fail. If it fails, a second load that accepts any checkpoint may
-/// return an older one.
+/// Asserts that loading a replica from a corrupt disk never yields wrong data. The first load requires the newest
+/// checkpoint, and must either return it or fail. If it fails, a second load accepts any checkpoint, and may return an
+/// older one.
 fn check_corrupt_disk(history: &History, disk: &SimDisk) {
     let paths = disk.paths();
     let newest = history.index(3);

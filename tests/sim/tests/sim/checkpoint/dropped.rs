@@ -47,8 +47,8 @@ fn summed(bench: &mut Bench) -> Option<DroppedChild> {
     }
 }
 
-/// Tests crashes while a split's parent replica writes a checkpoint that both updates keys in the child shard's range
-/// and drops that range. Such a checkpoint occurs if the replica skipped the checkpoint that was due at the split.
+/// Tests a crash at every step of writing a checkpoint that drops a split-off key range from the parent shard. The same
+/// checkpoint also updates keys in that range, which happens if the replica skipped the checkpoint at the split.
 #[test]
 fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_compaction_due() {
     let dropped = summed(&mut leader().bench).unwrap();

@@ -393,9 +393,9 @@ fn an_interrupted_stream_resumes_and_a_discarded_one_leaves_nothing() {
     assert!(receiver.disk.paths().is_empty());
 }
 
-/// Transfers part of the checkpoint in `manifest`. Of the files that the receiver is missing, it sends the first
-/// `whole` in full, and the next one without its last byte. Returns the files that were missing, or `None` if the disk
-/// failed.
+/// Simulates an interrupted transfer of the checkpoint in `manifest`. Sends `whole` of the files that the receiver is
+/// missing, and then all but the last byte of the next one. Returns the files that were missing beforehand, or `None`
+/// if the disk failed.
 fn gather_some(sender: &mut Bench, receiver: &mut Bench, manifest: &Manifest, whole: usize) -> Option<Vec<(u32, u64)>> {
     let replica = REPLICA;
     let staging = manifest.staging();

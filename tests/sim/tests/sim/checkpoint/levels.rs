@@ -91,8 +91,8 @@ pub(crate) fn record_bytes(history: &History, number: usize) -> u64 {
 }
 
 impl Bench {
-    /// Restarts the checkpoint worker on the same disks, with the key index parameters in `plan` and any settings that
-    /// `adjust` applies. Loads the newest checkpoint, or the initial state if there are no files.
+    /// Restarts the checkpoint worker on the same disks, and loads the newest checkpoint, or the initial state if there
+    /// are no files. `plan` configures the key index, and `adjust` can change the worker's other settings.
     pub(crate) fn start_with(self, history: &History, plan: IndexPlan, adjust: impl Fn(Worker) -> Worker) -> Self {
         let mut bench = self.restart();
         bench.store.begin(&bench.disk, plan);

@@ -21,8 +21,8 @@ fn history() -> History {
     History::of(&changes)
 }
 
-/// A test fixture for a second round of snapshot transfer: the receiver has installed checkpoint 2, and the sender
-/// offers checkpoint 5.
+/// A test fixture for a replica that receives a second Raft snapshot. The receiver has already installed checkpoint 2,
+/// and the sender now offers checkpoint 5.
 struct Round {
     history: History,
     sender: Bench,

@@ -90,8 +90,8 @@ impl Parent {
         self.state.header().offshoots.last().expect("the shard is split").clone()
     }
 
-    /// Creates the split child's replica, loads it and checks its keys. Returns the number of records that the worker
-    /// processed.
+    /// Creates the replica of a split's child shard by copying from the parent, then loads it and checks its keys.
+    /// Returns the number of records that the checkpoint worker processed.
     fn split_copy_and_load(&mut self, split_child: &SplitChild) -> usize {
         let split_copy =
             CheckpointJob::SplitCopy { from: REPLICA, to: NEW, split_child: Box::new(split_child.clone()) };

@@ -14,8 +14,8 @@ use crate::checkpoint::{
     history::History,
 };
 
-/// Restarts the worker and loads the newest checkpoint. Returns the new harness and the number of file bytes that the
-/// load read.
+/// Restarts the checkpoint worker and loads the newest checkpoint. Returns the new test harness, and the number of
+/// bytes that were read from disk during the load.
 fn start(bench: Bench, history: &History) -> (Bench, u64) {
     let mut bench = bench.restart();
     bench.disk.take_counters();

@@ -19,8 +19,8 @@ use crate::simulator::{
     world::{World, cluster::machine::Machine},
 };
 
-/// Returns the name of the zone whose number is `node`. By default, each initial member has its own zone, numbered like
-/// the node, so that no replica has to move to satisfy zone placement.
+/// Returns the zone name for a node id, such as "zone-3" for node 3. By default, each initial member is in its own
+/// zone, so that no replica has to move to satisfy zone placement.
 pub(crate) fn zone_of(node: NodeId) -> String {
     format!("zone-{node}")
 }

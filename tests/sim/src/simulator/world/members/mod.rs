@@ -77,7 +77,8 @@ pub(crate) enum MemberEvent {
 pub(crate) struct Membership {
     /// The newest shard map observed on any node.
     pub(crate) map: ShardMap,
-    /// For each shard, the planned replica sets that a leader may still move the shard to, ordered by plan number.
+    /// For each shard, the target replica sets of the planned moves that its leader may still carry out, oldest plan
+    /// first.
     plans: BTreeMap<ShardId, Vec<Replicas>>,
     contacts: Contacts,
     joiners: Vec<Joiner>,

@@ -174,7 +174,8 @@ impl World {
         is_eligible.then_some(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes })
     }
 
-    /// Chooses random nodes for a shard's replicas. The first node is the preferred leader.
+    /// Chooses random nodes to hold a shard's replicas. The first node in the result becomes the shard's preferred
+    /// leader.
     fn draw_nodes(&self, rng: &mut Rng, map: &ShardMap, row: &ShardRow) -> Vec<NodeId> {
         let mut eligible = self.eligible_nodes(map);
         rng.shuffle(&mut eligible);

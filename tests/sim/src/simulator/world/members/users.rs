@@ -56,8 +56,8 @@ impl UserChanges {
         }
     }
 
-    /// Records that the cluster was recovered from the disks of the surviving nodes, `left`. Changes to the user table
-    /// may be lost if none of those nodes stored them.
+    /// Records a disaster recovery from the disks of the surviving nodes, which are listed in `left`. Any change to the
+    /// user table that none of those nodes had stored may be lost.
     pub(crate) fn recovered(&mut self, left: &[usize]) {
         self.checker.recovered(left);
         self.revoked.clear();
@@ -157,8 +157,9 @@ impl World {
         }
     }
 
-    /// Describes a running member that hasn't confirmed the newest user table, or whose meta shard replica doesn't have
-    /// that table. Returns `None` if all members are up to date.
+    /// Finds a running node whose user table is out of date, and describes it for a failure message. Both the table
+    /// that the node stored and the one in its meta shard replica must be the newest. Returns `None` if all nodes are
+    /// up to date.
     pub(super) fn member_missing_users(&self) -> Option<String> {
         let checker = &self.membership.users.checker;
         self.membership.map.nodes.iter().find_map(|member| {

@@ -31,8 +31,9 @@ impl Observer {
 }
 
 impl World {
-    /// Reports when the log entries and linearizable reads in a node's event loop turn occurred, for the checker that
-    /// verifies the real-time order of snapshots and backups. Does nothing in runs that have neither.
+    /// Records the times of the log entries and linearizable reads in one event loop iteration of a node. A checker
+    /// uses these times to verify that snapshots and backups respect real-time order. Does nothing if the run takes no
+    /// snapshots or backups.
     pub(super) fn observe_times(&mut self, node: usize, facts: &[Fact], outputs: &[Output]) {
         if self.plan.snapshots.readers + self.plan.backups.operators == 0 {
             return;

@@ -13,9 +13,10 @@ use super::{ObservedReplica, Observer, World};
 use crate::invariants::facts::{EntryFingerprint, Fact, ReplicaLocation, SyncedRecord, hash_entry};
 
 impl World {
-    /// Reports to the checkers the records of a batch that is submitted to a node's WAL. Two kinds are only reported
-    /// once they are synced: records of single-replica Raft groups, and records with which a group's only voter starts
-    /// a new term.
+    /// Reports the records of a WAL batch to the checkers when a node submits the batch.
+    ///
+    /// Some records are instead reported once the batch is synced. These are the records of single-replica Raft groups,
+    /// and those of a group whose only voter starts a new term in this batch.
     pub(crate) fn observe_batch(&mut self, node: usize, batch: &LogBatch, facts: &mut Vec<Fact>) {
         let mut unreported = std::mem::take(&mut self.observer.unreported[node]);
         unreported.clear();
@@ -31,7 +32,8 @@ impl World {
         self.observer.unreported[node] = unreported;
     }
 
-    /// Reports that a node synced a WAL batch, after first reporting any of its records that were deferred.
+    /// Reports to the checkers that a node synced a WAL batch. First reports any of the batch's records that weren't
+    /// already reported when the batch was submitted.
     pub(crate) fn observe_synced(&mut self, node: usize, batch: &LogBatch) {
         if self.is_rolled_back(node) {
             return;
@@ -187,9 +189,9 @@ impl World {
 }
 
 impl Observer {
-    /// Returns whether this WAL batch starts a new term in a Raft group whose only voter is on `node`. That voter sends
-    /// nothing to its learners until the batch is synced, so after a crash it may start the same term again with
-    /// different entries.
+    /// Returns whether `node` is the only voter of the shard's Raft group, and elects itself leader in this WAL batch.
+    /// Such a voter sends nothing to its learners until the batch is synced. If it crashes before then, it may
+    /// therefore reuse the same term with different entries.
     fn elects_itself(&mut self, node: usize, shard: ShardId, batch: &LogBatch) -> bool {
         let own = self.place(node, shard).replica;
         let records = || batch.records.iter().filter(|record| record.shard() == shard);
@@ -217,8 +219,8 @@ fn voted(vote: ReplicaId) -> Option<ReplicaId> {
     (vote != ReplicaId(0)).then_some(vote)
 }
 
-/// Returns what a WAL record makes durable once it is synced, which other replicas may then rely on. This is at most
-/// two of the following: a hard state, a log entry, and the log's truncation point.
+/// Returns the Raft state that becomes durable when a WAL record is synced, and that other replicas may then rely on.
+/// The result has up to two items. Each is a hard state, a log entry or the log's truncation point.
 fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
     let hard = |state: &HardState| SyncedRecord::HardState { term: state.term, vote: voted(state.vote) };
     match record {

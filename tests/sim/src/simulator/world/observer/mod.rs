@@ -51,29 +51,29 @@ pub struct Observer {
     now: Moment,
     /// The history of each shard's Raft group configurations.
     pub(crate) groups: ConfigurationHistory,
-    /// Checker that tracks which base files were sent to which replicas.
+    /// Checks that a replica move sends the checkpoint's base file (its full copy of the state) only once.
     pub(crate) bases: BaseSentOnce,
-    /// Checker that verifies that the point in time captured by each snapshot or backup is consistent with the
-    /// real-time order of log entries and reads.
+    /// Checks that each snapshot or backup captures a single point in time, consistent with the real-time order of log
+    /// entries and reads.
     pub(crate) moments: CutOrderChecker,
     /// Checker for the rate at which checkpoint files are sent between nodes.
     pub(crate) repair_rate: RepairRate,
     /// Configuration changes that appear in some replica's Raft log but aren't yet known to be committed.
     changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
-    /// The last reported state of each node's replica of each shard. If a node later gets a different replica of the
-    /// same shard, the earlier replica's state is discarded.
+    /// The last observed state of each replica, indexed by node and shard. An element is reset when the node gets a new
+    /// replica of the same shard.
     replicas: Vec<ObservedReplica>,
-    /// For each node and shard, two replica ids: the replica that last submitted records to the WAL, and the replica
-    /// whose records were last synced. They can differ, because a removed replica's records may still be waiting for
-    /// the disk after its replacement was created.
+    /// For each node and shard, the replica that last submitted records to the WAL, and the replica whose records were
+    /// last synced. The two differ if a replica was replaced while the old replica's records were still waiting to be
+    /// synced.
     logged: Vec<(ReplicaId, ReplicaId)>,
     /// For each node, the shards whose records in the in-flight WAL batch haven't been reported to the checkers yet.
     unreported: Vec<Vec<ShardId>>,
     shards: usize,
     /// For each shard, the index of the last entry that was reported as committed.
     committed: Vec<LogIndex>,
-    /// Identifies the replica whose entire state was most recently compared with the reference model, as its position
-    /// in the round-robin order of all replicas.
+    /// The index of the replica whose full state was last compared with the reference model. Replicas are compared in
+    /// round-robin order.
     last_compared: usize,
     /// The cluster level that a disaster recovery set, or `Level::FIRST` if there was no recovery.
     recovered_level: Level,
@@ -140,7 +140,8 @@ impl Observer {
         self.now
     }
 
-    /// Returns a new, unique moment for a client request or response, so that no two of them are simultaneous.
+    /// Returns a unique logical timestamp for a client request or response. It advances the event counter, so that no
+    /// two requests or responses appear simultaneous.
     pub fn own_moment(&mut self) -> Moment {
         self.now.event += 1;
         self.now
@@ -183,9 +184,10 @@ impl Observer {
         if known.view.place.replica == replica { known.committed } else { LogIndex(0) }
     }
 
-    /// Returns whether the shard's Raft group has only one replica. The log of such a replica is only reported to the
-    /// checkers once it is synced. The replica may become leader before its vote is synced, lose both log and vote in a
-    /// crash, and then lead again in the same term, without any other node noticing.
+    /// Returns whether the shard's Raft group has only one replica.
+    ///
+    /// The checkers only see such a replica's log once it is synced. Before that, a crash can erase both the replica's
+    /// vote and its entries. It may then lead again in the same term, without any other node noticing.
     fn has_single_replica(&self, shard: ShardId) -> bool {
         self.groups.newest(shard).is_some_and(|configuration| configuration.nodes.len() == 1)
     }
@@ -208,8 +210,8 @@ impl Observer {
         self.checkers.model().header(shard)
     }
 
-    /// Returns, for each shard split, the peak size in bytes that the parent shard reached while it owned the hash
-    /// range that was split.
+    /// Returns the parent shard's peak size in bytes for each shard split. The peak covers the time since the parent
+    /// was created or last split.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
         self.checkers.model().sizes_at_splits()
@@ -290,8 +292,8 @@ impl Observer {
         self.kept.as_ref().and_then(|kept| kept.get(&shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// Resets the observer after a disaster recovery, which may lose committed entries and leaves one replica of each
-    /// shard. From now on, replicas are compared with the reference `model`.
+    /// Resets the observer after a disaster recovery. The recovery leaves one replica of each shard, and may lose
+    /// committed entries. `model` is the reference model with which replicas are compared from now on.
     pub(crate) fn begin_incarnation(&mut self, map: &ShardMap, model: Model) {
         // The map already reflects all configuration changes in the surviving logs, so they must not be applied again.
         let last = |shard| LogIndex(model.next(shard).0 - 1);

@@ -19,10 +19,10 @@ const WRITERS_SHARE: u64 = 19;
 /// Maximum time for which a node may pause writes for snapshot readers, in microseconds. A node may detect the timeout
 /// one tick late.
 const HOLD_MICROS_MAX: u64 = 1_000_000;
-/// Upper bound on how much a node's memory use for memtables and open snapshots grows between two ticks, in bytes.
+/// Maximum number of bytes by which a node's memtables and open snapshots are assumed to grow between two ticks.
 const TICK_BYTES_MAX: usize = 128 << 10;
-/// Lower bound on the time that must pass before an open snapshot can time out, in simulated microseconds. The bound
-/// holds even if a node's clock runs fast and jumps.
+/// Minimum simulated time before a node may expire an open snapshot, in microseconds. It is well below the real
+/// timeout, to allow for node clocks that run fast or jump.
 const TIMEOUT_MICROS_MIN: u64 = IDLE_MICROS_MAX / 6;
 
 /// Tracks the write pauses that opening snapshots causes, and the events that allow a node to invalidate an open
@@ -30,12 +30,12 @@ const TIMEOUT_MICROS_MIN: u64 = IDLE_MICROS_MAX / 6;
 #[derive(Debug, Default)]
 pub(crate) struct Costs {
     holds: BTreeMap<usize, Holds>,
-    /// For each reason why an open snapshot can be invalidated, the last time at which that reason applied on any node.
+    /// The last time at which each kind of event that may invalidate an open snapshot occurred on any node.
     causes: BTreeMap<Loss, u64>,
 }
 
-/// Tracks how long a node's process pauses writes so that snapshots can be opened. Time is measured on that process's
-/// clock, ignoring clock jumps.
+/// Tracks how long one node pauses writes in order to open snapshots. Time is measured on the node's own clock,
+/// ignoring clock jumps.
 #[derive(Debug, Default)]
 struct Holds {
     last_turn: Time,
@@ -133,8 +133,8 @@ impl World {
         }
     }
 
-    /// Returns whether the cluster was entitled to invalidate an open snapshot for the reason `loss`. `is_last` is true
-    /// for the run's final snapshot, which is taken after fault injection has ended.
+    /// Returns whether the cluster had a valid cause to invalidate an open snapshot, given the reason `loss` that it
+    /// reported. `is_last` is true for the run's final snapshot, which is taken after fault injection has ended.
     pub(super) fn has_cause(&self, loss: Loss, reading: &OpenSnapshot, is_last: bool) -> bool {
         let has_happened = self.readers.costs.causes.get(&loss).is_some_and(|at| *at >= reading.called);
         match loss {

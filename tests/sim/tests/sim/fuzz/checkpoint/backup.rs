@@ -118,7 +118,8 @@ fn base(header: &StateHeader, records: &Records) -> Vec<u8> {
     file
 }
 
-/// Returns a seed input with the records that result from applying `commands`.
+/// Builds a seed input for the fuzzer from the records that applying `commands` writes. `mode` is the input's first
+/// byte, which selects the shard.
 fn seed(mode: u8, commands: &[Command]) -> Vec<u8> {
     let store = MemoryStore::default();
     store.reset(REPLICA).unwrap();

@@ -76,8 +76,8 @@ impl FileDisk for Files {
     }
 }
 
-/// A key index that reads from copies of the files and persists nothing. The copies stand in for a disk, so they don't
-/// count towards the memory limit.
+/// A key index for fuzzing, which reads from in-memory copies of the checkpoint files and persists nothing. The copies
+/// stand in for a disk, so they don't count towards the fuzz target's memory limit.
 #[derive(Clone)]
 pub(super) struct UncountedStore(MemoryStore, Files);
 

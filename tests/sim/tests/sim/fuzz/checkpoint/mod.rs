@@ -34,12 +34,17 @@ use crate::fuzz::{bounded, mode, sized};
 const SHARD: ShardId = ShardId(1);
 const REPLICA: ReplicaId = ReplicaId(7);
 const SET: &str = "r7/set-1";
-/// Memory limit for loading checkpoint files, as a multiple of the input size. It exceeds 2 for three reasons: blocks
-/// are read ahead into a buffer, a block that crosses the end of that buffer is copied while its parts are still in
-/// memory, and a batch of records is held while it is inserted into the key index. For files of many MiB, the worker
-/// never holds more than one block (at most 8 MiB), one batch of 256 records, and the footer.
+/// Memory limit for loading fuzzed checkpoint files, as a multiple of the input size. For compressed blocks, the input
+/// size includes the uncompressed size, as computed by [`logical_bytes`].
 ///
-/// For compressed blocks, the input size includes the uncompressed size, as computed by [`logical_bytes`].
+/// A factor of 2 would be too low, for three reasons:
+///
+/// - Blocks are read ahead into a buffer.
+/// - A block that crosses the end of that buffer is copied while its parts are still in memory.
+/// - A batch of records is held while it is inserted into the key index.
+///
+/// For files of many MiB, the worker never holds more than one block (at most 8 MiB), one batch of 256 records, and the
+/// footer.
 const MEMORY_FACTOR: u64 = 4;
 
 /// Splits a fuzz input into checkpoint files, and names each file to match its contents. If the input's flags request

@@ -26,11 +26,11 @@ use super::{
 
 /// Compression block size in bytes, small enough that a file with a few records has several blocks.
 pub(super) const BLOCK_BYTES: usize = 256;
-/// Flags byte that makes the fuzz target correct the checksums and digests of the input's checkpoint files, and load
-/// them as a replica does at startup.
+/// The first byte of a fuzz input whose checkpoint files are loaded as a replica's own, as at startup. The files'
+/// checksums and digests are corrected first.
 pub(super) const OWN_FILES: u8 = 3;
-/// Flags byte that makes the fuzz target correct the checksums and digests of the input's checkpoint files, and treat
-/// them as received from a peer.
+/// The first byte of a fuzz input whose checkpoint files are treated as received from a peer. The files' checksums and
+/// digests are corrected first.
 const FILES_OF_A_PEER: u8 = 7;
 /// Number of records in the compressed block of a forged base file.
 const FORGED_RECORDS: u64 = 4;

@@ -32,11 +32,12 @@ use super::{
 };
 use crate::fuzz::{bounded, mode, sized, with_mode};
 
-/// Key index parameters that divide a file into very small sections. An uncompressed section holds two records, or one
-/// large record.
+/// Key index parameters that make the indexed sections of a checkpoint file very small. Without compression, a section
+/// holds only two records, or one large record.
 const PLAN: IndexPlan = IndexPlan { section_bytes: 160, ..AMPLE_PLAN };
 const KEYS: u64 = 16;
-/// Size in bytes of the hash at the end of a checkpoint file, and of the checksum at the end of a stored index.
+/// Size in bytes of the hash at the end of a checkpoint file. The checksum at the end of a stored key index has the
+/// same size.
 const HASH_BYTES: usize = 16;
 
 /// A test fixture with a base file, a delta file and their stored key indexes.

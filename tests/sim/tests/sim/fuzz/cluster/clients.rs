@@ -23,7 +23,7 @@ struct PendingRequest {
     shard: ShardId,
     /// The requested consistency if the request is a read, or `None` if it is a write.
     read: Option<Consistency>,
-    /// The newest revision of the shard's key that any client had observed when this request was sent.
+    /// The newest revision of the requested key that any client had observed when this request was sent.
     known: Revision,
 }
 
@@ -48,8 +48,8 @@ pub(super) struct Clients {
 struct Register {
     /// The write that produced each revision, as far as responses have revealed it.
     written_by: BTreeMap<Revision, RequestId>,
-    /// The history of the newest revision that clients have observed through an acknowledged write or a linearizable
-    /// read. Each element is an increase of that revision, with the time at which it occurred.
+    /// The revisions of the key that clients observed through acknowledged writes and linearizable reads, each with the
+    /// time at which it was first observed. A revision is only added if it is newer than all earlier ones.
     known: Vec<(Time, Revision)>,
 }
 

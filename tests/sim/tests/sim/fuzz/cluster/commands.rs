@@ -29,11 +29,11 @@ use super::{
 };
 use crate::fuzz::{mode, samples, sized, topics, with_mode};
 
-/// Fuzz input flag that delivers the commands as committed log entries instead of requests. With this flag, the two
-/// lowest bits of the flags byte select the shard. Without it, they select how the malicious node responds to two-phase
-/// commit messages.
+/// A bit in the fuzz input's flags byte. If it is set, the commands are delivered as committed log entries, and the two
+/// lowest bits select the shard. Otherwise the commands are sent as requests, and those bits select how the malicious
+/// node responds to two-phase commit messages.
 const COMMITTED: u8 = 4;
-/// Input flag that sends writes with async durability.
+/// A bit in the fuzz input's flags byte. If it is set, writes are sent with async durability.
 const ASYNC: u8 = 8;
 
 #[test]
@@ -176,9 +176,11 @@ fn grant(key: &Key) -> GrantedLock {
     GrantedLock { key: key.clone(), revision: Revision(1), is_written: true, entry: None }
 }
 
-/// Returns sample commands for a transaction that has a key in each shard. They include each step of its two-phase
-/// commit, a write that conflicts with one of its locks, and the whole transaction as a single command, once for each
-/// order of its keys.
+/// Returns sample commands for a transaction that has a key in each shard. They include:
+///
+/// - each step of the transaction's two-phase commit
+/// - a write that conflicts with one of its locks
+/// - the whole transaction as a single command, with its keys in both forward and reverse order
 pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
     let put = |key: &Key| Mutation { key: key.clone(), put: Some((Value::default(), Lifetime::Forever)) };
     let transaction = Transaction { mutations: EVERYWHERE.keys.values().map(put).collect(), ..Transaction::default() };

@@ -116,11 +116,12 @@ impl Cluster {
         }
     }
 
-    /// Writes to a shard, and then reads from a follower that doesn't know yet that the write is committed. The
-    /// malicious node may send a forged message between the follower's ReadIndex request and the leader's response.
+    /// Writes to a shard, and then reads from a follower that doesn't know yet that the write is committed. While the
+    /// follower waits for the leader's ReadIndex response, the malicious node may send it a forged message.
     ///
-    /// A fuzz script could perform these actions individually, but rarely does so in this order. The sequence exposes
-    /// bugs in which a lagging replica serves reads as if it were up to date, even after being notified that it lags.
+    /// This sequence exposes bugs in which a lagging replica serves reads as if it were up to date, even after being
+    /// notified that it lags. A fuzz input could trigger the same actions individually, but rarely does so in this
+    /// order.
     fn read_at_lagging_follower(
         &mut self,
         shard: ShardId,
