@@ -32,11 +32,14 @@ use crate::{
 /// file.
 const STEP_FILES_MAX: usize = 16;
 
-/// Maximum duration of a scrub pass: six days, which leaves one day of slack for dropped scrub jobs.
+/// Time within which the background scrub aims to reread all of a replica's files. It is six days, which leaves a day
+/// of slack in case some scrub jobs are dropped.
 const PASS_SECONDS: u64 = 6 * 24 * 3_600;
 
-/// Returns how many bounded reads each scrub job must perform to cover all of a replica's files within
-/// [`PASS_SECONDS`]. On a node with `replicas` replicas, each replica gets a scrub job once every `replicas` seconds.
+/// Returns how many size-limited reads each scrub job must perform, so that all of a replica's files are checked within
+/// [`PASS_SECONDS`].
+///
+/// `replicas` is the number of replicas on the node. The node scrubs one of them per second, in rotation.
 pub(crate) fn slices_due(replica_files: &ReplicaFiles, replicas: usize) -> u64 {
     let bytes: u64 = replica_files.files.iter().map(|file| file.description.bytes).sum();
     bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * STEP_BYTES_MAX as u64) + 1

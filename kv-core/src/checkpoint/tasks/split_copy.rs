@@ -38,8 +38,8 @@ use crate::{
     storage::disk::DiskError,
 };
 
-/// Maximum number of times that the data copied ahead of a shard split is brought up to date with a newer checkpoint of
-/// the parent. Each update adds a delta file.
+/// Maximum number of catch-up rounds when a shard's data is copied ahead of a split. Each round copies the parent
+/// shard's latest checkpointed changes into a new delta file for the child shard.
 const CATCH_UPS_MAX: u32 = 24;
 /// Number of initial rounds that may be throttled when a shard's data is copied ahead of a split. Later rounds copy
 /// only the recent changes, and have to outpace client writes.
@@ -48,14 +48,14 @@ const THROTTLED_COPIES: u32 = 3;
 pub(crate) struct SplitCopyTask {
     /// The parent replica to copy from.
     from: ReplicaId,
-    /// The child shard's replica that the split copy creates.
+    /// The child shard's new replica, into which the parent's records are copied.
     to: ReplicaId,
     goal: CopyGoal,
     phase: Phase,
 }
 
-/// The goal of a task that copies a parent shard's records to the child of a split: an advance copy, or the child's
-/// first checkpoint.
+/// What a task should produce when it copies records from a splitting shard to its child: either a preliminary copy
+/// made before the split, or the child's first checkpoint.
 pub(crate) enum CopyGoal {
     /// An advance copy of the future child shard's records, taken from the parent's newest confirmed checkpoint while
     /// the split is only planned.
@@ -75,8 +75,8 @@ struct CopyProgress {
     writer: FileWriter,
     sum: RecordSum,
     split_child: SplitChild,
-    /// Whether the split copy writes a delta file, because the child replica already has a base file from an earlier
-    /// round.
+    /// Whether the records copied from the parent shard go into a delta file. This is the case once an earlier round of
+    /// copying has written the child shard's base file.
     is_delta: bool,
     copied: CopiedState,
 }
@@ -99,8 +99,8 @@ impl SplitCopyTask {
         }
     }
 
-    /// Returns whether this split copy may be throttled. That is true for the first few rounds of copying ahead of the
-    /// split, because no client is waiting for them.
+    /// Returns whether copying the parent shard's records to the child may be throttled. Only the first few rounds of
+    /// copying before the split may be, because no client is waiting for them.
     pub(crate) fn can_be_throttled(&self) -> bool {
         let copied = match &self.phase {
             Phase::Begin => return false,
@@ -141,7 +141,7 @@ impl SplitCopyTask {
         Ok(Progress::More)
     }
 
-    /// Aborts the split copy, and removes the child replica's files and key index.
+    /// Stops copying the parent shard's records to the child, and removes the child replica's files and key index.
     pub(crate) fn abandon(&self, cx: &mut WorkerContext) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
         cx.copied.remove(&self.to);
@@ -284,7 +284,8 @@ impl SplitCopyTask {
 }
 
 impl CopyProgress {
-    /// Copies the next batch of records. Returns the task's next phase once all records are copied.
+    /// Copies the next batch of records from the parent shard's checkpoint to the child's replica, `to`. Returns the
+    /// task's next phase once all records are copied.
     fn step(
         &mut self,
         to: ReplicaId,

@@ -52,11 +52,13 @@ pub(crate) struct WriteTask {
     /// The offsets of the memtable's records, sorted by key. Computed when the write begins.
     order: Vec<RecordOffset>,
     header: StateHeader,
-    /// The size of the replica's state at the previous checkpoint, adjusted for the records written so far.
+    /// The running total of the replica's state size. It starts at the previous checkpoint's size, and is updated as
+    /// each record is written.
     size: StateSize,
     /// The replica's cache of record hashes, updated with the records written so far.
     hashes: Option<HashCache>,
-    /// Total size in bytes of the values written so far that count as large for the record hash cache.
+    /// Total size in bytes of the large values written so far. A value counts as large if it is many times the size of
+    /// its key's entry in the record hash cache.
     large_value_bytes: usize,
     phase: Phase,
 }
@@ -136,7 +138,8 @@ impl WriteTask {
         }
     }
 
-    /// Returns a `NoSpace` event that hands back the memtable and header, so that the checkpoint can be retried.
+    /// Builds the `NoSpace` event for a checkpoint write that ran out of disk space. The event contains the memtable
+    /// and the state header, so that the replica can retry the write.
     pub(crate) fn no_space_event(&self) -> CheckpointEvent {
         let table = self.table.clone();
         let header = self.header.clone();
@@ -288,8 +291,8 @@ fn hashed(sum: &mut RecordSum, key: &[u8], value: &[u8]) -> HashedRecord {
     HashedRecord { hash: sum.record_hash(key, value), value_bytes: value.len() }
 }
 
-/// Fills in the previous record's hash for each change that had a miss in the hash cache, by looking the key up in the
-/// replica's key index.
+/// Sets each change's `old` field, the hash of the record that it overwrites, unless the hash cache already supplied
+/// it. The overwritten records are read through the replica's key index.
 fn read_old_records(
     changes: &mut [Change<'_>],
     sum: &mut RecordSum,

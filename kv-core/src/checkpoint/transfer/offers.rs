@@ -23,7 +23,7 @@ use crate::{
 /// Maximum size of a checkpoint file chunk sent to a peer.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
-/// Maximum number of checkpoints offered to peers concurrently. Further offers fail.
+/// Maximum number of checkpoints that a node streams to its peers concurrently. Attempts to start another stream fail.
 pub const OFFERS_MAX: usize = 16;
 
 /// A checkpoint that is being streamed. Holds the paths of its files, in manifest order.
@@ -38,14 +38,15 @@ struct Offer {
     is_for_peer: bool,
 }
 
-/// The running hash of an offered file that is being read sequentially from its start.
+/// The running hash of a checkpoint file that is being streamed, in order from its first byte.
 struct FileProgress {
     file: u32,
     offset: u64,
     hasher: Box<XxHash3_128>,
 }
 
-/// An error for an offered checkpoint file that became corrupt after it was loaded.
+/// An error reporting that a checkpoint file turned out to be corrupt while it was being streamed. The corruption
+/// happened after the file was loaded.
 #[derive(Debug)]
 pub(crate) struct CorruptOfferedFile {
     pub(crate) shard: ShardId,
@@ -63,10 +64,11 @@ pub(crate) struct Offers {
     /// Maximum size of a file chunk returned by one read.
     pub(crate) chunk_bytes_max: usize,
     offers: BTreeMap<u64, Offer>,
-    /// The paths of obsolete files that are retained only because an offer still uses them.
+    /// The paths of obsolete checkpoint files that can't be deleted yet, because they are still being streamed to a
+    /// peer or a backup.
     unneeded: BTreeSet<String>,
-    /// For each replica, the checkpoint that stays protected from compaction between Raft snapshot transfers, because
-    /// the next snapshot may reuse its files.
+    /// For each replica, the log index of a checkpoint that must not be compacted between two Raft snapshot transfers.
+    /// The second snapshot may reuse that checkpoint's files.
     pins: BTreeMap<ReplicaId, LogIndex>,
 }
 
@@ -137,7 +139,8 @@ impl Offers {
         (CheckpointEvent::PieceRead { stream, file, offset, bytes }, corruption)
     }
 
-    /// Pins a replica's checkpoint independently of any offer, or releases that pin if `index` is `None`.
+    /// Protects the replica's checkpoint at `index` from compaction, even while it isn't being streamed. Passing `None`
+    /// removes that protection.
     pub(crate) fn pin(&mut self, replica: ReplicaId, index: Option<LogIndex>) {
         match index {
             Some(index) => self.pins.insert(replica, index),
@@ -145,7 +148,8 @@ impl Offers {
         };
     }
 
-    /// Releases a stream's offer, and removes the obsolete files that no other offer uses.
+    /// Stops retaining checkpoint files for the transfer `stream`, and deletes the obsolete files that no other
+    /// transfer uses.
     pub(crate) fn release(&mut self, files: &mut dyn FileDisk, stream: u64) -> Result<(), DiskError> {
         self.offers.remove(&stream);
 
@@ -193,8 +197,8 @@ impl Offers {
 }
 
 impl Offer {
-    /// Reads a chunk of one of the offer's files, along with an error if the read revealed corruption. Returns `None`
-    /// if the offer has no such file.
+    /// Reads a chunk of one of the files of the checkpoint being streamed. The chunk comes with an error if the read
+    /// revealed corruption. Returns `None` if the checkpoint has no such file.
     fn read(
         &mut self,
         files: &mut dyn FileDisk,

@@ -53,7 +53,7 @@ pub(super) struct Staging {
     pub(super) kept: usize,
     /// Number of chunks written since the last fsync.
     unsynced_pieces: u32,
-    /// Whether the staging directory has been fsynced and verified.
+    /// Whether the files received into this staging directory have been fsynced and verified.
     pub(super) is_verified: bool,
 }
 
@@ -77,8 +77,8 @@ pub(super) fn staging_sync_error(error: DiskError) -> TaskError {
 #[derive(Debug, Default)]
 pub(crate) struct Stagings {
     pub(super) directories: BTreeMap<(ReplicaId, StagingId), Staging>,
-    /// The replicas that are still catching up after installing a Raft snapshot. If they need another snapshot, it
-    /// reuses their local files without rereading them.
+    /// The replicas that installed a Raft snapshot but are still catching up with the leader. If one of them needs a
+    /// second snapshot, the files that it already has are reused without being verified again.
     catching_up: BTreeSet<ReplicaId>,
 }
 
@@ -102,8 +102,8 @@ impl Stagings {
         is_verified
     }
 
-    /// Makes a replica's next Raft snapshot reread every local file that it reuses, instead of trusting the files of
-    /// the previous snapshot. Called when the replica has caught up, or its files may be corrupt.
+    /// Stops trusting the files that a replica installed with its last Raft snapshot, so that they are verified again
+    /// if a later snapshot reuses them. Called when the replica has caught up, or when its files may be corrupt.
     pub(crate) fn end_rounds(&mut self, replica: ReplicaId) {
         self.catching_up.remove(&replica);
     }
@@ -299,8 +299,8 @@ impl StageTask {
             .insert(self.id(), Staging { manifest, received, kept, unsynced_pieces: 0, is_verified: false });
     }
 
-    /// Moves reusable files into this task's staging directory from `other`, which holds a different, partially
-    /// received checkpoint. Then removes `other`.
+    /// Salvages files from an interrupted transfer of a different checkpoint. Moves the files that both checkpoints
+    /// share from that transfer's staging directory (`other`) into this one, and then removes `other`.
     fn take_over(
         &mut self,
         files: &mut dyn FileDisk,

@@ -26,8 +26,8 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
-/// The backoff before retrying a compaction that ran out of disk space, measured in the replica's scrub jobs. On a node
-/// with `n` replicas, each replica gets a scrub job every `n` seconds.
+/// How long to wait before retrying a compaction that ran out of disk space. The wait is counted in the replica's
+/// periodic scrub jobs, which serve as a timer: a node with `n` replicas scrubs each of them every `n` seconds.
 const NO_SPACE_RETRY_SCRUBS: u32 = 16;
 /// Minimum gain in free disk space that triggers an early retry of a compaction that ran out of space.
 const GAINED_BYTES_MIN: u64 = 64 * 1024;
@@ -44,7 +44,7 @@ struct RunningTask {
     shard: ShardId,
     replica: ReplicaId,
     task: Task,
-    /// The replica's newest pinned checkpoint at the time the task started.
+    /// The log index of the replica's newest checkpoint that was protected from compaction when this task started.
     pin: Option<LogIndex>,
     urgency: u32,
     initial_sizes: SpaceUsage,
@@ -99,8 +99,8 @@ pub(super) struct CompactionLane {
     pub(super) thresholds: CompactionThresholds,
     minor: Slot,
     long: Slot,
-    /// Whether the previous step went to the long-running compaction or verification, which takes turns with the minor
-    /// compaction.
+    /// Whether the previous step worked on the long-running task (a large compaction or a checkpoint verification).
+    /// Steps alternate between that task and the minor compaction.
     was_long: bool,
     /// The replicas whose loaded checkpoints are waiting for verification, with their shards.
     unverified: BTreeMap<ReplicaId, ShardId>,
@@ -120,8 +120,8 @@ pub(super) struct CompactionLane {
 /// The conditions for retrying a compaction that ran out of disk space. Any one of them is sufficient.
 struct NoSpaceRetry {
     shard: ShardId,
-    /// The remaining backoff, measured in the replica's periodic scrub jobs. When it expires, the compaction is retried
-    /// even if no disk space was freed.
+    /// The time left until the failed compaction is retried, even if no disk space was freed. It is counted in the
+    /// replica's periodic scrub jobs, which serve as a timer.
     scrubs_left: u32,
     /// The compaction is retried early if deletes shrink the replica's live data below this size, since the output may
     /// then fit on the disk. The data is measured at the newest confirmed checkpoint.
@@ -177,8 +177,8 @@ impl CompactionLane {
         self.minor.has_work() || self.long.has_work() || self.next_verification().is_some()
     }
 
-    /// Returns whether compactions may be throttled. That is the case if there is no work, or if the only work is a
-    /// compaction that discards the records of a split-off child shard.
+    /// Returns whether compactions may be throttled. This is true if there is no work, or if the only work is a
+    /// compaction that discards records which a shard split moved to another shard.
     pub(super) fn can_be_throttled(&self) -> bool {
         let is_deferrable =
             |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
@@ -202,11 +202,12 @@ impl CompactionLane {
         }
     }
 
-    /// Returns the priority of compactions: how many times a checkpoint write yields the thread to them between steps,
-    /// so that the disk doesn't fill up and no replica reaches its file limit.
+    /// Returns how urgent compactions are, as the number of times that a checkpoint write should yield to them between
+    /// its steps. Yielding keeps the disk from filling up, and keeps replicas below their limit on checkpoint files.
     ///
-    /// Only the replicas in `growing` can reach the file limit. Their file counts raise the priority only if they have
-    /// a task running or queued here, since yielding wouldn't help them otherwise.
+    /// `growing` lists the replicas that are adding a checkpoint file, and so could reach that limit. A replica's file
+    /// count only raises the urgency if it has a compaction running or queued, since yielding wouldn't help it
+    /// otherwise.
     pub(super) fn urgency(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
         let mut urgency = self.long.running.as_ref().map_or(0, |running| running.urgency);
         for replica in growing {
@@ -420,9 +421,11 @@ impl CompactionLane {
         self.scrubs_before_verification = SCRUBS_BEFORE_VERIFICATION;
     }
 
-    /// Advances the compaction timers, and queues compactions that were postponed by pinned files, a restart, a full
-    /// disk or sustained writes, since no new checkpoint may trigger them. Called for every scrub job, because those
+    /// Advances the compaction timers and queues postponed compactions. Called for every scrub job, because those
     /// arrive once per second and serve as the worker's clock.
+    ///
+    /// A compaction can be postponed by files that are in use, a restart, a full disk or sustained writes. It is
+    /// requeued here because there may be no further checkpoint to trigger it.
     pub(super) fn count_scrub(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         self.scrubs_before_verification = self.scrubs_before_verification.saturating_sub(1);
 

@@ -50,7 +50,8 @@ pub struct Worker {
     splits: SplitLane,
     /// The index of the work queue (lane) that the round-robin scheduler serves next.
     turn: usize,
-    /// The pending scrub job: the shard and replica to scrub, and the number of bounded reads that remain.
+    /// The pending scrub (background corruption check): the shard and replica to check, and the number of reads left to
+    /// perform.
     scrub: Option<(ShardId, ReplicaId, u64)>,
     /// Number of worker steps spent on other jobs since the pending scrub last ran. Used to keep the scrub from
     /// starving.
@@ -119,9 +120,10 @@ impl Worker {
         self
     }
 
-    /// Sets the memory budget for key indexes and caches. The default is 0. While the node's data is smaller than the
-    /// budget, the worker caches the hashes of large values and defers their compaction. That costs some memory and
-    /// disk space, but saves reads and rewrites.
+    /// Sets the memory budget for key indexes and caches. The default is 0.
+    ///
+    /// While the node's data fits in this budget, the worker caches the hashes of large values, and compacts files with
+    /// large values later than usual. That costs some memory and disk space, but saves reads and rewrites.
     #[must_use]
     pub fn with_memory(mut self, bytes: u64) -> Self {
         self.cx.memory_bytes = bytes;
@@ -357,9 +359,11 @@ impl Worker {
         Ok(true)
     }
 
-    /// Removes the saved key indexes of replicas that have no checkpoint files. After a crash, the indexes of an
-    /// abandoned split copy can reappear, and the WAL has no removal record that would clean them up. Failures are
-    /// ignored, since the next startup retries.
+    /// Removes the stored key indexes of replicas that have no checkpoint files. Failures are ignored, since the next
+    /// startup retries.
+    ///
+    /// Such indexes can reappear after a crash if copying a shard's data for a split was aborted. The WAL doesn't
+    /// record that replica's removal, so nothing else would clean them up.
     fn remove_trees_without_files(&mut self) {
         let trees = self.cx.store.trees();
         if !trees.is_empty()

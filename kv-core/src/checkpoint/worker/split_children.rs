@@ -24,8 +24,8 @@ enum Task {
     Leftovers(LeftoverTask),
 }
 
-/// A task that reads a replica's whole checkpoint for a shard split. It either sums up a child shard's records, or
-/// measures how the data is distributed over the hash range.
+/// A task that scans a replica's whole checkpoint for a shard split. It computes either the total hash and size of the
+/// records that belong to the child shard, or the distribution of the data over the hash range.
 enum SumTask {
     Child(Box<ChildSumTask>),
     Slices(Box<SlicesTask>),
@@ -51,8 +51,9 @@ impl SumTask {
 pub(super) struct SplitLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<Task>,
-    /// The queued tasks that read a whole checkpoint to sum up its records, at most two per replica. They run only when
-    /// there is no other split work, since clients may be waiting for a split's data to be copied.
+    /// The queued full scans of a checkpoint, which total up record hashes or sizes for a shard split. There are at
+    /// most two per replica. They run only when there is no other split work, since clients may be waiting for a
+    /// split's data to be copied.
     sums: VecDeque<SumTask>,
 }
 
@@ -109,12 +110,13 @@ impl SplitLane {
         Ok(true)
     }
 
-    /// Queues a task that sums a split child's records in a replica of the parent shard.
+    /// Queues a scan of the parent shard's replica that computes the total hash and size of the records that a split
+    /// moved to `child`.
     pub(super) fn queue_child_sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
         self.sums.push_back(SumTask::Child(Box::new(ChildSumTask::new(parent, replica, child))));
     }
 
-    /// Queues a task that measures the data size in each slice of a shard's arc (hash range).
+    /// Queues a task that divides a shard's hash range into subranges, and measures the size of the data in each.
     pub(super) fn queue_slice_sums(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
         self.sums.push_back(SumTask::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
     }
@@ -149,9 +151,10 @@ impl SplitLane {
         task.pin().filter(|_| task.from() == replica).max(summed)
     }
 
-    /// Returns the log index up to which a parent replica's checkpoint files have been copied for all of its planned
-    /// splits. Returns `None` if nothing has been copied, or if a split task or Raft snapshot transfer still needs
-    /// those files.
+    /// Returns the log index up to which a replica's checkpoint files have been copied to the children of its planned
+    /// shard splits. With several children, this is the lowest of their indexes.
+    ///
+    /// Returns `None` if nothing has been copied, or if a split task or Raft snapshot transfer still needs those files.
     pub(super) fn copied_up_to(&self, cx: &WorkerContext, replica: ReplicaId) -> Option<LogIndex> {
         // A child's first copy reads all of the parent's files. Later copies read only the deltas after the last copied
         // checkpoint.
@@ -164,7 +167,7 @@ impl SplitLane {
         cx.prepared.values().filter(|base| base.from == replica && !are_read).map(|base| base.source.0).min()
     }
 
-    /// Returns the parent replicas of all queued split copies.
+    /// Returns the source replica of each queued job that copies a splitting shard's records to its child.
     pub(super) fn parents(&self) -> impl Iterator<Item = ReplicaId> {
         self.jobs.iter().filter_map(parent)
     }

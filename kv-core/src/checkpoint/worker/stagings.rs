@@ -18,7 +18,8 @@ use crate::{
 pub(super) struct StagingLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<StagingTask>,
-    /// The verifications that used up their read budget and are waiting for the next `Verify` job.
+    /// The paused verifications of received Raft snapshots. Each `Verify` job may only read a limited number of bytes,
+    /// after which the verification waits here for the next job.
     paused: BTreeMap<ReplicaId, Box<StagingVerificationTask>>,
 }
 
@@ -41,7 +42,8 @@ impl StagingLane {
         self.task.is_some() || !self.jobs.is_empty()
     }
 
-    /// Runs one step of the current staging task, or starts the next job. Returns whether there was any work.
+    /// Runs one step of receiving or verifying a peer's checkpoint files, or starts the next such job. Returns whether
+    /// there was any work.
     pub(super) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<bool, DiskError> {
         let ((replica, staging), result) = match &mut self.task {
             Some(StagingTask::Stage(task)) => {

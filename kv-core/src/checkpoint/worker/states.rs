@@ -37,7 +37,8 @@ pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     load: Option<(Box<LoadTask>, LoadInfo)>,
     write: Option<Box<WriteTask>>,
-    /// How many more times the running checkpoint write yields the thread to other work before it takes its next step.
+    /// Number of worker steps that the running checkpoint write must still yield to loads and compactions before it
+    /// continues.
     turns_to_yield: u32,
 }
 
@@ -218,8 +219,8 @@ impl StateLane {
     }
 }
 
-/// Postpones loading a replica's checkpoint, and returns the `LoadDeferred` event. Clears the worker's cached view of
-/// the replica's files, but keeps the `has_failed` flag for the next attempt.
+/// Postpones loading a replica's checkpoint, and returns the `LoadDeferred` event. Clears the worker's cached metadata
+/// about the replica's files, except for whether the previous load failed.
 fn defer_load(cx: &mut WorkerContext, loading: LoadInfo, reason: String) -> CheckpointEvent {
     let LoadInfo { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);

@@ -231,9 +231,9 @@ pub fn lost_directory_advice(node: NodeId) -> String {
     format!("If it is lost or was refused too, replace the node. {}", replacement_advice(&node))
 }
 
-/// Returns the advice shown to an operator when a node was started on a stale copy of its data directory, and its peers
-/// accepted that copy. The node may have voted since then, so the peers would now reject the original directory as
-/// outdated too.
+/// Returns the advice for an operator whose node was started on a stale copy of its data directory, and was accepted by
+/// its peers. Switching back to the original directory is no longer possible: the node may have voted since, so the
+/// peers would reject the original as outdated.
 #[must_use]
 pub fn accepted_copy_advice(node: NodeId) -> String {
     format!(

@@ -7,9 +7,11 @@
 
 use crate::model::types::ClusterId;
 
-/// How long a node waits for handshakes from an existing cluster before it bootstraps a single-node cluster. Members
-/// redial a lost peer at least twice a second, and may cycle through several addresses. Scripts use a new node
-/// immediately, so the wait must stay well within the deadline of a script's first request.
+/// How long a node waits for handshakes from an existing cluster before it bootstraps a single-node cluster.
+///
+/// The wait must allow for several connection attempts: members redial a lost peer at least twice a second, and may
+/// cycle through several addresses. It must also be well below a request timeout, because scripts send requests as soon
+/// as they have started a node.
 const SINGLE_MEMBER_WAIT_MICROS: u64 = 1_500_000;
 /// How long a node waits for handshakes from an existing cluster before it bootstraps a multi-node cluster. It is rare
 /// for all initial members to lose their disks, so the wait covers only one connection attempt.

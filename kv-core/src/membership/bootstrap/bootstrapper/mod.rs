@@ -228,9 +228,9 @@ impl Bootstrapper {
         }
     }
 
-    /// Returns whether a node started with `--peers` found that its cluster already exists, and that this data
-    /// directory is not part of it. The node has then left the bootstrap protocol, and must join the cluster with a new
-    /// data directory id (incarnation).
+    /// Returns whether the node must join an existing cluster instead of bootstrapping one. This happens when a node
+    /// started with `--peers` finds that its cluster was bootstrapped without this data directory. The node must then
+    /// join with a new data directory id (incarnation).
     #[must_use]
     pub fn must_join(&self) -> bool {
         self.phase == Phase::Joining

@@ -365,8 +365,8 @@ fn settings_that_differ_from_the_data_directory_are_rejected() {
     assert!(Bootstrapper::new(moved).is_ok(), "addresses may change");
 }
 
-/// Restarts node 1 as the member with the lowest id, as if its earlier settings had included a lower id. `lowest` is
-/// the incarnation of the lowest-id member that the node had already accepted as its bootstrap coordinator, if any.
+/// Restarts node 1 with settings in which it has the lowest id, and so coordinates the bootstrap. `lowest` is the data
+/// directory id (incarnation) of the coordinator that the node had accepted before the restart, if any.
 fn restart_as_lowest_member(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<BootstrapOutput>), Error> {
     let file = IdentityFile { node: NodeId(1), incarnation: Incarnation(7), lowest, record: None };
     Bootstrapper::new(start(NodeId(1), 3, Some(file), 1))
@@ -428,9 +428,9 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
     assert!(stopped > 1_000, "{bootstrapped} founded, {stopped} stopped: the worlds are too tame");
 }
 
-/// Checks that only one bootstrap record takes effect if the lowest-id member's disk is wiped while the record that it
-/// created is in flight. There would be two records if members didn't commit to one specific data directory
-/// (incarnation) of that member.
+/// Checks that only one bootstrap record takes effect if the coordinator (the member with the lowest id) loses its disk
+/// while its record is in flight. This holds because each member only accepts a record from one specific data directory
+/// of the coordinator.
 #[test]
 fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     let mut world = World::new(3, 0);
