@@ -23,21 +23,23 @@ use crate::{
 /// A shard leader's progress in a cut: a consistent point in time across shards, taken for a snapshot or a backup.
 pub(super) struct LeaderCut {
     term: Term,
-    /// This shard's position in the consistent cut: the leader's last log index when it started holding back writes.
+    /// The log index at which the cross-shard snapshot or backup captures this shard. It is the leader's last index at
+    /// the time it paused writes.
     index: LogIndex,
-    /// The backup's id, if the consistent cut is for a backup. The backup's checkpoint is then taken at `index`.
+    /// The backup's id if the shards are being captured for a backup, or `None` for a snapshot. A backup also takes a
+    /// checkpoint at `index`.
     backup: Option<CutId>,
     is_holding: bool,
-    /// The id of the ReadIndex request that confirms this replica's leadership for the cut. Set when the write hold is
-    /// released.
+    /// The id of the ReadIndex request that confirms that this replica stayed the leader while the cross-shard snapshot
+    /// was taken. Set in the protocol step that resumes writes.
     confirmation: Option<ConfirmationId>,
     /// A point-in-time view of the shard at the consistent cut's log index. Stored here until the node retrieves it
     /// with `take_pin`.
     pin: Option<(PinOrigin, Pin)>,
 }
 
-/// Identifies the replica, and the particular load of its state, from which a pin (a point-in-time view) was created. A
-/// replica only deletes or replaces its files after that loaded state is lost.
+/// Identifies the source of a point-in-time view (a pin): the replica, and a number that distinguishes each time the
+/// replica loaded its state. The replica only deletes or replaces its files after it has lost the state that it loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PinOrigin {
     replica: ReplicaId,
@@ -46,8 +48,8 @@ pub(crate) struct PinOrigin {
 
 /// A leader's steps in taking a consistent cut across shards, in protocol order.
 impl Replica {
-    /// Returns this leader's shard, term and hash range if it can take part in a consistent cut across shards, or
-    /// `None` otherwise. `backup` is the backup's id, or `None` if the cut is for a snapshot.
+    /// Returns this leader's shard, term and hash range if it is ready to take part in a cross-shard snapshot or
+    /// backup, or `None` otherwise. `backup` is the backup's id, or `None` for a snapshot.
     pub(crate) fn ready_for_cut(&self, backup: Option<CutId>) -> Option<ReadyLeader> {
         let state = self.pinnable_state().ok()?;
         let is_ready = self.leads()
@@ -74,9 +76,8 @@ impl Replica {
         true
     }
 
-    /// Returns whether commands must stay queued because a consistent cut is holding back writes. If the cut is for a
-    /// snapshot and the queue is growing too long, ends the hold early so that the shard doesn't have to reject
-    /// requests.
+    /// Returns whether commands must stay queued because writes are paused for a cross-shard snapshot or backup. For a
+    /// snapshot, resumes writes early if the queue grows too long, so that the shard doesn't have to reject requests.
     #[cold]
     pub(super) fn check_write_hold(&mut self, cx: &Context<'_>) -> bool {
         let Some(cut) = &mut self.cut else { return false };
@@ -87,16 +88,16 @@ impl Replica {
         cut.is_holding
     }
 
-    /// Stops holding back writes for a consistent cut, so that the leader resumes proposing.
+    /// Lets the leader resume proposing writes, which it paused for a cross-shard snapshot or backup.
     pub(crate) fn stop_holding(&mut self) {
         if let Some(cut) = &mut self.cut {
             cut.is_holding = false;
         }
     }
 
-    /// Runs the release step of a consistent cut, after the instant that the cut captures has passed. Checks that the
-    /// log didn't grow while writes were held back, and requests confirmation that no other replica became leader in
-    /// the meantime.
+    /// Validates this shard's part of a cross-shard snapshot or backup, once the instant to capture has passed. Checks
+    /// that the log didn't grow while writes were paused, and requests confirmation that no other replica became leader
+    /// in the meantime.
     pub(crate) fn release_hold(&mut self, cx: &mut Context<'_>) -> Result<(), CutRefusal> {
         let cut = self.cut_of_this_term()?;
         if cut.index != self.consensus.last_index() {
@@ -114,8 +115,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Creates the point-in-time view (pin) for a consistent cut, if the applied index is exactly the cut's log index.
-    /// The applied index can't pass that index until the cut's write hold is released.
+    /// Creates this shard's point-in-time view (pin) for a cross-shard snapshot, if the log is applied exactly up to
+    /// the index that the snapshot captures. No later entry can be applied while writes are paused for the snapshot.
     #[cold]
     pub(super) fn pin_if_at_cut(&mut self, cx: &mut Context<'_>) {
         let Some(mut cut) = self.cut.take() else { return };
@@ -132,14 +133,15 @@ impl Replica {
         self.cut.as_mut()?.pin.take()
     }
 
-    /// Returns whether this replica's leadership is confirmed for the current consistent cut. If so, the log is also
-    /// applied up to the cut's index, because a confirmation waits for that index just as a read does.
+    /// Returns whether a quorum has confirmed that this replica was the leader when the current cross-shard snapshot
+    /// was taken. If so, the log is also applied up to the snapshot's index, because the confirmation waits for that
+    /// just as a read does.
     pub(crate) fn is_cut_confirmed(&self) -> Result<bool, CutRefusal> {
         Ok(self.cut_of_this_term()?.confirmation.is_some_and(|confirmation| self.is_leadership_confirmed(confirmation)))
     }
 
-    /// Discards the consistent cut that this leader is taking part in. If the cut is for a backup and hasn't reached
-    /// its release step, the backup fails.
+    /// Ends this leader's part in the current cross-shard snapshot or backup. A backup fails if this is called before
+    /// [`Self::release_hold`].
     pub(crate) fn end_cut(&mut self, cx: &mut Context<'_>) {
         let Some(cut) = self.cut.take() else { return };
         if let Some((_, pin)) = cut.pin {
@@ -160,8 +162,8 @@ impl Replica {
 /// Point-in-time views (pins) and leadership confirmations. Both are also used outside of consistent cuts across
 /// shards.
 impl Replica {
-    /// Checks that this replica is the leader, and that no restore has closed the shard to requests. If `position` is
-    /// given, also checks that the shard owns that hash ring position.
+    /// Checks that this replica is the leader, and that the shard isn't closed to requests while a backup is being
+    /// restored. If `position` is given, also checks that the shard owns that position on the hash ring.
     pub(crate) fn check_snapshot(&self, position: Option<Position>, cx: &Context<'_>) -> Result<(), Error> {
         check_snapshot(position, &self.consensus, &self.machine, cx)
     }
@@ -197,7 +199,8 @@ impl Replica {
         if state.header().is_closed() { Err(Loss::Restore) } else { Ok(state) }
     }
 
-    /// Sorts the memtables for scans, doing at most `budget` bytes of work. Pins created later copy the sorted order.
+    /// Sorts the memtables' keys in preparation for scans, processing at most `budget` bytes. Point-in-time views that
+    /// are created later reuse the sorted order.
     pub(crate) fn sort_memtables(&mut self, mut budget: usize) {
         self.machine.sort_memtables(&mut budget);
     }

@@ -24,8 +24,8 @@ use crate::{
 };
 
 impl Replica {
-    /// Handles a non-Raft message about this shard from another node with a replica of it. Messages about ReadIndex
-    /// rounds and outgoing snapshot streams are handled by the node instead.
+    /// Handles a message other than a Raft message from a peer that hosts another replica of this shard. Messages about
+    /// ReadIndex rounds and outgoing snapshot streams don't arrive here, because the node handles them itself.
     pub(crate) fn peer_message(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_>) {
         let Self { consensus, machine, requests, .. } = self;
         let taken = match message {
@@ -149,8 +149,8 @@ impl Replica {
         self.consensus.promise(until);
     }
 
-    /// Records that the replica on node `from` acknowledged this leader in ReadIndex round `number`, granting a read
-    /// lease of `lease_micros`. Returns whether the acknowledgement completes any round.
+    /// Records a follower's acknowledgement of this leader in ReadIndex round `number`. The follower is on node `from`,
+    /// and grants a read lease of `lease_micros`. Returns whether the acknowledgement completes any round.
     ///
     /// # Errors
     /// Fails if a correct node would never send this acknowledgement.
@@ -245,7 +245,8 @@ impl Replica {
         self.machine.retained.keep_log_for(replica, index, ticks);
     }
 
-    /// Protects the checkpoint files up to `index` from compaction, because they were sent to replica `to`.
+    /// Protects the checkpoint files up to `index` from compaction. They were sent to replica `to` as a Raft snapshot,
+    /// and a follow-up snapshot may reuse them.
     pub(crate) fn retain_files_for(&mut self, to: ReplicaId, index: LogIndex, cx: &mut Context<'_>) {
         self.machine.retained.keep_files_for(to, index, cx.settings.stream_ticks_max);
         self.machine.retained.pin(&self.consensus, cx);

@@ -21,13 +21,13 @@ use crate::{
     },
 };
 
-/// Maximum total size in bytes of the delayed topic messages in one expiry batch. Each message is rewritten when it
-/// becomes due, and a single log entry may rewrite all of them. The message that reaches this limit is the last in the
-/// batch.
+/// Maximum total size in bytes of the delayed topic messages that one batch of key expirations may deliver. A delayed
+/// message is written a second time when its timer key expires, and a single log entry may do that for the whole batch.
+/// The batch ends with the message that reaches this limit.
 const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Limit on the delayed topic messages that the expiry batches of all shards may write together, as a percentage of the
-/// node's memtable budget.
+/// Percentage of the node's memtable budget that all shards together may fill at one time by writing delayed topic
+/// messages that have become due.
 const APPENDED_TABLES_PERCENT: u64 = 25;
 
 /// The state of a leader's search for expired keys, kept between expiry batches.
@@ -105,8 +105,10 @@ pub(super) fn queue_due(
     Ok(())
 }
 
-/// Returns how many bytes of delayed topic messages one expiry batch may write. Every shard on the node may have a
-/// batch in flight, including shards led by other nodes, so each shard gets an equal share of the available space.
+/// Returns how many bytes one batch of key expirations may write for delayed topic messages that have become due.
+///
+/// Each shard on the node gets an equal share of the available space. All of them may have a batch in flight, even
+/// those led by other nodes.
 fn appended_bytes_max(consensus: &Consensus, cx: &Context<'_>) -> u64 {
     let peers = &cx.health.space;
     let has_space = |replica| consensus.node_of(replica).is_none_or(|node| !peers.is_full(node));
@@ -124,9 +126,11 @@ fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {
     consensus.configuration().all_voters().filter_map(|replica| consensus.node_of(replica))
 }
 
-/// Returns whether the replica must write the shard's TTL clock to the Raft log before the node shuts down. The clock
-/// is normally recorded during the leadership transfer. A sole voter does no transfer, so it has to save the clock
-/// explicitly for its restart.
+/// Returns whether the replica must write the shard's current time, by which TTLs expire, to the Raft log before the
+/// node shuts down.
+///
+/// A stopping leader normally records the time as part of its leadership transfer. A sole voter makes no transfer, so
+/// it must record the time explicitly.
 pub(super) fn must_log_time_before_stop(consensus: &Consensus, machine: &Machine) -> bool {
     keeps_time(consensus, machine) && consensus.configuration().all_voters().count() == 1
 }

@@ -100,7 +100,7 @@ struct PendingReady {
     messages: Vec<RaftMessage>,
     /// The log index of the snapshot in the `Ready`, if it has one.
     snapshot: Option<LogIndex>,
-    /// The term of the hard state that the `Ready` writes to the WAL, if it writes one.
+    /// The term in the `Ready`'s hard state, or `None` if the `Ready` writes no hard state to the WAL.
     term: Option<Term>,
 }
 
@@ -149,8 +149,8 @@ pub(super) struct SteppedSnapshot {
     install: Install,
     /// The feature level that a build must support to read the snapshot's state.
     level: Level,
-    /// Whether Raft returned the snapshot in a `Ready`, which means that its install record is being written to the
-    /// WAL.
+    /// Whether Raft accepted the snapshot and returned it in a `Ready`. If so, the WAL record of the snapshot's
+    /// installation is being written.
     is_taken: bool,
 }
 
@@ -287,7 +287,8 @@ impl Consensus {
             .any(|change| change.step == ConfigurationStep::Leave)
     }
 
-    /// Replaces the in-memory Raft log with the snapshot that Raft accepted, and returns its install record.
+    /// Replaces the in-memory Raft log with the snapshot that Raft accepted. Returns the record with which the WAL logs
+    /// the snapshot's installation.
     fn install_of(&mut self, ready: &Ready) -> Install {
         let snapshot = self.snapshot.as_mut().expect("raft takes only the snapshot that was stepped from staging");
         let index = LogIndex(ready.snapshot().get_metadata().index);
@@ -305,11 +306,11 @@ impl Consensus {
         install
     }
 
-    /// Runs the second phase of the oldest pending `Ready` if its WAL block is synced: sends its messages and notifies
-    /// Raft that it is persisted. Returns `None` if there is no such `Ready` or it must keep waiting.
+    /// Completes the oldest pending `Ready` if its WAL records are synced: sends the messages that were waiting for the
+    /// fsync, and notifies Raft that the `Ready` is persisted. Returns `None` if no `Ready` can be completed yet.
     ///
-    /// `synced` is the block that the WAL just reported as synced. If it is `None`, only Readies without a block are
-    /// released.
+    /// `synced` is the WAL block that was just synced. If it is `None`, only Readies that wrote nothing to the WAL are
+    /// completed.
     pub(crate) fn release(
         &mut self,
         synced: Option<BatchNumber>,
@@ -413,8 +414,8 @@ impl Consensus {
         let _ = self.raft.step(message_to_raft(message));
     }
 
-    /// Passes Raft a snapshot that the local log already covers. Raft doesn't install it, and responds to the leader
-    /// with this replica's position.
+    /// Passes a snapshot message to Raft when the local log already covers the snapshot. Raft doesn't install it, and
+    /// just replies to the leader with this replica's log position.
     pub(crate) fn answer_snapshot(&mut self, message: &RaftMessage) {
         let _ = self.raft.step(message_to_raft(message));
     }

@@ -23,8 +23,8 @@ const DOUBLINGS_MAX: u32 = 4;
 /// Number of election timeouts for which a stalled leader doesn't campaign after stepping down. It would otherwise win
 /// again, because it has the longest log.
 const ABSTAIN_TIMEOUTS: u64 = 4;
-/// How long a doubled stall timeout stays in effect after a stalled leader steps down, as a multiple of that timeout.
-/// It must last long enough for the other replicas to try leading before this one is elected again.
+/// How long a leader that stepped down for lack of commits keeps its doubled stall timeout, as a multiple of that
+/// timeout. This must leave the other replicas enough time to try leading before this replica is elected again.
 const RELAPSE_FACTOR: u64 = 3;
 
 /// Detects that a leader's commit index has stopped advancing despite pending entries.
@@ -32,7 +32,7 @@ const RELAPSE_FACTOR: u64 = 3;
 pub(super) struct StallDetector {
     /// The commit index as of the last tick.
     commit: LogIndex,
-    /// Number of ticks for which an entry has been waiting without the commit index advancing.
+    /// Number of ticks for which the leader has had uncommitted entries without its commit index advancing.
     ticks: u64,
     doublings: u32,
     /// When the doubled stall timeout expires, on the node's monotonic clock. A leader that stalls again before then
@@ -47,8 +47,9 @@ impl StallDetector {
         steady < self.abstains_until
     }
 
-    /// Resets the doubled stall timeout when leadership is transferred to this replica. A successful transfer shows
-    /// that the previous leader could replicate its log, so the network isn't slow everywhere.
+    /// Resets the backoff on the stall timeout, which is how long a leader may go without a commit before it steps
+    /// down. Called when leadership is transferred to this replica, because a successful transfer shows that the
+    /// network isn't slow everywhere.
     pub(super) fn record_leader_transfer(&mut self) {
         self.doublings = 0;
     }
@@ -66,8 +67,8 @@ impl StallDetector {
 }
 
 impl Consensus {
-    /// Steps down if this replica is a leader whose entries are stuck, and the other replicas could continue without
-    /// it. Called on every tick.
+    /// Steps down if this replica is a leader that has been unable to commit its entries for too long, and the other
+    /// replicas could continue without it. Called on every tick.
     pub(super) fn step_down_if_stalled(&mut self, cx: &Context<'_>) {
         let commit = self.commit();
         if !self.awaits_commit(cx) || commit != self.stall.commit {

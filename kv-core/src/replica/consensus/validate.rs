@@ -112,9 +112,8 @@ pub(crate) fn check_message(
 
 /// Checks that a snapshot doesn't contradict locally committed entries.
 ///
-/// A snapshot represents all committed entries up to its index. Raft only compares terms to decide whether it needs the
-/// snapshot, so one exactly at the commit index but with a different term would replace entries that were committed
-/// locally.
+/// Raft decides whether it needs a snapshot by comparing terms only. Without this check, it would install a snapshot
+/// that is exactly at the commit index but has a different term, and so replace entries that were already committed.
 fn check_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     let diverged = message.snapshot.as_ref().is_some_and(|mark| has_diverged(consensus, mark.index, mark.term));
     if diverged && message.term.0 >= consensus.raft.raft.term {
@@ -184,11 +183,11 @@ pub(crate) fn term_max(consensus: &Consensus) -> Term {
     Term(consensus.term().0.saturating_add(TERMS_AHEAD_MAX))
 }
 
-/// Returns whether this replica still recognizes the sender of a ReadIndex round as its leader.
+/// Returns whether this replica still recognizes the sender of a ReadIndex leadership check as its leader.
 ///
-/// Invariant: the replica only accepts a leader whose term equals its own. The state machine doesn't need to be loaded
-/// and verified, because this response counts towards the same quorums as the replica's vote. The term doesn't need to
-/// be synced either; see [`crate::turn::rounds`] for the proof.
+/// Invariant: the replica only accepts a leader whose term equals its own. Like a vote, the answer doesn't require a
+/// loaded and verified state machine, since both count towards the same quorums. Nor does the term have to be synced to
+/// disk; see [`crate::turn::rounds`] for the proof.
 ///
 /// # Errors
 /// Fails if `claimed` is invalid, meaning that a correct leader would never send it.

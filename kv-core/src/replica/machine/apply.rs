@@ -139,7 +139,8 @@ impl Machine {
         Ok(Some(Applied { index, term, commands, outcomes }))
     }
 
-    /// Releases the records that were prefetched for the last applied entry, once its responses have been built.
+    /// Frees the records that were prefetched to apply the last log entry. Called once the responses for that entry
+    /// have been built.
     #[inline]
     pub(crate) fn end_entry(&mut self) {
         self.prefetcher.end();
@@ -160,8 +161,8 @@ impl Machine {
         !cx.pressure.are_memtables_full()
     }
 
-    /// Returns whether there are committed entries that are ready to be applied, but were deferred because this event
-    /// loop turn ran out of budget.
+    /// Returns whether any committed entries could be applied now, but were deferred because this iteration of the
+    /// event loop ran out of budget.
     pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.applicable_index());
         is_behind && !cx.pressure.are_memtables_full() && !self.prefetcher.is_waiting()

@@ -75,14 +75,15 @@ const NO_SPACE_RETRY_TICKS: u64 = 20;
 /// Number of ticks that a replica at its memtable or log size limit waits for a checkpoint mark in the Raft log. If
 /// none arrives, the replica takes a checkpoint on its own.
 const OVERDUE_TICKS: u64 = 4;
-/// Typical time in microseconds for a quorum to confirm a new checkpoint, or for a Raft log truncation to be recorded
-/// in the WAL. Used as a grace period before another checkpoint is requested to free log space.
+/// Grace period in microseconds after a checkpoint or a Raft log truncation, during which no further checkpoint is
+/// requested to free log space. This is about how long a quorum takes to confirm a checkpoint, or the WAL to record a
+/// truncation.
 const PROGRESS_GRACE_MICROS: u64 = 200_000;
 
 /// Limit on the log bytes applied since the last checkpoint, as a multiple of `checkpoint_log_bytes_max`. At this
 /// limit, a replica whose state machine is loaded stops accepting entries.
 const LOG_FULL_FACTOR: usize = 2;
-/// Limit on the committed log bytes that a replica retains while its state machine isn't loaded, as a multiple of
+/// Limit on the committed Raft log that a replica accumulates while its state machine isn't loaded, as a multiple of
 /// `checkpoint_log_bytes_max`. At this limit, the replica stops accepting entries.
 const STATELESS_LOG_FULL_FACTOR: usize = 3;
 
@@ -105,11 +106,12 @@ pub(super) struct CheckpointState {
     /// Whether a new checkpoint was requested, either to free the oldest WAL segment or for another replica that is
     /// lagging or has lost its state.
     is_wanted: bool,
-    /// Whether a checkpoint was due at the last check. The check is repeated in the next event loop turn that processes
-    /// this replica.
+    /// Whether a checkpoint was due when the replica last checked. It checks again the next time that the event loop
+    /// processes it.
     is_due: bool,
-    /// Whether the node requested that the Raft log be truncated all the way to the newest quorum-confirmed checkpoint,
-    /// for example to free the oldest WAL segment. If so, no earlier entries are retained for lagging followers.
+    /// Whether the node asked for the Raft log to be truncated right up to the newest quorum-confirmed checkpoint,
+    /// without keeping earlier entries for lagging followers. The node does this to free its oldest WAL segment, for
+    /// example.
     is_truncation_requested: bool,
     /// When a checkpoint last finished or the Raft log was last truncated, on the steady clock.
     progress_at: Option<Time>,
@@ -195,9 +197,10 @@ impl Machine {
         }
     }
 
-    /// If a checkpoint is due, requests a mark: the log entry at which all replicas take the same checkpoint. If the
-    /// replica is at its size limits and no mark has arrived, starts a checkpoint on its own instead. Returns `true` if
-    /// this replica is the leader and must propose a mark.
+    /// Requests a checkpoint if one is due. Returns `true` if this replica is the leader and must now propose a mark,
+    /// the log entry that makes all replicas take a checkpoint.
+    ///
+    /// If the replica is at its size limits and no mark has arrived, it starts a checkpoint on its own instead.
     #[must_use]
     pub(crate) fn checkpoint_if_due(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         // Raft may have needed a snapshot for a follower and found no suitable checkpoint.
@@ -405,8 +408,8 @@ impl Machine {
     /// Truncates the Raft log up to the newest quorum-confirmed checkpoint, except for entries that a snapshot receiver
     /// still needs.
     ///
-    /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may free
-    /// enough space, and the node calls this method again if it doesn't.
+    /// Also requests a new checkpoint, so that more can be truncated. That is skipped if the log was just truncated or
+    /// is about to be, which may free enough space. If it doesn't, the node calls this method again.
     pub(crate) fn truncate_log_to_checkpoint(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let was_requested = std::mem::replace(&mut self.checkpointing.is_truncation_requested, true);
         self.truncate_log(consensus, cx);
@@ -462,8 +465,9 @@ impl Machine {
         }
     }
 
-    /// Returns how many more bytes writes of this class may add to the in-memory Raft log, if [at most a
-    /// quarter](scarce_budget) of the log's budget is left. Returns `None` if more is left.
+    /// Returns the number of bytes that writes of this class may still add to the in-memory Raft log. Returns `None`
+    /// while [more than a quarter](scarce_budget) of the log's budget is free, since writes then don't need to be
+    /// throttled.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
@@ -507,9 +511,9 @@ impl Machine {
 /// Returns the size in bytes at which a checkpoint of `shard` becomes due, which is about `percent` percent of
 /// `bytes_max`.
 ///
-/// The threshold varies between shards by up to 20% in either direction. Otherwise, evenly loaded shards would all
-/// write their checkpoints simultaneously. That would saturate the disk for seconds, and free more segments than the
-/// WAL can keep for reuse.
+/// The threshold varies between shards by up to 20% in either direction, so that evenly loaded shards don't all write
+/// their checkpoints simultaneously. That would saturate the disk for seconds, and free more WAL segments than can be
+/// kept for reuse.
 fn due_bytes(bytes_max: usize, percent: usize, shard: ShardId) -> usize {
     let bytes = bytes_max * percent / 100;
     if bytes < STAGGERED_BYTES_MIN {

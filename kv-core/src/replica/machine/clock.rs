@@ -42,8 +42,8 @@ const FOLLOWER_RESEND_TICKS: u64 = 10;
 struct Estimate {
     time: LogTime,
     at: Time,
-    /// The log index that was applied when this clock estimate was made. The estimate stays valid until the next log
-    /// entry that contains a timestamp.
+    /// The applied log index at the time of this estimate of the shard's TTL clock. The estimate stays valid until the
+    /// next log entry that contains a timestamp.
     index: LogIndex,
 }
 
@@ -66,8 +66,9 @@ pub(super) struct ShardClock {
     received: BTreeMap<NodeId, Estimate>,
     /// Number of ticks spent waiting for the other replicas' estimates, or `None` if no request is pending.
     request_ticks: Option<u64>,
-    /// The last term in which this replica, as the leader, requested the other replicas' clock estimates. Also set when
-    /// the leader applies a timestamp of its own, which makes the request unnecessary.
+    /// The last term in which this replica, as the leader, asked the other replicas for their estimates of the shard's
+    /// TTL clock. A term in which it has already applied a timestamp of its own also counts, since it then doesn't need
+    /// to ask.
     request_term: Term,
 }
 
@@ -174,9 +175,10 @@ impl ShardClock {
         TimeReport { time: self.time(steady), applied: state.applied().0, wants_answer: false }
     }
 
-    /// Adopts the highest clock estimate received from another replica. Only estimates that are based on the same
-    /// logged timestamp as this replica's own are comparable. Estimates made at a log index beyond `applied` are kept
-    /// for later.
+    /// Advances this replica's estimate of the shard's TTL clock to the highest estimate received from another replica.
+    ///
+    /// An estimate is only used if it counts from the same logged timestamp as this replica's own. Estimates from
+    /// replicas that are ahead of `applied` are kept for later.
     fn adopt_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
         // A leader adopts no estimate while an entry with a time is waiting to be applied. TTLs will count from that
         // time, and jumping ahead of it would expire their keys early.
@@ -196,8 +198,8 @@ impl ShardClock {
     }
 }
 
-/// Returns whether the shard's replicas exchange time estimates, which requires keys with a TTL and a feature level
-/// that supports it.
+/// Returns whether the shard's replicas exchange their estimates of its TTL clock. They do if the shard has keys with a
+/// TTL and its feature level supports the exchange.
 fn shares_time(state: &ShardState) -> bool {
     state.has_deadlines() && state.level() >= Level::SHARED_TIME
 }

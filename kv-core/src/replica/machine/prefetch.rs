@@ -87,7 +87,7 @@ impl Prefetcher {
         }
     }
 
-    /// Clears the per-entry state after the entry was applied.
+    /// Clears the prefetcher's bookkeeping for a log entry once that entry has been applied.
     #[inline]
     pub(super) fn end(&mut self) {
         if !self.over_budget.is_empty() {

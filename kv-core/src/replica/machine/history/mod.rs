@@ -26,9 +26,11 @@ use crate::{
     state::{ShardState, record::SplitChild},
 };
 
-/// Average change size in bytes at or above which changes evicted from the watch history are summarized even if no
-/// watch is active. Summarizing large changes costs little compared with writing them, and they push older changes out
-/// of the history fastest.
+/// Size in bytes from which changes count as large when they are evicted from the watch history, measured as the
+/// average per change in a log entry.
+///
+/// The key ranges of large changes are remembered even if no watch is active. That costs little compared with writing
+/// such changes, and they push older changes out of the history fastest.
 const LARGE_CHANGE_BYTES: u64 = 1_024;
 
 /// The recent key changes of one replica, from which watches are served.
@@ -51,8 +53,8 @@ struct HistoryEntry {
     last: Revision,
     /// The log entry's encoded commands.
     data: Bytes,
-    /// The log entry's change events. Empty if each command made exactly one change, in which case the events are
-    /// decoded from `data` on demand.
+    /// The watch events that the log entry produced. To save work, this is left empty if each command made exactly one
+    /// change. The events are then decoded from `data` on demand.
     events: Box<[Event]>,
     /// Size in bytes of the events' keys and values that aren't in the log entry's `data`, because they came from
     /// transaction locks or were computed while applying the entry.
@@ -144,8 +146,10 @@ impl History {
         self.is_trimmed
     }
 
-    /// Evicts the oldest changes until the history uses at most `bytes_max` bytes. Summarizing evicted changes requires
-    /// decoding them again, so small changes are only summarized if `is_watched` is set.
+    /// Evicts the oldest changes until the watch history uses at most `bytes_max` bytes.
+    ///
+    /// The key ranges of evicted changes are remembered, so that watches of other keys don't lose their position. This
+    /// requires decoding the changes again, so for small changes it is only done if `is_watched` is set.
     pub(crate) fn trim_to(&mut self, bytes_max: usize, is_watched: bool) {
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
@@ -208,8 +212,8 @@ fn event_of(Change { key, value, revision, place }: Change) -> Event {
     Event { kind, key, revision, place, value: value.unwrap_or_default() }
 }
 
-/// Appends the change events for one command to `events`. A retried command that gets its cached outcome from the
-/// client's session produces no event, because that outcome has an earlier revision.
+/// Appends the watch events for one command to `events`. A duplicate of a command that was already applied produces no
+/// event, because its cached outcome has an earlier revision.
 fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, events: &mut Vec<Event>) {
     if let CommandOutcome::Stepped(stepped) = outcome {
         return events.extend(stepped.changes.iter().cloned().map(event_of));

@@ -76,9 +76,9 @@ const STATE_REQUEST_AGE_MICROS_MAX: u64 = 20_000_000;
 /// `checkpoint_log_bytes_max`. Beyond this limit, the leader rejects writes.
 const UNCONFIRMED_FACTOR_MAX: usize = 4;
 
-/// The window for detecting outdated checkpoint digest reports. A report is ignored if its number is behind the
-/// sender's latest by less than this value. A larger difference means that the sender restarted, because numbering
-/// starts at a random value.
+/// Range of sequence numbers within which a replica's report of its checkpoint digests counts as outdated. A report
+/// that is behind the sender's latest by less than this is ignored. A larger gap means that the sender restarted,
+/// because it numbers its reports from a random starting value.
 const STALE_REPORT_WINDOW: u64 = 1 << 32;
 
 /// Tracks the comparison of checkpoint digests between a shard's replicas. Holds the known digests, and the timers for
@@ -114,7 +114,7 @@ pub(crate) struct Marks {
     /// Whether the committed entries after the confirmed checkpoint have reached the lower size limit that applies to
     /// bulk writes.
     is_full_for_bulk: bool,
-    /// Whether regular group-wide checkpoints are suspended because the leader is taking part in a backup. The backup
+    /// Whether the leader has stopped proposing regular checkpoints because it is taking part in a backup. The backup
     /// triggers the next checkpoint itself.
     pub(crate) is_paused: bool,
 }
@@ -127,8 +127,8 @@ pub(super) enum ReportOutcome {
     /// The report was rejected as invalid, or is older than one already received.
     Ignored,
     Digests,
-    /// The report's digests were recorded. The sender also requested a new group-wide checkpoint, and this leader
-    /// accepted the request.
+    /// The reported checkpoint digests were recorded, and this leader accepted the sender's request to have all
+    /// replicas take a new checkpoint.
     WantsMark,
 }
 
@@ -214,9 +214,10 @@ impl Marks {
             steady;
     }
 
-    /// Requests the other replicas' checkpoint digests, at most once every `RESEND_TICKS` ticks. Used while a voter is
-    /// suspected of having an incorrect state. The report that would clear the suspicion is only sent once unless
-    /// requested, and may have been lost.
+    /// Requests the other replicas' checkpoint digests, at most once every `RESEND_TICKS` ticks.
+    ///
+    /// Called while a voter is suspected of having an incorrect state. A newer digest could clear the suspicion, but
+    /// the voter only sends it once unless asked, and that message may have been lost.
     pub(crate) fn request_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.since_report_ticks >= RESEND_TICKS {
             self.report_to_all(ReportRequest::Answer, consensus, cx);
@@ -370,7 +371,7 @@ impl Marks {
         held.into_iter().filter_map(|(voter, digest)| Some((consensus.node_of(voter)?, digest))).collect()
     }
 
-    /// Starts a job that records on disk that the checkpoint in `persisting` is confirmed.
+    /// Starts a job that records on disk that a quorum has confirmed the checkpoint at the log index `self.persisting`.
     fn persist_confirmation(&self, consensus: &Consensus, cx: &mut Context<'_>) {
         if let Some(own) = self.persisting.and_then(|index| self.reports.own_at(index)) {
             let shard = consensus.shard();
@@ -457,18 +458,20 @@ impl Marks {
     }
 
     /// Returns whether this leader is holding back bulk writes because too much log has accumulated since the last
-    /// quorum-confirmed checkpoint. If so, it should propose a mark, the log entry that makes all replicas take a
-    /// checkpoint.
+    /// quorum-confirmed checkpoint. If so, it should make all replicas take a new checkpoint.
     ///
-    /// This can happen when each replica took a checkpoint on its own, at a different index, so that none can be
-    /// confirmed. With no writes being accepted, no mark would otherwise be due until the next periodic checkpoint.
+    /// The log can accumulate when the replicas took their checkpoints independently, at different indexes, so that
+    /// their digests can't be compared. With writes held back, nothing else would trigger a checkpoint before the next
+    /// periodic one.
     pub(super) fn blocks_writes(&self, consensus: &Consensus) -> bool {
         self.is_full_for_bulk && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
     }
 
-    /// Returns whether a voter, possibly this replica, may still supply a missing digest for the newest checkpoint or
-    /// for the one whose digests conflict. The leader ignores unresponsive voters. A follower can't tell which voters
-    /// are responsive, and counts them all.
+    /// Returns whether a missing checkpoint digest may still arrive from any voter, including this replica. This
+    /// applies to the newest checkpoint, and to a checkpoint whose digests conflict.
+    ///
+    /// The leader ignores unresponsive voters. A follower can't tell which voters are responsive, so it counts them
+    /// all.
     fn expects_more_reports(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest() else { return true };
         let answers = |voter: &ReplicaId| !consensus.leads() || consensus.is_recently_active(*voter);

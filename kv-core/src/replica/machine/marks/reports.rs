@@ -98,7 +98,8 @@ pub(super) enum Agreement {
     Confirmed,
     /// A voter has a different digest, and there is no quorum either way.
     Split,
-    /// A quorum of the voters, not counting this replica, agrees on the given different digest.
+    /// A quorum of the voters, not counting this replica, agrees on a digest that differs from this replica's. Contains
+    /// the quorum's digest.
     Outvoted(Digest),
 }
 
