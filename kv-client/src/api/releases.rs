@@ -22,8 +22,8 @@ use crate::{
     net::spawned_future::runtime_ended,
 };
 
-/// How long a failure to release a lock or message in the background is still reported to the application. With default
-/// settings, the lock or the message's lease has expired by then anyway.
+/// Maximum age at which a failure to release a lock or message in the background is still reported to the application.
+/// With default settings, the lock or the message's lease has expired after this time anyway.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Tracks the background tasks that release dropped locks and claimed messages, for a client and all its clones. Each
@@ -37,7 +37,7 @@ pub(crate) struct Releases {
 #[derive(Default)]
 struct State {
     running: usize,
-    /// The most recent release failure that hasn't been reported yet, and when it occurred.
+    /// The latest unreported failure to release a lock or message in the background, and when it occurred.
     failure: Option<(Error, Instant)>,
 }
 
@@ -83,8 +83,8 @@ impl Releases {
     }
 }
 
-/// A guard that counts one background release of a lock or message as in progress. The count drops with the guard, so
-/// it stays correct even if the runtime shuts down.
+/// A guard that marks one background release of a lock or message as in progress. Dropping the guard decrements the
+/// count of such releases, so the count stays correct even if the runtime shuts down.
 struct Running {
     releases: Arc<Releases>,
     failure: Option<Error>,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Cap on the time that a call normally reserves for its last write attempt. The reserve is a quarter of the call's
-/// timeout or this value, whichever is less. It only grows beyond that if earlier writes were slow.
+/// How much time must remain before a call's deadline for it to start another attempt. A call with a short timeout
+/// needs only a quarter of that timeout, and a call whose earlier writes were slow needs more.
 const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
 /// Decides whether a call has time for another attempt, based on its deadline and the duration of its slowest write so

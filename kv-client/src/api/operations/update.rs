@@ -139,8 +139,8 @@ impl<'a, E: From<Error>> Update<'a, E> {
     }
 }
 
-/// Applies `next`, the action returned by an update's closure, provided that the key's revision still matches `held`,
-/// the entry that the closure was given. Returns the key's resulting entry.
+/// Performs the put or delete that an update's closure asked for (`next`), and returns the key's resulting entry. The
+/// write only succeeds if the key hasn't changed since `held` was read and passed to the closure.
 async fn write(
     backend: &Backend,
     key: &[u8],

@@ -37,8 +37,8 @@ use super::{
 };
 use crate::model::error::{Outcome, Result};
 
-/// Number of empty responses that a consumer's `claim` call tolerates before it gives up and returns an empty batch,
-/// once its wait has expired. A shard can send many empty responses while it skips over deleted messages.
+/// Maximum number of empty responses that a consumer's `claim` call accepts once its wait time is up, before it returns
+/// an empty batch. A shard can send many empty responses while it skips over deleted messages.
 const EMPTY_CLAIMS_MAX: u64 = 256;
 
 /// Number of consecutive empty responses after which a consumer starts to back off before each request for messages.
@@ -110,13 +110,14 @@ impl Drop for Batch {
 pub struct Claims {
     claimer: Arc<Claimer>,
     pub(super) scheduler: PartitionScheduler,
-    /// Number of messages that the consumer requested most recently. It is included in long-poll requests, so that a
-    /// partition's leader only wakes as many consumers as it needs for the available messages.
+    /// Number of messages that the consumer last asked for. Long-poll requests include this number, so that a
+    /// partition's leader can wake just enough consumers to take the available messages.
     count: usize,
-    /// The partition from which messages are currently being claimed. If the caller cancels that request, this stays
-    /// set, so that the next request can put the partition back in the scheduler's queue.
+    /// The partition with a request for messages in flight, if any. It stays set if the caller cancels the request, so
+    /// that the next call can queue the partition for reading again.
     claiming: Option<usize>,
-    /// Number of consecutive claims that returned no messages even though the partition reported having more.
+    /// Number of consecutive requests for messages that came back empty, even though the partition reported having
+    /// more.
     consecutive_empty_claims: u64,
 }
 
@@ -297,7 +298,7 @@ struct Claimer {
 struct ClaimRead {
     batch: Batch,
     bytes: usize,
-    /// Claimed deliveries whose messages no longer exist.
+    /// The deliveries that the consumer claimed, but whose messages no longer existed when it fetched them.
     gone: Vec<DeliveryId>,
     unread: VecDeque<(DeliveryId, u32)>,
 }

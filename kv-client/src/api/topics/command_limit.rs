@@ -10,11 +10,13 @@ use kv_core::topic::Partition;
 use super::{BATCH_MAX, Topic, invalid};
 use crate::model::error::{Outcome, Result};
 
-/// Number of commands that a looping call, such as a purge, sends to a topic partition before it counts the partition's
-/// keys to bound the loop. The bound is never less than twice this number.
+/// Number of commands that a long-running call, such as a purge, sends to a topic partition before it checks for a
+/// runaway loop. At that point, the call counts the partition's keys to derive a limit on its commands. That limit is
+/// at least twice this number.
 const UNCHECKED_COMMANDS: u64 = 256;
-/// Number of keys in a topic partition for which a looping call, such as a purge, is allowed one additional command. A
-/// command handles a much larger batch of keys, which leaves a margin for calls that visit a key several times.
+/// Scales the limit on commands for a long-running call, such as a purge: the call may send one extra command per this
+/// many keys in the topic partition. A command actually handles many more keys, which leaves a margin for calls that
+/// visit a key several times.
 const KEYS_PER_COMMAND: u64 = BATCH_MAX as u64 / 8;
 
 /// Limits the number of commands that a looping call, such as a purge, sends to one topic partition. Corrupt partition
@@ -26,8 +28,8 @@ pub(super) struct CommandLimiter {
 }
 
 impl CommandLimiter {
-    /// Counts one more command sent to the partition. Fails if the total is far more than the partition's keys could
-    /// require, which suggests corrupt metadata.
+    /// Records that another command was sent to the partition. Fails if far more commands were sent than the
+    /// partition's number of keys can justify, which suggests corrupt metadata.
     pub(super) async fn count(&mut self, topic: &Topic, partition: &Partition) -> Result<()> {
         self.commands += 1;
         if self.commands == UNCHECKED_COMMANDS {

@@ -114,8 +114,8 @@ pub struct Consumer {
     extension: Option<BoxFuture<'static, ExtensionResult>>,
 }
 
-/// The result of extending a batch's visibility timeout. Contains the batch itself, and either the completion time or
-/// an error.
+/// The result of extending the visibility timeout of a batch of deliveries: the batch, and either the time at which the
+/// request completed or its error.
 type ExtensionResult = (Batch, Result<Instant>);
 
 impl Consumer {
@@ -145,8 +145,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Starts extending the visibility timeout of the buffered deliveries that the application hasn't read yet. Some of
-    /// their messages may already have been redelivered to other consumers.
+    /// Starts extending the visibility timeout of the buffered deliveries that the application hasn't read yet. This
+    /// may come too late for some messages, which have then been redelivered to other consumers.
     fn extend_unread(&mut self) {
         let Some(first) = self.unread.deliveries.front() else { return };
         let releases = first.group.topic.client().backend.releases().clone();

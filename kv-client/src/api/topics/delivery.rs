@@ -40,8 +40,8 @@ struct Lease {
     visibility: Duration,
     /// A lower bound on when the visibility timeout started: the time just before the claim or latest renewal was sent.
     since: Mutex<Instant>,
-    /// Whether the application has started to acknowledge, fail or release the delivery. Doing so ends the lease, and
-    /// this flag stops a worker from mistaking that for a lost lease.
+    /// Whether the application has started to acknowledge, fail or release the delivery, any of which ends the lease. A
+    /// worker checks this flag to tell a deliberately ended lease from a lost one.
     is_settling: AtomicBool,
 }
 
@@ -96,10 +96,9 @@ impl Delivery {
     /// topic's retry backoff. If this was its last attempt, the message is dead-lettered instead, and [`Group::dead`]
     /// reports the reason.
     ///
-    /// A consumer group receives retries in the order in which they became due, alternating with new messages. A
-    /// message that is waiting for a retry remains available to subscribers and to other groups, including groups
-    /// created later. If the topic drops its oldest messages when full, a pending retry doesn't protect the message
-    /// from being dropped.
+    /// Retries are delivered in the order in which they became due, alternating with new messages. While a message
+    /// waits for its retry, subscribers and other groups can still read it, including groups created later. It can also
+    /// still be dropped, if the topic drops its oldest messages when full.
     ///
     /// # Errors
     /// Same as [`Self::ack`].

@@ -111,8 +111,8 @@ impl Topic {
         Ok(TopicStatus { name: self.name().to_owned(), options, partitions })
     }
 
-    /// Reads a partition's status. Also returns its `Limits` and `Extra` metadata, which together hold the topic's
-    /// options.
+    /// Reads a partition's status. Also returns the two parts of the partition's metadata in which the topic's options
+    /// are stored, `Limits` and `Extra`.
     async fn read_partition(&self, partition: &Partition, topic_id: u64) -> Result<(PartitionStatus, Limits, Extra)> {
         let head = self.head(partition, topic_id).await?;
         let extra = self.extra(partition, topic_id).await?;

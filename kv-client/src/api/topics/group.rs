@@ -236,9 +236,9 @@ impl Group {
     /// messages that the remaining groups have finished with. Stop the group's consumers first, because their next
     /// request for messages would recreate the group.
     ///
-    /// Below cluster feature level 5, the removal can delete additional messages from a queue. If more than 128 of this
-    /// group's messages are waiting for a retry, those beyond the first 128 are deleted too. Such a message is only
-    /// kept if, at the time it failed, another group had not received it yet.
+    /// Below cluster feature level 5, removing a group from a queue can also delete messages that this group was going
+    /// to retry. The first 128 of those messages are safe. Each further one is deleted, unless another group had not
+    /// yet received it when it failed.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic doesn't exist.
@@ -248,10 +248,10 @@ impl Group {
         Ok(has_existed)
     }
 
-    /// Converts a `Nack` into the form that is sent to the shard.
+    /// Converts a negative acknowledgement into the form that is sent to the shard.
     ///
-    /// Below cluster feature level 4, a retryable failure is sent as a plain delayed retry. Such a cluster doesn't
-    /// store failure reasons, and all its topics use the default backoff.
+    /// A cluster below feature level 4 stores no failure reasons and only has the default backoff. For such a cluster,
+    /// a retryable failure is sent as a plain request to redeliver the message after a delay.
     pub(super) async fn disposition_for(&self, nack: &Nack) -> Result<Disposition> {
         let pause = nack.pause.map(pause_of).transpose()?;
         if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {
@@ -290,8 +290,8 @@ impl Group {
         self.topic.client().transact(Transaction::new().on_topic(self.command(ids, disposition))).await.map(drop)
     }
 
-    /// Builds the topic command that applies `disposition` to `ids`, which must be non-empty and belong to one
-    /// partition.
+    /// Builds the topic command that acknowledges, fails, releases or extends the deliveries `ids`, as specified by
+    /// `disposition`. `ids` must be non-empty and belong to one partition.
     pub(super) fn command(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<TopicPart> {
         let name = name_of(&self.name)?;
         let action = match disposition {

@@ -14,7 +14,8 @@ use crate::{
     model::{error::Result, types::Consistency},
 };
 
-/// Target size of a history page in bytes. A page ends with the message that reaches this size.
+/// Target size in bytes of one page of messages from `Topic::history`. The page ends with the message that brings it to
+/// this size.
 const PAGE_BYTES: usize = 1024 * 1024;
 
 impl Topic {
@@ -89,8 +90,10 @@ impl Topic {
     }
 }
 
-/// Implements [`Topic::first_of_last`] for a partition whose metadata record (`head`) lists the offsets of all its
-/// stored messages. Uses binary search, because a maliciously crafted record can list arbitrarily many offsets.
+/// Returns the offset of the oldest of a partition's last `count` messages, like [`Topic::first_of_last`]. Requires the
+/// partition's metadata record (`head`) to list the offsets of all stored messages.
+///
+/// This uses binary search, because a maliciously crafted record can list arbitrarily many offsets.
 fn first_of_last_in_head(head: &Head, count: u64) -> u64 {
     let mut open = 0..head.next;
     while !open.is_empty() {

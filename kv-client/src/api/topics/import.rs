@@ -73,8 +73,8 @@ pub(crate) struct TopicParts {
     /// or a scheduled retry.
     timers: BTreeMap<Partition, u64>,
     indexes: BTreeMap<Partition, Bytes>,
-    /// For each partition, the number of offset pages that the import has received. These pages list the message
-    /// offsets that don't fit in the partition's metadata record.
+    /// For each partition, the number of overflow pages that the import has received. An overflow page is a record that
+    /// lists message offsets which don't fit in the partition's metadata record.
     pages: BTreeMap<Partition, usize>,
     pub(crate) keys: u64,
 }
@@ -109,9 +109,9 @@ impl TopicParts {
     /// Checks that the import received all of the topic's keys. Returns a description of the first missing part, or
     /// `None` if the topic is complete.
     ///
-    /// If `counts_messages` is set, the received messages are also checked against each partition's metadata. Only set
-    /// it if the import's source can contain incomplete partitions, because the check also fails if someone deleted
-    /// message keys from the original topic.
+    /// If `counts_messages` is set, also checks that each partition has all the messages that its metadata lists. Only
+    /// set it if the data being imported may contain incomplete partitions: the check also rejects a complete copy of a
+    /// topic from which someone had deleted message keys.
     pub(crate) fn missing_part(&self, name: &Name, counts_messages: bool) -> Option<String> {
         let Some((id, partitions)) = self.settings.as_ref().and_then(|settings| parse_settings(name, settings)) else {
             return Some("its settings".to_owned());
@@ -158,9 +158,9 @@ fn decode_head(value: &Bytes) -> Option<Head> {
 /// Returns the cluster feature level required to import one of a topic's keys, or `None` if any cluster that supports
 /// topics can import it.
 ///
-/// Below level 4, delayed messages and scheduled retries would be lost, and an ordered topic would lose its ordering.
-/// Below level 5, messages whose offsets overflowed from the partition's metadata record into separate pages would
-/// never be delivered to any consumer group.
+/// Delayed messages, scheduled retries and ordered topics need level 4, or the messages or their ordering would be
+/// lost. Records that list the message offsets for which a partition's metadata has no space need level 5, or those
+/// messages would never reach a consumer group.
 pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     match Partition::of_key(key)?.1 {
         KeyKind::Index | KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
@@ -188,7 +188,7 @@ pub(crate) enum TopicImportOutcome {
     /// The topic was not imported because its name is taken: by a different topic, by the same topic in a different
     /// state, or by a concurrent import.
     Exists,
-    /// The source is missing part of the topic. Contains a description of the missing part.
+    /// The data being imported doesn't contain the whole topic. Contains a description of the missing part.
     Incomplete(String),
 }
 
@@ -199,8 +199,8 @@ pub(crate) struct TopicImport {
     topic: Topic,
     counts_messages: bool,
     is_free: OnceCell<bool>,
-    /// For each partition, the revision of the placeholder record that this import wrote to reserve it. `None` if an
-    /// existing topic or another import got there first.
+    /// For each partition, the revision of the placeholder record that this import wrote to reserve the partition.
+    /// `None` if the partition already belonged to an existing topic, or another import reserved it first.
     claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
     /// The cluster feature level that each partition's shard is known to support, cached to avoid repeated checks.
@@ -355,9 +355,11 @@ impl TopicImport {
         Ok(true)
     }
 
-    /// Reserves a partition for this import by writing a placeholder metadata record, which fences off any other
-    /// import. Then deletes the partition's other keys. Returns the placeholder's revision, or `None` if the partition
-    /// belongs to an existing topic or was reserved concurrently.
+    /// Reserves a partition for this import, and then deletes any keys left in it. The reservation is a placeholder
+    /// metadata record, which blocks writes by any other import.
+    ///
+    /// Returns the placeholder's revision, or `None` if the partition belongs to an existing topic or was reserved
+    /// concurrently.
     async fn claim(&self, partition: &Partition) -> Result<Option<Revision>> {
         let present = self.topic.read(partition.head(), None).await?;
         if !present.iter().all(is_claim) {
@@ -376,8 +378,9 @@ impl TopicImport {
         self.commit(Transaction::new().require(key, claim).delete(key)).await.map(drop)
     }
 
-    /// Deletes all of a partition's keys except the placeholder record with which this import reserved it. Stops early
-    /// if that record is no longer at revision `claim`, for example because another import took over.
+    /// Deletes all of a partition's keys, except the placeholder record that reserves the partition for this import.
+    /// `claim` is the placeholder's revision. Stops early if that revision changes, for example because another import
+    /// took over.
     async fn clear_partition(&self, partition: &Partition, claim: Revision) -> Result<()> {
         let head = partition.head().as_bytes();
         let mut batches =
@@ -404,7 +407,8 @@ impl TopicImport {
         Ok(!self.topic.client().keys_below(self.topic.prefix() + "{").limit(1).await?.is_empty())
     }
 
-    /// Returns whether the cluster already stores exactly the settings and head records in `parts`.
+    /// Returns whether the topic's settings and partition metadata in the cluster are identical to the imported ones in
+    /// `parts`.
     async fn is_stored(&self, parts: &TopicParts) -> Result<bool> {
         for (partition, head) in &parts.heads {
             if self.stored(partition.head().as_bytes()).await?.as_ref() != Some(head) {

@@ -24,10 +24,11 @@ use crate::{
 /// Extra delay, in milliseconds, that a topic import adds to each delayed message, so that none becomes due before the
 /// import finishes. The real delays are restored afterwards.
 const HOLD_MILLIS: u64 = 3_600_000;
-/// Assumed upper bound on the time that a topic export takes between reading one delayed message and the next.
+/// The longest time that is assumed to pass, while a topic is exported, between reading one delayed message and reading
+/// the next.
 const READ_GAP_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of attempts to restore the real delays of a batch of imported messages, after which the import fails.
-/// An attempt conflicts if one of the messages becomes due or is purged concurrently.
+/// Maximum number of attempts to set the final delays of a batch of imported delayed messages, after which the import
+/// fails. An attempt has to be retried if one of the messages becomes due or is purged in the meantime.
 const ATTEMPTS_MAX: u32 = 16;
 
 /// A delayed message that was imported with a temporarily extended delay. Its real delay must be restored once the
@@ -42,27 +43,26 @@ pub(super) struct Delay {
 }
 
 impl Delay {
-    /// Decodes a delayed message from the entry of its timer key, which expires in `left`. Returns `None` if the entry
-    /// holds anything else, such as a scheduled retry.
+    /// Decodes a delayed message from the entry that stores it until it is due. `left` is that entry's remaining time
+    /// to live. Returns `None` if the entry holds anything else, such as a scheduled retry.
     pub(super) fn of(slot: Slot, entry: Entry, left: Duration) -> Option<Self> {
         let (_, Timer::Message(message)) = Timer::decode(entry).ok()? else { return None };
         let time_ms = message_from_value(message.as_bytes()).time_ms;
         Some(Self { slot, left, time_ms, bytes: message.as_bytes().len() })
     }
 
-    /// Returns the time to live with which the import first writes the delayed message's key: the remaining delay plus
-    /// an hour, so that the message doesn't become due during the import.
+    /// Returns the temporary time to live of a delayed message's key during an import. This is the remaining delay plus
+    /// an hour, so that the message doesn't become due before the import finishes.
     pub(super) fn initial_ttl(&self) -> Duration {
         let millis = u64::try_from(self.left.as_millis()).unwrap_or(u64::MAX);
         Duration::from_millis(Ttl::clamped(millis.saturating_add(HOLD_MILLIS)).millis())
     }
 }
 
-/// Adjusts the remaining delays of imported messages, so that no message becomes due before one with an earlier
-/// timestamp merely because it was exported later.
+/// Adjusts the remaining delays of imported messages, so that the messages become due in timestamp order.
 ///
-/// An export reads delayed messages page by page. So of two messages that are due at the same time, the one read later
-/// is recorded with less time left.
+/// An export records each message's remaining delay at the moment it reads the message. A message that is read later
+/// therefore appears to have less time left, and could overtake one that was due before it.
 pub(super) fn preserve_order(delays: &mut [Delay]) {
     delays.sort_unstable_by_key(|delay| (delay.time_ms, delay.slot));
     let mut last_read = Duration::ZERO;
@@ -78,8 +78,8 @@ pub(super) fn preserve_order(delays: &mut [Delay]) {
 }
 
 impl Topic {
-    /// Restores the real delays of a partition's imported messages, counting from now. The import first wrote them with
-    /// extended delays. The shortest delays are restored first.
+    /// Starts the real delays of a partition's imported messages, shortest first. Until now, the import had extended
+    /// these delays so that no message would become due.
     pub(super) async fn start_delays(&self, partition: &Partition, mut delays: Vec<Delay>) -> Result<()> {
         delays.sort_unstable_by_key(|delay| (delay.left, delay.slot));
 

@@ -33,13 +33,13 @@ use crate::{
 pub(super) const SETTINGS: &str = "settings";
 /// The prefix of a topic's settings value, which includes the format version.
 const FORMAT: &str = "topic/1 id=";
-/// Number of keys fetched per scan when listing topics. After each scan, the listing can skip the remaining keys of the
-/// last topic that it found.
+/// Number of keys fetched per scan when listing topics. If a scan ends partway through a topic's keys, the next scan
+/// can skip the rest of them.
 const LIST_PAGE_KEYS: u64 = 256;
 const CONCURRENT_DELETIONS_MAX: usize = 8;
-/// Maximum number of partitions for a new topic whose options need a second metadata record (`Extra`) in each
-/// partition. A topic is created by a single transaction, which must then fit the settings key plus two keys per
-/// partition.
+/// Maximum number of partitions in a new topic whose options require two metadata records per partition (the second is
+/// `Extra`). The limit exists because all of these records, plus the topic's settings key, must fit in the single
+/// transaction that creates the topic.
 const PARTITIONS_WITH_EXTRA_MAX: usize = (TRANSACTION_KEYS_MAX - 1) / 2;
 
 /// The immutable properties of a topic: its id and its partitions.

@@ -212,8 +212,8 @@ fn unexpected_result() -> Error {
     Error::not_applied(ErrorKind::Internal, "the result does not match the command").with_outcome(Outcome::Unknown)
 }
 
-/// Converts the error from one step of a multi-step call into the error for the whole call. If other steps may have
-/// taken effect (`has_changed`), the outcome becomes unknown.
+/// Adapts the error from one request of a call that sends several. If other requests may already have taken effect
+/// (`has_changed`), the error is changed to report an unknown outcome.
 fn partial_failure(error: Error, has_changed: bool) -> Error {
     if !has_changed || error.outcome() == Outcome::Unknown {
         return error;

@@ -56,10 +56,10 @@ pub enum Start {
     /// Start at the first message with a timestamp at or after this time. Timestamps come from the publishers' clocks,
     /// so the position is approximate.
     ///
-    /// A delayed message's timestamp is the time at which it was due, even if an outage made it arrive late, so
-    /// timestamps can be out of order. The position is chosen so that no message from this time onwards is missed, and
-    /// may therefore include some older delayed messages. Finding it can take one extra message read for each delayed
-    /// message or retry that the partition has ever had.
+    /// Delayed messages can be out of timestamp order, because each is stamped with its due time even if an outage made
+    /// it arrive late. No message from this time onwards is missed, but some older delayed messages may be included. In
+    /// the worst case, finding the position reads one extra message for each delayed message or retry that the
+    /// partition has ever had.
     Time(SystemTime),
     /// Start at the last N stored messages of each partition, or at the first message of a partition that has fewer.
     Last(u64),

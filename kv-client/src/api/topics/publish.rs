@@ -90,9 +90,11 @@ impl Topic {
         publishes.iter().map(|publish| Ok(publish.partition(&layout, may_spread, &[])?.name().1)).collect()
     }
 
-    /// Returns whether publishes with `Route::Spread` may choose their partition regardless of the message key, which
-    /// is only allowed in an unordered topic. Finding that out costs a read, so this simply returns `false` if the
-    /// answer wouldn't affect any of `publishes`.
+    /// Returns whether publishes with `Route::Spread` may ignore the message key when choosing a partition, which an
+    /// ordered topic doesn't allow.
+    ///
+    /// Checking whether the topic is ordered costs a read. If the answer wouldn't affect any of `publishes`, this skips
+    /// the read and returns `false`.
     async fn may_spread(&self, layout: &Layout, publishes: &[Publish], deadline: Option<Duration>) -> Result<bool> {
         if layout.partitions.len() == 1 || !publishes.iter().any(|publish| matches!(publish.route, Route::Spread(_))) {
             return Ok(false);

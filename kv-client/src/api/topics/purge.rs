@@ -37,8 +37,8 @@ struct Purge<'a> {
     topic: &'a Topic,
     partition: &'a Partition,
     topic_id: u64,
-    /// The partition's next offset when the purge started. Only messages before this offset are deleted. Delayed
-    /// messages have no offset yet, so `timers_end` bounds them by sequence number instead.
+    /// The offset at which the purge stops: the partition's next offset when the purge started. Delayed messages have
+    /// no offset yet, so the `timers_end` field sets the equivalent limit on their sequence numbers.
     end: u64,
     timers_end: u64,
     deleted: u64,
@@ -47,9 +47,9 @@ struct Purge<'a> {
 impl Purge<'_> {
     /// Purges the partition, repeating until a pass deletes nothing.
     ///
-    /// A single pass can miss a message that running consumers are retrying, because such a message moves between keys:
-    /// from the consumer group's record to a timer key, then to the group's queue of due retries, and back to the
-    /// group's record.
+    /// A single pass can miss a message that consumers are retrying. Such a message moves between keys, and may move to
+    /// one that the pass has already visited. It goes from the consumer group's record to a timer, then to the group's
+    /// queue of due retries, and back to the group's record.
     async fn run(&mut self) -> Result<()> {
         self.delete_stored().await?;
         loop {
@@ -73,9 +73,10 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// Identifies the delayed message or scheduled retry stored at `key`, if the purge should cancel it. Returns `None`
-    /// for unrelated keys, and for delayed messages that were published after the purge started. Retries of newer
-    /// messages are not filtered out here, because the shard ignores requests to cancel them.
+    /// Returns the id of the delayed message or scheduled retry stored at `key`, if the purge should cancel it. Returns
+    /// `None` for unrelated keys, and for delayed messages that were published after the purge started.
+    ///
+    /// Retries are always returned. If a retry's message is newer than the purge, the shard ignores the cancellation.
     fn slot_to_cancel(&self, key: &[u8]) -> Option<Slot> {
         match Partition::of_key(key)?.1 {
             KeyKind::Slot(Slot::Timer { number, bytes: 1.. }) if number >= self.timers_end => None,

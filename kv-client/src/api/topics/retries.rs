@@ -20,8 +20,8 @@ use crate::model::{
 };
 
 impl Topic {
-    /// Cancels the scheduled retries of consumer groups that were removed. If left in place, these retries would stop a
-    /// queue from deleting their messages, even after all other groups have finished with them.
+    /// Cancels the scheduled retries that belong to removed consumer groups. Otherwise a queue would keep the messages
+    /// of those retries, even after all remaining groups have finished with them.
     pub(super) async fn cancel_retries_of_removed_groups(&self) -> Result<()> {
         let layout = self.layout(None).await?;
         for partition in &layout.partitions {
@@ -68,9 +68,9 @@ impl Topic {
         Ok(cancelled)
     }
 
-    /// Returns whether the partition's shard is known to be at cluster feature level 5 or above. From that level, a
-    /// message that is waiting for a retry remains in the partition's list of stored offsets, so its retry can safely
-    /// be cancelled.
+    /// Returns whether scheduled retries can safely be cancelled in this partition, which requires its shard to be at
+    /// cluster feature level 5 or above. From that level on, the partition keeps listing a message as stored while it
+    /// waits for a retry.
     pub(super) async fn lists_retries(&self, partition: &Partition) -> Result<bool> {
         // Check the cluster's level first. During an upgrade, the probe would block until its deadline, waiting for the
         // level to rise.
@@ -83,7 +83,8 @@ impl Topic {
     /// Checks that the partition's shard supports the cluster feature level `level`, which must be 4 or 5. Fails with
     /// `Invalid` if it doesn't.
     ///
-    /// The check sends a command that requires this level. The command has a random topic id, so it changes nothing.
+    /// The check sends a probe command that requires this level. The probe is addressed to a random topic id, so it
+    /// changes nothing.
     pub(super) async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
         let action =
             if level < Level::LISTED_RETRIES { TopicAction::Purge(0) } else { TopicAction::Skip(name_of("probe")?, 0) };
@@ -91,9 +92,9 @@ impl Topic {
     }
 }
 
-/// Decodes a scanned entry as a timer (a delayed message or a scheduled retry), and returns it with the `Slot` that
-/// identifies its key. Returns `None` if the entry is not a timer, or if its topic id isn't `topic_id`, since shards
-/// ignore such timers too.
+/// Decodes a scanned entry as a delayed message or a scheduled retry (a `Timer`), and returns it with the `Slot` that
+/// identifies its key. Returns `None` for any other entry. Like the shards, this also ignores timers that don't belong
+/// to the topic `topic_id`.
 pub(super) fn timer_of(entry: &KeyEntry, topic_id: u64) -> Option<(Slot, Timer)> {
     let (_, KeyKind::Slot(slot)) = Partition::of_key(&entry.key)? else { return None };
     let value = Value::new(entry.value.clone()).ok()?;

@@ -137,12 +137,12 @@ struct PartitionReader {
 /// The offsets of the next stored messages in a partition.
 struct StoredOffsets {
     offsets: Vec<u64>,
-    /// Number of stored messages whose offsets are not listed in the partition's main metadata record (its head). This
-    /// is 0 if the count wasn't fetched.
+    /// Number of stored messages that the partition's main metadata record (`Head`) doesn't list, such as messages that
+    /// are waiting for a retry. This is 0 if the count wasn't fetched.
     outside_head: u64,
 }
 
-/// An item for a subscriber to yield, paired with the read position in the partition just after that item.
+/// An item for a subscriber to yield, and the subscriber's position in the partition once it has yielded that item.
 type Item = (Received, Cursor);
 
 impl BatchReader for PartitionReader {
@@ -183,8 +183,9 @@ impl PartitionReader {
         Ok((self.cursor_before(number, next).await?, stored))
     }
 
-    /// Returns a cursor positioned just before offset `next`, including the hash of the preceding message if it still
-    /// exists.
+    /// Returns a cursor from which a subscriber reads partition `number` starting at offset `next`. If the preceding
+    /// message still exists, the cursor includes its hash, to detect later whether the partition's messages were
+    /// replaced.
     async fn cursor_before(&self, number: usize, next: u64) -> Result<Cursor> {
         let Some(last) = next.checked_sub(1) else { return Ok(Cursor::default()) };
         let message = self.topic.read(&self.layout.partitions[number].message(last), None).await?;
@@ -218,7 +219,8 @@ impl PartitionReader {
         Ok(first)
     }
 
-    /// Binary searches for the first stored message with a timestamp at or after `time`, and returns its offset.
+    /// Returns the offset of the first stored message with a timestamp at or after `time`, using binary search.
+    ///
     /// Assumes that the partition's metadata (`head`) lists all stored messages, and that their timestamps ascend. A
     /// message that was deleted or has no timestamp is treated as older than `time`.
     async fn bisect(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {

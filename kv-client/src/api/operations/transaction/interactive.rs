@@ -66,10 +66,10 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     /// Sets the deadline for all of the transaction's reads and commits, including retries. The deadline does not
     /// interrupt the closure's own code.
     ///
-    /// A commit that starts close to the deadline could end with an unknown outcome. So the client doesn't start a
-    /// commit in the last half second before the deadline, or in the last eighth of the allowed time if that is
-    /// shorter. This margin grows if earlier commits were slow. A transaction that is not ready to commit before the
-    /// margin fails with `Timeout`, and nothing is written.
+    /// A commit that starts close to the deadline could end with an unknown outcome, so the client keeps a safety
+    /// margin. If the transaction isn't ready to commit before that margin, it fails with `Timeout` and nothing is
+    /// written. The margin is half a second or an eighth of `deadline`, whichever is less, and grows if earlier commits
+    /// were slow.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -166,8 +166,8 @@ impl fmt::Debug for Txn {
 struct TxnState {
     /// The read set: every key that this attempt fetched from the store, with its entry or `None` if it was absent.
     reads: BTreeMap<Key, Option<Entry>>,
-    /// The commit request being built. It contains the latest buffered write for each key, and the checks that
-    /// distributed locks are still held.
+    /// The transaction that will be sent when the closure returns. It contains the latest buffered write for each key,
+    /// and any conditions that a distributed lock must still be held.
     commit: Transaction,
 }
 
@@ -277,8 +277,11 @@ impl TxnState {
         Some(written.put.as_ref().map(|(value, _)| Entry { value: value.as_bytes().clone(), revision: Revision(0) }))
     }
 
-    /// Builds the commit request for this attempt. If the closure failed, the request only validates the reads. Returns
-    /// `None` if no request is needed, because there are no writes and at most one read, which is trivially consistent.
+    /// Builds the commit request for one attempt of an interactive transaction. If the application's closure failed,
+    /// the request only validates the reads.
+    ///
+    /// Returns `None` if there are no writes and at most one read. A single read is always consistent, so no request is
+    /// needed.
     fn into_commit(self, has_succeeded: bool) -> Option<Transaction> {
         let commit = if has_succeeded { self.commit } else { Transaction::new() };
         if self.reads.len() <= 1

@@ -53,8 +53,8 @@ use crate::{
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
     steps: command::Transaction,
-    /// Indexes into `steps.requirements` of the preconditions added by `fence`, which check that a distributed lock is
-    /// still held.
+    /// The positions in `steps.requirements` of the preconditions that `fence` added. Each one checks that a
+    /// distributed lock is still held.
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
     topic: Option<Arc<dyn TopicStep>>,
@@ -124,8 +124,8 @@ impl Transaction {
     /// number or the sum overflows, the whole transaction fails with `Invalid`. To obtain the previous value, also
     /// [`get`](Self::get) the key.
     ///
-    /// A transaction doesn't lock the first counter that it increments, so any number of transactions can increment
-    /// that counter concurrently. This doesn't apply to transactions that also use a topic.
+    /// The first counter that a transaction increments is not locked, so any number of transactions can increment it
+    /// concurrently. The exception is a transaction that also publishes or acknowledges topic messages.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
         self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
     }
@@ -256,11 +256,11 @@ impl Transaction {
 /// Maximum backoff before retrying an aborted transaction.
 const ABORT_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// Returns the backoff before retrying an aborted transaction. The delay is random, because transactions that aborted
-/// each other would otherwise collide again.
+/// Returns a random backoff before retrying an aborted transaction. Without the randomness, transactions that aborted
+/// each other would collide again.
 ///
-/// The delay's upper bound starts at the duration of one fsync, and doubles with each abort, up to sixteen times that
-/// duration. An fsync is estimated at half of `try_took`, because an aborted attempt takes two fsyncs.
+/// The upper bound starts at the duration of one fsync, and doubles with each abort, up to sixteen fsyncs. An aborted
+/// attempt takes two fsyncs, so one fsync is estimated as half of `try_took`, the duration of the last attempt.
 fn abort_backoff(try_took: Duration, aborts: u32) -> Duration {
     (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_BACKOFF_MAX).mul_f64(fastrand::f64())
 }
@@ -280,8 +280,8 @@ pub struct Committed {
     pub revisions: Vec<Revision>,
     /// The result of each get, in the order in which the gets were added.
     ///
-    /// This is `None` if a transaction with writes had to be resent and its read results exceed 4 KiB, because the
-    /// shard retains no more than that for retried requests. The transaction still committed in that case.
+    /// This is `None` if the transaction committed but the results were lost. That happens when a transaction with
+    /// writes has to be resent and its read results exceed 4 KiB, which is all that a shard caches for retries.
     pub reads: Option<Vec<Option<Entry>>>,
     /// The partition and offset of the first message that the transaction published, if any.
     pub published: Option<Published>,

@@ -19,14 +19,14 @@ use crate::model::error::{Error, ErrorKind, Result};
 /// The part of a transaction that operates on a topic, such as a publish or an acknowledgement. The command sent to the
 /// shard is rebuilt for each attempt, because a retried publish may go to a different partition.
 pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
-    /// Merges this topic operation with `earlier`, the one that the transaction already contains, because a transaction
-    /// can only have one.
+    /// Merges this topic operation with the one that the transaction already contains (`earlier`). A transaction can
+    /// only carry a single topic operation.
     fn combine_after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
     where
         Self: Sized;
 
-    /// Builds the topic command for the next attempt. `full` lists the partitions that already rejected this step as
-    /// full.
+    /// Builds the topic command for the transaction's next attempt. `full` lists the partitions that rejected an
+    /// earlier attempt because they were full.
     fn command<'a>(&'a self, full: &'a [Partition], deadline: Instant) -> BoxFuture<'a, Result<TopicCommand>>;
 
     /// Handles a shard's rejection of `command`. Returns `Ok` if the transaction should be retried.
