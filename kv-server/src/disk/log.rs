@@ -20,7 +20,7 @@ pub struct RealLog {
     pub(super) directory: DataPath,
     pub(super) open: BTreeMap<SegmentNumber, File>,
     pub(super) next: NextSegment,
-    /// The segment that was most recently checked for other hard links.
+    /// The WAL segment that was most recently checked to ensure that its file has no other hard links.
     unshared: Option<SegmentNumber>,
     read_ahead: ReadAhead,
 }

@@ -21,8 +21,8 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 
 use super::{DataPath, Probe, removal::with_freed_space};
 
-/// Number of bytes that are normally written and synced at a time when preallocating a WAL segment. A concurrent WAL
-/// sync waits for at most this much data.
+/// Size of the chunks in which a new WAL segment is zero-filled, in bytes. Each chunk is normally fsynced, so a
+/// concurrent WAL fsync waits behind at most this much data.
 ///
 /// On a disk that writes 1 GiB per second, quadrupling this size raises the p99.9 put latency by 3 to 5 ms. Pausing
 /// between chunks does not reduce that latency.
@@ -72,12 +72,12 @@ struct AllocationControl {
 }
 
 impl AllocationControl {
-    /// Returns whether to fsync the WAL segment that is being preallocated, which is now `file_bytes` long. Fsyncs are
-    /// skipped as needed for this file to grow twice as fast as the WAL.
+    /// Returns whether to fsync the WAL segment that is being preallocated, which is now `file_bytes` long. The fsync
+    /// is skipped while this file is growing less than twice as fast as the WAL.
     ///
-    /// The device alternates between the WAL's fsyncs and the preallocator's. If every chunk were fsynced and the WAL's
-    /// writes were larger than a chunk, the WAL would fill its current segment before the next one is ready, and all
-    /// requests would stall.
+    /// The disk alternates between the WAL's fsyncs and these, so fsyncing every chunk would allow only one chunk per
+    /// WAL write. With large writes, the WAL would then fill its segment before the next one is ready, and all requests
+    /// would stall.
     fn should_sync(&self, file_bytes: u64) -> bool {
         file_bytes >= 2 * self.log_bytes.load(Relaxed)
     }
@@ -161,7 +161,7 @@ impl NextSegment {
         }
     }
 
-    /// Waits for the preallocation thread, if one is running, and stores its result.
+    /// Waits for the thread that preallocates the next WAL segment, if one is running, and stores its result.
     fn join(&mut self) {
         if !matches!(self.state, State::Allocating { .. }) {
             return;
@@ -174,7 +174,7 @@ impl NextSegment {
         };
     }
 
-    /// Cancels the preallocation thread, waits for it to exit, and removes its file.
+    /// Cancels the preallocation of the next WAL segment, waits for its thread to exit, and removes the segment's file.
     fn stop(&mut self) {
         if let State::Allocating { control, .. } = &self.state {
             control.is_cancelled.store(true, Relaxed);
@@ -237,8 +237,8 @@ mod tests {
 
     const BYTES: u64 = CHUNK_BYTES + 512;
 
-    /// Takes the preallocated segment file and unlinks its temporary path, which the WAL would also vacate. Returns the
-    /// file's length.
+    /// Takes the preallocated segment file and returns its length. Also unlinks the file's temporary path, since the
+    /// WAL would free that path by renaming the file.
     fn taken(next: &mut NextSegment, bytes: u64) -> u64 {
         let file = next.take(bytes).unwrap();
         next.path().remove_file().unwrap();

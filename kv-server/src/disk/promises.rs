@@ -15,8 +15,8 @@ use rustix::fs::OFlags;
 
 use super::{DataPath, RealFiles};
 
-/// Name prefix of the file that records the read lease promise duration: how long this node promises a leader not to
-/// help elect another. The rest of the name is that duration in microseconds.
+/// Name prefix of the file that records the duration of this node's read lease promises. The rest of the name is that
+/// duration in microseconds. A promise is the node's commitment to a leader not to help elect a different one.
 pub(super) const PREFIX: &str = "promises-";
 
 /// Waits, if necessary, until the read leases that this node granted before its restart have expired, so that it
@@ -37,8 +37,8 @@ pub(crate) fn honor_lease_promises(directory: &DataPath, settings: &mut Settings
     }
 }
 
-/// Calls `wait` if the previous run's promise duration was longer than `promise_micros`, and then records the new
-/// duration.
+/// Calls `wait` if the node made longer read lease promises before its restart than it will make now
+/// (`promise_micros`), so that the old promises can expire. Then records the new duration on disk.
 fn wait_for_previous_promises(
     directory: &DataPath,
     promise_micros: u64,

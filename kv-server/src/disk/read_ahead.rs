@@ -20,8 +20,8 @@ const WINDOW_BYTES: u64 = 1024 * 1024;
 /// Size of one read-ahead request, in bytes. Linux truncates requests to a per-device limit, which is rarely lower than
 /// this.
 const CHUNK_BYTES: u64 = 128 * 1024;
-/// WAL read-ahead is skipped after a write larger than this many bytes. A write only has to wait for its last, partial
-/// page to be read, so for large writes, prefetching every page costs more than it saves.
+/// Size in bytes of the largest WAL write after which the following pages are still prefetched. A write only stalls on
+/// reading its last, partial page, so for larger writes, prefetching every page costs more than it saves.
 const BLOCK_BYTES_MAX: u64 = WINDOW_BYTES / 2;
 /// Interval at which the whole read-ahead window is requested again, since its pages may be evicted before a slowly
 /// growing WAL reaches them.
@@ -33,8 +33,8 @@ pub(super) struct ReadAhead {
     segment: SegmentNumber,
     tail: u64,
     last_block_bytes: u64,
-    /// The offset in the current WAL segment up to which read-ahead was requested. An offset beyond the end of the
-    /// segment continues into the next segment.
+    /// The offset in the current WAL segment up to which the kernel was asked to prefetch pages. It can exceed the
+    /// segment's size, in which case the excess refers to the next segment.
     requested_until: u64,
     /// When the whole read-ahead window was last requested, or `None` if nothing was requested since the WAL moved to
     /// its current segment.
@@ -119,8 +119,8 @@ mod tests {
 
     /// Runs `check` on a new WAL with a cold page cache, retrying a few times, and panics if every attempt fails.
     ///
-    /// Retries are needed because the thread may also read from the device to page in its own code, and the system may
-    /// evict any page. Such noise affects a single attempt, whereas a bug in the WAL fails all of them.
+    /// A single attempt can fail by chance: the thread may read from the disk to page in its own code, or the system
+    /// may evict a prefetched page. A bug in the WAL fails all attempts.
     #[track_caller]
     fn check_cold_log(check: impl Fn(&mut RealLog) -> Result<(), String>) {
         const RUNS_MAX: usize = 5;

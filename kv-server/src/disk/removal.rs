@@ -25,8 +25,8 @@ const LARGE_BYTES: u64 = 2 * 1024 * 1024;
 /// Maximum number of deleted files queued for background freeing, further capped at a sixteenth of the open file limit.
 /// When the queue is full, callers free their files synchronously.
 const WAITING_FILES_MAX: u64 = 256;
-/// A deleted file is only freed in the background if the disk's free space exceeds the total size of the files awaiting
-/// that by at least this many bytes. With less space, it is freed synchronously.
+/// Minimum disk headroom for freeing a deleted file in the background, in bytes. The headroom is the free space minus
+/// the total size of the files that are waiting to be freed. With less headroom, the file is freed synchronously.
 const FREE_BYTES_MIN: u64 = 1024 * 1024 * 1024;
 
 /// The process-wide queue of deleted files. It is shared because the WALs and checkpoints of all nodes in the process

@@ -25,7 +25,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often keepalive pings are sent on a connection to another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PingFrequency {
-    /// Ping often enough to detect a network partition as quickly as an election timeout would.
+    /// Send a keepalive ping every second, so that a network partition is detected within a few seconds.
     Frequent,
     /// Ping rarely. Used for connections that carry large messages, which can delay the response to a ping.
     Rare,
@@ -92,9 +92,11 @@ impl Dialer {
         })
     }
 
-    /// Opens a gRPC channel for forwarding calls to a cluster member. Without TLS, this connects to the member's client
-    /// address, `for_clients`. With TLS, it uses `peers`, which lists the member's configured peer address and then its
-    /// address in the shard map, and tries the latter first.
+    /// Opens a gRPC channel for forwarding calls to a cluster member.
+    ///
+    /// Without TLS, this connects to the member's client address, `for_clients`. With TLS, it connects to the peer
+    /// port. `peers` must list the member's configured peer address, followed by its address in the shard map. The
+    /// address from the shard map is tried first.
     pub(crate) async fn connect_member(
         &self,
         mut peers: Vec<String>,

@@ -14,8 +14,8 @@ use super::port::Port;
 /// Number of concurrent calls that every connection is guaranteed. For connections between nodes, this is also the
 /// maximum. gRPC client libraries queue any calls beyond a connection's limit.
 pub(crate) const CALLS_MIN: usize = 256;
-/// The port's memory limit is divided by this number to get the maximum number of concurrent streaming calls per client
-/// connection, which is capped at `STREAMING_CALLS_MAX`.
+/// Memory budgeted for each streaming call, in bytes. Dividing the port's memory limit by this gives the maximum number
+/// of concurrent streaming calls per client connection, up to `STREAMING_CALLS_MAX`.
 const BYTES_PER_STREAMING_CALL: usize = 48 * 1024;
 const STREAMING_CALLS_MAX: usize = 1_024;
 /// Maximum number of streams that may be reset because of the remote end's errors before the connection is closed
@@ -58,8 +58,9 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
 pub(crate) type Server = Builder<TokioExecutor>;
 
 /// Returns the maximum number of concurrent streaming calls, such as watches and subscriptions, per client connection.
-/// Calls beyond the limit wait while earlier calls keep finishing, and are rejected once none do. The connection's
-/// HTTP/2 stream limit is 25% higher, to leave streams for unary calls and for waiting calls.
+///
+/// Excess calls wait in a queue, and are rejected if that queue stops moving. The connection's HTTP/2 stream limit is
+/// 25% higher, to leave streams for unary calls and for the queued calls.
 pub(crate) fn streaming_calls_max(memory_bytes: usize) -> usize {
     (memory_bytes / BYTES_PER_STREAMING_CALL).clamp(CALLS_MIN, STREAMING_CALLS_MAX)
 }

@@ -19,7 +19,8 @@ pub(crate) struct GuardedLog {
     log: RealLog,
     guard: Arc<FileGuard>,
     segments: BTreeMap<SegmentNumber, Segment>,
-    /// The highest-numbered segment that was written to. Segments above it are spares, whose contents are irrelevant.
+    /// The highest-numbered WAL segment that was written to. Segments with higher numbers are spares for future use, so
+    /// their contents don't matter.
     current: Option<SegmentNumber>,
 }
 
@@ -30,8 +31,8 @@ struct Segment {
     /// The first bytes of the last write to this WAL segment. Comparing them with the file detects whether it was
     /// overwritten with an older copy, which would leave its inode and length unchanged.
     sample: Option<Sample>,
-    /// Bytes from an earlier WAL write that still have to be compared with the file to detect tampering. The comparison
-    /// is postponed to the next sync if their page was not cached before the last write.
+    /// A sample of an earlier WAL write that still has to be compared with the file, to detect tampering. The
+    /// comparison was postponed until the next sync because the sampled bytes were not in the page cache.
     postponed: Option<Sample>,
 }
 
@@ -53,9 +54,11 @@ impl Segment {
         Self { bytes, is_corrupt: false, sample, postponed: None }
     }
 
-    /// Before a write at `offset`, checks that the WAL segment still contains the first bytes of the previous write. If
-    /// their page is no longer cached, the check is postponed so that it doesn't block. The kernel loads the page in
-    /// the background during the write and its fsync.
+    /// Checks that the WAL segment still contains the first bytes of the previous write, before a new write at
+    /// `offset`.
+    ///
+    /// If those bytes are no longer in the page cache, the check is postponed to avoid blocking. The kernel then loads
+    /// them in the background, during the new write and its fsync.
     fn before_write(&mut self, file: &File, offset: u64) -> io::Result<()> {
         // Two writes without a sync in between only happen at startup, and the second may overwrite the postponed
         // sample.
@@ -207,8 +210,8 @@ impl GuardedLog {
         }
     }
 
-    /// Checks that a WAL segment's file is intact and still at its path, before it is written, renamed or removed. An
-    /// I/O error here stops the node, whereas the periodic background check only logs errors.
+    /// Checks that a WAL segment's file is intact and still at its path. Called before the file is written, renamed or
+    /// removed. Unlike in the periodic background check, an I/O error here stops the node.
     fn probe(&mut self, number: SegmentNumber) -> Result<Probe, DiskError> {
         let Some(segment) = self.segments.get_mut(&number) else { return Ok(Probe::Foreign) };
         let path = self.log.path(number);
@@ -226,8 +229,10 @@ impl GuardedLog {
         Ok(())
     }
 
-    /// Waits until the node may create, rename or remove files in the WAL directory. None of these are allowed while
-    /// the directory is a broken symbolic link, so that the files on the link's target disk remain a valid WAL.
+    /// Waits until the node may create, rename or remove files in the WAL directory.
+    ///
+    /// These changes are not allowed while the directory is a broken symbolic link. The segments on the disk that the
+    /// link pointed to must remain a valid WAL.
     fn wait_for_directory(&mut self) -> Result<(), DiskError> {
         while let Err(error) = self.guard.make_directory(&self.log.directory) {
             let error = self.guard.error("make", &self.log.directory, &error);
@@ -243,8 +248,8 @@ impl GuardedLog {
         Ok(())
     }
 
-    /// Converts the result of an operation in the WAL directory, ignoring errors caused by interference from another
-    /// program. In that case, the next periodic check of the WAL's files completes the operation.
+    /// Converts the result of a file operation in the WAL directory, treating it as a success if it only failed because
+    /// another program changed the directory. The next periodic check of the WAL's files then finishes the job.
     fn ignore_interference(&self, what: &str, path: &DataPath, result: io::Result<()>) -> Result<(), DiskError> {
         match result {
             Err(error) if !self.guard.is_interference(&error) => Err(path.error(what, &error)),
@@ -258,16 +263,18 @@ impl GuardedLog {
         self.ignore_interference("rename", file, self.guard.free_name(&path).and_then(|()| file.rename(&path)))
     }
 
-    /// Fsyncs the WAL directory. Callers must update `self.segments` first, so that even if the fsync fails, the
-    /// integrity check at shutdown expects the file names that are actually in the directory.
+    /// Fsyncs the WAL directory.
+    ///
+    /// Callers must update `self.segments` first. The file check at shutdown compares that map with the directory, so
+    /// the two must match even if this fsync fails.
     fn sync_names(&self) -> Result<(), DiskError> {
         // A failed fsync is always fatal. Don't report it as a full disk, which the caller would retry.
         self.ignore_interference("sync", &self.log.directory, self.log.directory.sync())
             .map_err(|error| DiskError::new(DiskErrorKind::Io, error.message))
     }
 
-    /// Runs `check` on a segment and records any corruption immediately, so that the in-flight write is not
-    /// acknowledged.
+    /// Runs `check` on a WAL segment. If the segment is corrupt, reports that immediately, so that the write in
+    /// progress is not acknowledged.
     fn inspect(
         &mut self,
         number: SegmentNumber,

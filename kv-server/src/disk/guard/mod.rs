@@ -73,8 +73,8 @@ use crate::{
 
 /// Interval between the file guard's periodic checks.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the node's status keeps reporting that a data file was lost, even though it was repaired. This is over a
-/// day, so that the report stays visible between the runs of a nightly cleanup job that deletes the files.
+/// How long the node's status keeps reporting a lost data file after the loss, even once it is repaired. This is over a
+/// day, so that if a nightly cleanup job is deleting the files, the report never disappears between its runs.
 const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
 /// Delay between retries for a thread that is waiting for a lost file to be restored.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -110,7 +110,8 @@ fn interference_error() -> io::Error {
 }
 
 impl FileGuard {
-    /// Creates a guard for a data directory that this process has locked.
+    /// Starts protecting a data directory's files against deletion or replacement by other programs. This process must
+    /// already have locked the directory.
     pub(crate) fn new(root: DataPath, stop: &Arc<StopSignal>, metrics: &Metrics) -> Result<Self, DiskError> {
         let lock_path = root.join(LOCK_PATH);
         let first = lock_path.stat().map_err(|error| lock_path.error("look at", &error))?.id;
@@ -222,8 +223,8 @@ impl FileGuard {
         });
     }
 
-    /// Records the result of checking a file that the node needs at its next start. Marks the file as lost if it was
-    /// deleted, replaced or modified, and clears any such mark if it is intact.
+    /// Records the result of checking one of the files that the node needs in order to restart. The file is flagged as
+    /// lost if it was deleted, replaced or modified, and the flag is cleared if it is intact.
     fn record(&self, path: &DataPath, probe: Probe) {
         let loss_kind = match probe {
             Probe::Own => return self.clear_loss(path),
@@ -360,8 +361,10 @@ impl FileGuard {
             || (error.kind() == PermissionDenied && self.has_missing_files())
     }
 
-    /// Converts an I/O error into a `DiskError`. An error caused by another program's interference is reported as a
-    /// full disk, because kv-core retries the operation later in that case instead of stopping the node.
+    /// Converts an I/O error into a `DiskError`.
+    ///
+    /// If the error occurred because another program changed the data directory, it is reported as a full disk. That
+    /// makes kv-core retry the operation later instead of stopping the node.
     fn error(&self, what: &str, path: &DataPath, error: &io::Error) -> DiskError {
         let mut converted = path.error(what, error);
         if self.is_interference(error) {

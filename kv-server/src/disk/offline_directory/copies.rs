@@ -12,7 +12,8 @@ use kv_core::disk::DiskError;
 
 use crate::disk::{disk_error, files::sync_directory, set_aside::SET_ASIDE};
 
-/// Name prefix of the numbered directory that holds one recovery's copies of skipped files.
+/// Name prefix of the numbered directories in which `kv-server recover` keeps copies of the files that it doesn't use.
+/// Each run gets its own directory.
 pub(super) const COPIES_PREFIX: &str = "recovery-";
 
 /// Returns an unused path inside the data directory `data`, where `kv-server recover` can keep copies of the files that

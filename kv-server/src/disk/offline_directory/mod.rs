@@ -41,7 +41,7 @@ pub(crate) struct OfflineDirectory {
     pub(crate) last_written: SystemTime,
     /// Total size of the checkpoint files, in bytes.
     pub(crate) bytes: u64,
-    /// The directory in which a recovery preserves the files that it skips.
+    /// The directory in which `kv-server recover` keeps copies of the files that it doesn't use.
     pub(crate) aside: PathBuf,
     /// The owner of the data directory, to whom all new files must be transferred with `chown`. Only set if this
     /// process runs as root and the directory belongs to another user.
@@ -107,8 +107,8 @@ impl OfflineDirectory {
         })
     }
 
-    /// Preserves copies of the subdirectories `parts` of the data directory at `path`, which a recovery is going to
-    /// skip. The copies go in the directory [`Self::aside`].
+    /// Copies the subdirectories `parts` of the data directory at `path` into [`Self::aside`]. This preserves files
+    /// that `kv-server recover` isn't going to use.
     pub(crate) fn preserve(&self, path: &Path, parts: &[PathBuf]) -> Result<(), DiskError> {
         if parts.is_empty() { Ok(()) } else { copies::preserve(path, parts, &self.aside) }
     }
@@ -126,8 +126,8 @@ impl OfflineDirectory {
         self.disks.log.segments()?.into_iter().try_for_each(|(segment, _)| self.disks.log.set_aside(segment))
     }
 
-    /// Returns the earliest modification time of a replica's checkpoint files with the given names, in the data
-    /// directory at `path`.
+    /// Returns when the oldest of a replica's checkpoint files in `names` was last modified. `path` is the data
+    /// directory.
     pub(crate) fn first_written(path: &Path, replica: ReplicaId, names: &[String]) -> Option<SystemTime> {
         let sets = fs::read_dir(path.join(format!("checkpoints/r{replica}"))).ok()?;
         let files = sets.flatten().flat_map(|set| names.iter().map(move |name| set.path().join(name)));

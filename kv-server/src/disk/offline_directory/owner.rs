@@ -63,8 +63,8 @@ impl Owner {
         self.chown_in(SET_ASIDE, |name| name.strip_prefix(COPIES_PREFIX).is_some_and(is_number))
     }
 
-    /// Transfers ownership of some entries of the subdirectory `part` to the node's user: those whose names `is_chosen`
-    /// accepts. The subdirectory itself may be a symbolic link to another disk.
+    /// Makes the node's user the owner of the entries in the subdirectory `part` whose names match `is_chosen`. The
+    /// subdirectory itself may be a symbolic link to another disk.
     fn chown_in(&self, part: &str, is_chosen: fn(&str) -> bool) -> Result<(), DiskError> {
         // The trailing slash makes a regular file with this name count as absent.
         let path = self.directory.join(part);

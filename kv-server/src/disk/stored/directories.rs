@@ -24,9 +24,9 @@ pub(super) fn names(root: &Path) -> Vec<String> {
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-/// Checks whether `name` is the name of an index database directory created by this or an earlier version of kv. Such a
-/// name consists of an engine, an optional data layout and a sequence number, for example `sled-indexes-1`. Nothing
-/// else in the parent directory belongs to kv.
+/// Checks whether `name` is a directory name that this or an earlier version of kv uses for its index database. Such a
+/// name consists of an engine, an optional data layout and a sequence number, for example `sled-indexes-1`. Entries
+/// with any other name don't belong to kv.
 fn is_ours(name: &str) -> bool {
     let mut parts = name.split('-');
     let engine = parts.next().is_some_and(|engine| ["sled", "redb"].contains(&engine));
@@ -49,8 +49,8 @@ pub(super) fn remove_all(root: &Path, kept: &Path) {
     }
 }
 
-/// Truncates all files under `directory` that have no other hard links, to reclaim the disk space of a failed sled
-/// database. Deleting the files would not free the space, because a failed database is never closed.
+/// Reclaims the disk space of a failed sled database by truncating the files under `directory`, except those with other
+/// hard links. Deleting the files would not free the space, because a failed database keeps them open forever.
 pub(super) fn truncate_files(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };

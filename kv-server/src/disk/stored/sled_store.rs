@@ -34,8 +34,8 @@ pub(crate) const SLED_CACHE_BYTES: usize = 1024 * 1024;
 /// after it is dropped.
 const LOCK_ATTEMPTS_MAX: u32 = 20;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Prefix of the sled keys that record which per-replica trees exist. The trees' contents are stored under the prefix
-/// `RECORDS`.
+/// Prefix of the sled keys that record which replicas have a key-value tree in the database. The trees' contents are
+/// stored under the prefix `RECORDS`.
 const TREES: u8 = b'T';
 const RECORDS: u8 = b'r';
 

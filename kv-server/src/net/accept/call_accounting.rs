@@ -53,8 +53,8 @@ pub(crate) type Route =
 #[derive(Clone)]
 pub(crate) struct CountedCalls {
     pub(crate) route: Route,
-    /// A token that is cancelled when the node stops. It is only set on the client port, and its presence also turns on
-    /// adding an `ErrorDetail` to failed calls.
+    /// A token that is cancelled when the node stops. It is only set for the client port, so it also identifies that
+    /// port, where failed calls get an `ErrorDetail`.
     pub(crate) closing: Option<CancellationToken>,
 }
 
@@ -129,11 +129,11 @@ fn is_streaming(method: Method) -> bool {
 
 type PendingPermits = BoxFuture<'static, Result<StreamPermits, Error>>;
 
-/// Performs admission control for a client call. Rejects the call if the port has no memory for it, or if it would have
-/// to wait for permits and too many calls are already waiting. For a streaming call, returns a future that resolves to
-/// its concurrency permits.
+/// Performs admission control for a client call. This runs before the call is set up, so that a flood of rejected calls
+/// uses little memory.
 ///
-/// This runs before the call is set up, so that a flood of rejected calls uses little memory.
+/// Rejects the call if the port has no memory for it, or if it would have to wait and too many calls are waiting
+/// already. For a streaming call, returns a future that resolves to the call's concurrency permits.
 fn admit(
     connection: &Arc<ConnectionState>,
     method: Option<Method>,
@@ -160,7 +160,8 @@ fn admit(
 #[derive(Clone)]
 pub(crate) struct AdmittedCall {
     pub(crate) call: Arc<OpenCall>,
-    /// How long the call waited for its permits. This time was not subtracted from the request's timeout header.
+    /// How long the call waited for its concurrency permits. The request's timeout header doesn't account for this
+    /// time.
     pub(crate) waited: Duration,
 }
 
@@ -194,8 +195,8 @@ async fn route_streaming(
     route(request.map(TonicBody::new)).await
 }
 
-/// Acquires the concurrency permits for a streaming call, waiting for them if necessary. Fails with an overload error
-/// if the calls that hold the permits stop finishing.
+/// Acquires the concurrency permits for a streaming call. If none is free, waits for as long as other calls keep
+/// finishing and releasing theirs, and otherwise fails with an overload error.
 async fn stream_permits(
     connection: Arc<ConnectionState>,
     method: Method,
@@ -226,9 +227,10 @@ async fn stream_permits(
     Ok(StreamPermits { of_connection: [stream, first], _of_port: of_port })
 }
 
-/// Reads and discards the rest of a rejected request's body in the background, instead of resetting its stream. The
-/// HTTP/2 library only remembers a few recently reset streams. It treats data on a stream that it has forgotten as a
-/// client error, and closes the connection after too many such errors.
+/// Reads and discards the rest of a rejected request's body in the background.
+///
+/// Resetting the stream instead could close the whole connection. The HTTP/2 library only remembers a few reset
+/// streams, counts data on the others as client errors, and disconnects after too many.
 fn discard(mut body: Incoming, connection: &ConnectionState) {
     let Ok(permit) = Arc::clone(&connection.port_memory().discards).try_acquire_owned() else { return };
     tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
@@ -334,9 +336,9 @@ impl RequestBody {
         self.count(counts);
     }
 
-    /// Returns whether to reject this partially received call to free memory. That is the case if the port is low on
-    /// memory and the connection's other partially received messages use a significant part of it. Those other messages
-    /// are kept, so some of them always complete.
+    /// Returns whether to reject a call whose request is still arriving, in order to free memory. This happens if the
+    /// port is low on memory, and the connection's other incomplete requests use a significant share of it. The call's
+    /// own bytes don't count, so some requests always get to complete.
     fn should_shed(&self) -> bool {
         let connection = self.call.connection();
         let memory = connection.port_memory();
@@ -347,8 +349,8 @@ impl RequestBody {
             && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
     }
 
-    /// Holds back the end of a unary call's request body until the call gets a concurrency permit, which keeps the call
-    /// from running. In the meantime, its message counts towards the connection's memory usage. If the deadline expires
+    /// Delays a unary call until it gets a concurrency permit, by withholding the end of its request body from the
+    /// handler. While the call waits, its request counts towards the connection's memory usage. If the deadline expires
     /// first, the call fails with the outcome "not applied".
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if let Some(permits) = &mut self.permits {

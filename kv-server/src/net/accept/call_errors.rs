@@ -42,11 +42,11 @@ use crate::{
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// gRPC libraries add this header when their retry policy resends a call.
 const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
-/// An unfinished call gets a timeout response this long before its deadline, so that the response still reaches a
-/// distant client in time. The margin is capped at a tenth of the call's timeout.
+/// How long before its deadline an unfinished call gets a timeout response, so that the response still reaches a
+/// distant client in time. The margin is two Raft ticks, capped at a tenth of the call's timeout.
 ///
-/// The deadline that the request handler sees is earlier by this margin again (two Raft ticks). That lets the handler
-/// time out first, with a more informative error.
+/// The request handler's own deadline is a second margin earlier. That lets the handler time out first, with a more
+/// informative error.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 /// In-flight calls get an error response this long before their connection is forcibly closed.
 const CLOSE_MARGIN: Duration = Duration::from_millis(100);
@@ -62,8 +62,8 @@ pub(crate) struct CallMonitor {
 }
 
 impl CallMonitor {
-    /// Starts monitoring a call, and shortens the deadline that the node sees. Returns `None` if the call is not for
-    /// one of kv's client services.
+    /// Starts monitoring a gRPC call, and shortens its deadline so that the node times out before the client does.
+    /// Returns `None` if the call is not for one of kv's client services.
     pub(crate) fn new<B>(closing: &CancellationToken, call: &Arc<OpenCall>, request: &mut Request<B>) -> Option<Self> {
         let path = request.uri().path();
         if !CLIENT_SERVICES.iter().any(|service| path.starts_with(service)) {

@@ -28,8 +28,8 @@ pub(crate) struct Connection {
     socket: Socket,
     state: Arc<ConnectionState>,
     rate_limiter: Option<RateLimiter>,
-    /// Counts hyper's read buffer towards the connection's memory usage. Only set for connections to the HTTP port,
-    /// which have no rate limiter.
+    /// Counts hyper's read buffer towards the connection's memory usage. Only set for connections without a rate
+    /// limiter, which are those to the HTTP port.
     read_buffer: Option<ReadBuffer>,
     /// Number of bytes read since the connection last yielded to other tasks.
     turn_bytes: usize,
@@ -87,8 +87,8 @@ impl Connection {
         }
     }
 
-    /// Reports the bytes of a successful write to the connection's rate limiter. Sending data to the client raises the
-    /// number of HTTP/2 control frames that the client may send.
+    /// Reports the number of bytes written to the connection's rate limiter, if the write succeeded. The more data a
+    /// client receives, the more HTTP/2 control frames the limiter allows it to send.
     fn count_sent(&mut self, written: &Poll<io::Result<usize>>) {
         if let (Some(rate_limiter), Poll::Ready(Ok(bytes))) = (&mut self.rate_limiter, written) {
             rate_limiter.record_sent(*bytes);

@@ -74,8 +74,8 @@ pub(crate) struct PortListener {
 impl PortListener {
     /// Starts accepting connections on a bound socket. Must be called from within a Tokio runtime.
     ///
-    /// `client_memory` is the memory limit of the client and HTTP ports. The peer port has its own limit, so that
-    /// client load can't cause a peer connection to be closed.
+    /// `client_memory` is the memory budget that the client and HTTP ports share. The peer port gets a separate budget,
+    /// so that client load can't cause a peer connection to be closed.
     pub(crate) fn open(
         port: Port,
         listener: StdListener,
@@ -184,8 +184,10 @@ impl PortListener {
         tokio::time::timeout(EVICTION_TIMEOUT, permit).await.ok()?.ok()
     }
 
-    /// Returns when the HTTP port may evict its oldest connection that has not sent a request yet. Returns `None` for
-    /// other ports, if there is no such connection, or if it may already be evicted.
+    /// Returns when the grace period ends for the HTTP port's oldest connection that has not sent a request yet. After
+    /// that, the connection may be evicted.
+    ///
+    /// Returns `None` if this isn't the HTTP port, there is no such connection, or its grace period is already over.
     fn first_request_deadline(&self) -> Option<Instant> {
         if self.port != Port::Http {
             return None;

@@ -8,17 +8,19 @@ use std::sync::Arc;
 
 use crate::net::limits::connection_state::ConnectionState;
 
-/// Maximum size of a single read, in bytes. One more byte would make hyper double its buffer.
+/// Maximum size of a single socket read on the HTTP port, in bytes. A read of one more byte would fill hyper's buffer,
+/// and make hyper double it.
 pub(super) const READ_BYTES_MAX: usize = 16 * 1024 - 1;
-/// Read buffer size that is treated as a connection's baseline cost and not charged to the memory limit.
+/// Number of bytes of a connection's read buffer that are exempt from the port's memory limit. Only growth beyond this
+/// size is charged.
 const UNCOUNTED_BYTES: usize = 2 * READ_BYTES_MAX;
 
 /// Estimates the size of hyper's read buffer for one connection, and counts anything above a fixed baseline towards the
 /// port's memory limit.
 pub(super) struct ReadBuffer {
     connection: Arc<ConnectionState>,
-    /// The total number of request bytes that the server had consumed from this connection, as of the last socket read.
-    /// Whenever this total increases, `read_bytes` restarts from zero.
+    /// Total size of the complete requests received on this connection, as of the last socket read. An increase shows
+    /// that the server consumed the buffered bytes, so `read_bytes` is reset to zero.
     complete_bytes: u64,
     read_bytes: usize,
     /// Number of bytes charged to the connection. This never decreases, because hyper's buffer does not shrink.

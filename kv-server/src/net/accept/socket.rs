@@ -44,11 +44,11 @@ use crate::{
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Minimum interval between starting two TLS handshakes on a port, so that the event loop gets to run between them.
 const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Before each TLS handshake, a port pauses for this multiple of the CPU time spent on handshakes since its last pause.
-/// This limits handshakes to about a quarter of the event loop's time, regardless of key type and hardware.
+/// Ratio of the pause before a TLS handshake to the CPU time that the port spent on handshakes since its previous
+/// pause. Pausing limits handshakes to about a quarter of the event loop's time, regardless of key type and hardware.
 const HANDSHAKE_DELAY_FACTOR: u64 = 4;
-/// Upper bound on the pause before a TLS handshake, which otherwise grows with the CPU time that earlier handshakes
-/// used.
+/// Maximum delay that the rate limiter imposes before a TLS handshake. Up to this limit, the delay is proportional to
+/// the CPU time that the preceding handshakes used.
 const HANDSHAKE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Maximum time that a TLS handshake may be queued before it is rejected. Clients time out after 2 s, so with a longer
 /// queue the node would only do work for clients that have already left.
@@ -79,8 +79,8 @@ pub(crate) struct SocketAcceptor {
 /// The socket of an accepted connection, which is either plaintext or TLS. The handshake runs on first use.
 pub(crate) struct Socket {
     phase: Phase,
-    /// The acceptor to notify if the client attempts a TLS handshake although this node has no TLS configured. Only set
-    /// on such a node, and only until the connection's first bytes arrive.
+    /// The acceptor to notify if a client attempts a TLS handshake with a node that has no TLS configured. `None` if
+    /// the node has TLS, or once the connection's first bytes have been inspected.
     tls_detector: Option<Arc<SocketAcceptor>>,
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum interval between notifications to a client that its large message is still being received. A client
-/// tolerates five times this interval without any message from the node.
+/// Minimum interval between the progress notifications that a client receives while it uploads a large message. The
+/// client considers the node frozen after five times this interval without any message.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum number of received bytes that counts as upload progress. Fewer bytes may just be pings.
 const PROGRESS_BYTES_MIN: usize = 1_024;

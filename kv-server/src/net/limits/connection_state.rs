@@ -48,8 +48,9 @@ pub(crate) struct ConnectionState {
     credentials: OnceLock<Credentials>,
     /// Number of response bytes that were passed to the connection but not sent yet.
     held_bytes: AtomicUsize,
-    /// Number of response bytes for unary calls that are unsent or reserved. These are tracked separately from
-    /// streaming responses, so that a watch whose client is not reading doesn't block gets on the same connection.
+    /// Memory held for responses to unary calls, in bytes, including memory reserved for responses that aren't built
+    /// yet. It is tracked separately from streaming responses, so that a watch whose client is not reading doesn't
+    /// block gets on the same connection.
     answer_bytes: AtomicUsize,
     /// Queues the connection's gets that are waiting for memory for their values.
     waiting_gets: tokio::sync::Mutex<()>,
@@ -69,8 +70,8 @@ pub(crate) struct ConnectionState {
     /// Limits the number of concurrent unary write calls on the connection. Excess writes wait for a permit, so that
     /// the shards don't have to reject them.
     pub(crate) running_writes: Arc<Semaphore>,
-    /// Limits the number of concurrent unary reads on the connection, and thereby its unsent responses. Gets are
-    /// exempt. Requests that claim messages from a queue count too, unless they wait for new messages.
+    /// Limits the number of concurrent unary reads on the connection, which also bounds their unsent responses.
+    /// Single-key gets don't need a permit. Requests for messages from a queue do, unless they are long polls.
     pub(crate) running_reads: Arc<Semaphore>,
     /// Limits the connection's total number of concurrent streaming calls.
     pub(crate) streams: Arc<PermitQueue>,
@@ -87,8 +88,8 @@ pub(crate) struct ConnectionState {
     speaks_http2: AtomicBool,
     /// The permits that this connection holds against the port's limits.
     permits: Mutex<Vec<OwnedSemaphorePermit>>,
-    /// A lock shared by the connection's scans, which ensures that only one of them at a time is in the node-wide queue
-    /// of scans.
+    /// A lock that each of the connection's scans holds while it is in the node-wide scan queue, so that the connection
+    /// has at most one scan in that queue.
     pub(crate) scan_slot: Arc<tokio::sync::Mutex<()>>,
     closing: CancellationToken,
     is_aborted: AtomicBool,
@@ -272,8 +273,9 @@ impl ConnectionState {
         Reservation { connection: self, bytes }
     }
 
-    /// Waits until there is enough memory to start another scan, given the streaming responses that this connection has
-    /// not sent yet. Later scans on the connection wait until the returned guard is dropped.
+    /// Waits until there is enough memory to start another scan on this connection. The more streaming response data
+    /// the connection has yet to send, the more memory must be free. Later scans on the connection wait until the
+    /// returned guard is dropped.
     pub(crate) async fn admit_scan(&self) -> MutexGuard<'_, ()> {
         let first = self.waiting_scans.lock().await;
         let mut pause = MEMORY_BACKOFF_MIN;
@@ -384,15 +386,16 @@ pub(crate) struct OpenCall {
 
 /// The concurrency permits held by a client's streaming call.
 pub(crate) struct StreamPermits {
-    /// The call's per-connection permits: one from [`ConnectionState::streams`] (the limit on all streaming calls), and
-    /// one from [`ConnectionState::guaranteed_streams`].
+    /// The streaming call's two per-connection permits. The first is from [`ConnectionState::streams`], which limits
+    /// all of the connection's streaming calls. The second is from [`ConnectionState::guaranteed_streams`], and exempts
+    /// the call from the port-wide limit.
     pub(crate) of_connection: [Option<QueuePermit>; 2],
     pub(crate) _of_port: Option<OwnedSemaphorePermit>,
 }
 
 impl OpenCall {
-    /// Marks this call as a streaming call, which may stay open for a long time. Set `has_one_response` if it only ever
-    /// sends one response, whose memory is then accounted for like a unary call's.
+    /// Marks this call as a streaming call, which may stay open for a long time. Set `has_one_response` if the call
+    /// only ever sends one response, to have that response's memory accounted for as in a unary call.
     pub(crate) fn streaming(mut self, has_one_response: bool) -> Self {
         self.connection.streaming_calls.fetch_add(1, Ordering::Relaxed);
         self.is_streaming = true;
@@ -419,8 +422,8 @@ impl OpenCall {
         self.running_permit.get_or_init(|| Arc::new(permit));
     }
 
-    /// Wraps a chunk of this call's response. Until the returned bytes are dropped, they count towards the connection's
-    /// memory usage and keep the call's concurrency permits held.
+    /// Wraps a chunk of this call's response for memory accounting. Until the returned bytes are dropped, they count
+    /// towards the connection's memory usage, and the call's concurrency permits are not released.
     pub(crate) fn hold(&self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(HeldBytes {
             _unread: UnreadCharge::of_kind(Some(&self.connection), bytes.len(), self.has_one_response),
@@ -495,8 +498,8 @@ impl UnreadCharge {
         self.bytes
     }
 
-    /// Changes the charge to `bytes`. If this exceeds the port's memory limit, the connection that holds the most
-    /// memory is closed.
+    /// Sets the amount of unread response data charged to the connection to `bytes`. If the port then exceeds its
+    /// memory limit, the connection that holds the most memory is closed.
     pub(crate) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let Some(connection) = &self.connection else { return };

@@ -33,9 +33,9 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{net::limits::connection_state::ConnectionState, support::locks::lock};
 
-/// Determines how many connections a full port evicts in one batch: its connection limit divided by this number.
-/// Batching avoids a search for a victim on every new connection. It only applies if all connections have made a call,
-/// since one that hasn't is evicted first, on its own.
+/// A full port evicts connections in batches of `1 / EVICTION_DIVISOR` of its connection limit, so that it doesn't have
+/// to search for a victim for every new connection. Connections that never made a call are the exception: they are
+/// evicted first, one at a time.
 const EVICTION_DIVISOR: usize = 256;
 /// Interval between sweeps that close connections that were idle for too long, or that didn't make their first call in
 /// time.
@@ -43,9 +43,11 @@ pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Grace period for a connection's open calls to finish after a GOAWAY. The connection is then closed.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections per port that may be closing gracefully at the same time. Beyond this, connections are
-/// aborted instead. The number is further capped at an eighth of the port's connection limit, which closing connections
-/// don't count towards.
+/// Maximum number of connections per port that may be closing gracefully at the same time. Any further connections are
+/// aborted instead.
+///
+/// Closing connections don't count towards the port's connection limit, so their number is also capped at an eighth of
+/// that limit.
 const CLOSING_MAX: usize = 128;
 
 /// The connection limit and timeouts of a port.
@@ -117,7 +119,8 @@ impl Evictor {
         self.close_all(candidates.iter().take(count))
     }
 
-    /// Closes the connections that exceeded their first-call or idle timeout. Returns the number closed.
+    /// Closes the connections that were idle for too long, or that didn't make their first call in time. Returns the
+    /// number closed.
     pub(crate) fn close_unused(&self, now: Instant) -> usize {
         let late = |connection: &Arc<ConnectionState>| {
             let wait =

@@ -30,8 +30,8 @@ use crate::{
     support::locks::lock,
 };
 
-/// The node's open file limit is divided by this number to get the number of recently synced files that the file guard
-/// keeps open. Most of these handles are shared with the key index.
+/// The node keeps its most recently synced files open, so that it can restore them if they are deleted. It uses up to
+/// `1 / FILES_DIVISOR` of its open file limit for this. Most of these handles are shared with the key index.
 const FILES_DIVISOR: u64 = 32;
 /// Minimum number of recently synced files that are kept open so that they can be restored if deleted. This is enough
 /// for the files that the checkpoint thread's concurrent tasks can finish at the same time.
@@ -78,12 +78,14 @@ struct Files {
 }
 
 impl GuardedFiles {
-    /// Creates a guard for the small metadata files at the top level of the data directory.
+    /// Starts protecting the small metadata files at the top level of the data directory against deletion or
+    /// replacement by other programs.
     pub(crate) fn small(guard: &Arc<FileGuard>) -> Result<Self, DiskError> {
         Self::new(guard, Area::Top, guard.root().clone(), OPEN_MIN)
     }
 
-    /// Creates a guard for the checkpoint files. `files_max` is the node's open file limit.
+    /// Starts protecting the checkpoint files against deletion or replacement by other programs. `files_max` is the
+    /// node's open file limit.
     pub(crate) fn checkpoints(guard: &Arc<FileGuard>, files_max: u64) -> Result<Self, DiskError> {
         let root = guard.root().join("checkpoints");
         root.create_directories().map_err(|error| root.error("make", &error))?;
@@ -112,7 +114,8 @@ impl GuardedFiles {
         Ok(Self(Arc::new(Mutex::new(files))))
     }
 
-    /// Registers the key index that reads these files, and a counter for the bytes written from now on.
+    /// Registers the key index that reads the node's checkpoint files, and a counter for the bytes written to those
+    /// files from now on.
     pub(crate) fn connect(&self, index: KeyIndex, written_bytes: IntCounter) {
         let mut files = lock(&self.0);
         files.index = Some(index);

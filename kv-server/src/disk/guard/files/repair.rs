@@ -11,8 +11,8 @@ use crate::disk::{Probe, Stat, copies::Source, guard::inventory::OwnFile};
 /// Maximum number of files that one periodic check examines, unless it finds a loss. Larger sets of files are checked
 /// in rotation, so that an idle node stays idle.
 const FILES_PER_CHECK: usize = 2_000;
-/// Disk space that must remain free after restoring a checkpoint file: enough for two WAL segments. The node would have
-/// to exit if it could not create the next segment.
+/// Disk space that must remain free after a deleted checkpoint file is written back. It is enough for two WAL segments,
+/// because the node would have to exit if it could not create its next segment.
 const LOG_HEADROOM_BYTES: u64 = 32 << 20;
 
 impl Files {

@@ -97,9 +97,9 @@ fn foreign_files(directory: &Path) -> usize {
     files_below(directory).iter().filter(|path| fs::read(path).unwrap() == FOREIGN).count()
 }
 
-/// Runs a series of checkpoint writes once for each unit of work that the checkpoint worker performs, tampering with
-/// the data directory through `tamper` just before that unit. Checks that the worker keeps running, that all records
-/// survive a restart, and that no file from another program is deleted.
+/// Runs a series of checkpoint writes repeatedly, each time calling `tamper` on the data directory before a different
+/// step of the checkpoint worker. Checks that the worker keeps running, that all records survive a restart, and that no
+/// file from another program is deleted.
 fn survives_at_every_step(tamper: impl Fn(&Path)) {
     for moment in 1.. {
         let directory = tempfile::tempdir().unwrap();
