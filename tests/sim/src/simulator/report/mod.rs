@@ -32,8 +32,8 @@ pub struct Counts {
     pub streams_cut: u64,
     /// Number of compactions that ran into a full disk.
     pub disk_full_compactions: u64,
-    /// Number of times a checkpoint was corrupted right after a node received it from a peer, and the node was then
-    /// killed while fetching it again.
+    /// Number of times the simulator injected this compound fault: corrupting a checkpoint that a node has just
+    /// received from a peer, then killing the node while it fetches the checkpoint again.
     pub refetched: u64,
     /// Number of times a node process was started.
     pub starts: u64,
@@ -60,15 +60,17 @@ pub struct Counts {
     pub recycled: u64,
     /// Number of replicas that quarantined themselves, taking themselves out of service.
     pub quarantines: u64,
-    /// Number of leader loss faults generated, including those that were not injected.
+    /// Number of times the simulator chose to inject a fault that makes a leader lose its acknowledged async writes,
+    /// including the times when it then skipped the fault.
     pub losses_drawn: u64,
     /// Number of leaders that failed and lost the async writes they had just acknowledged.
     pub losses: u64,
-    /// Number of stale leader faults generated, including those that were not injected.
+    /// Number of times the simulator chose to inject a fault that keeps a leader from learning that it was deposed,
+    /// including the times when it then skipped the fault.
     pub stale_leaders_drawn: u64,
     /// Number of leaders that a fault prevented from learning that they were deposed.
     pub stale_leaders: u64,
-    /// Number of leaders that a fault kept from learning of a newer term, and that still acted as leader after another
+    /// Number of times an injected fault produced a stale leader: a node that still acted as the leader after another
     /// node was elected.
     pub stale_leaders_deposed: u64,
     /// Number of graceful stop requests. A node transfers its leaderships before it stops.
@@ -76,7 +78,8 @@ pub struct Counts {
     /// Number of nodes that stayed unavailable after fault injection stopped, until the remaining nodes had served all
     /// requests.
     pub away: u64,
-    /// Number of state corruption faults generated, including those that were not injected.
+    /// Number of times the simulator chose to corrupt a replica's state, including the times when it then skipped the
+    /// fault.
     pub divergences_drawn: u64,
     /// Number of replica states that a fault corrupted.
     pub diverged: u64,
@@ -104,7 +107,7 @@ pub struct Counts {
     pub builds_refused: u64,
     /// Number of machines that joined the cluster.
     pub joined: u64,
-    /// Number of operator commands generated, including those that were not issued.
+    /// Number of operator commands that the simulator chose at random, whether or not it then issued them.
     pub operations_drawn: u64,
     /// Number of requests to move a shard's replicas that the cluster accepted.
     pub moves: u64,

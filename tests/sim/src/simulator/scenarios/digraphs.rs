@@ -52,10 +52,10 @@ impl Digraph {
 
     /// Finds a node that can block all elections if it is the leader when the network's links are cut.
     ///
-    /// Such a leader can't reach a quorum, but its last log entries still reach some voters. The nodes that could win
-    /// an election don't receive those entries, and each of them needs the vote of a node that did. Raft requires that
-    /// voter to reject a candidate with an older log, because its newer entries might be committed. The voter can't
-    /// become leader itself, and no other node can forward the entries to the candidates.
+    /// Such a leader can't reach a quorum, but its last log entries still reach some voters. Every node that does reach
+    /// a quorum misses those entries, and needs a vote from one of those voters. Raft makes the voters reject such a
+    /// candidate because its log is older. They can't become leader themselves, and no node can forward the entries to
+    /// the candidates.
     #[must_use]
     pub fn trap(self) -> Option<usize> {
         let candidates = || (0..NODES).filter(|node| self.reaches_quorum(*node));

@@ -30,12 +30,12 @@ use crate::simulator::{
 const WARM_UP_MICROS: u64 = 2_000_000;
 /// Time for which the links stay cut, in microseconds. This allows for about ten elections.
 const HOLD_MICROS: u64 = 10_000_000;
-/// Length of the final window before the network links are healed, in microseconds. If the network allows a leader to
-/// be elected, every shard must serve a write in this window.
+/// Length of the liveness check, in microseconds, which covers the last part of the time for which links are cut. If
+/// the network allows a leader to be elected, every shard must serve a write during this period.
 const SERVE_MICROS: u64 = 4_000_000;
 
-/// The numbers of the network topologies in which a shard may stall although some node can reach a quorum. These are
-/// exactly the topologies in which a leader without a quorum can [block all elections](Digraph::trap).
+/// The list of network topologies, by number, that are exempt from the liveness check. In these, a leader without a
+/// quorum can [block all elections](Digraph::trap), so a shard may stall even though some node reaches a quorum.
 const EXCEPTIONS: &str = include_str!("../../../networks-exceptions.txt");
 
 /// The result of running a cluster on one network topology.

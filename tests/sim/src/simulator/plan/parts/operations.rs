@@ -12,11 +12,11 @@ pub struct OperationsPlan {
     pub async_by_default: bool,
     /// Number of nodes that an operator stops gracefully per simulated minute. Each transfers its leaderships first.
     pub stops: f64,
-    /// Maximum number of nodes that stay unavailable after fault injection stops. They return once the remaining nodes
-    /// have served all requests.
+    /// Maximum number of nodes that the simulator keeps unavailable in the final, fault-free phase of a run. They
+    /// return once the remaining nodes have served all requests.
     pub away: u64,
-    /// Whether the nodes that stay unavailable after fault injection stops are partitioned from the network. If false,
-    /// they are powered off.
+    /// How nodes are kept unavailable in the final, fault-free phase of a run: by a network partition if `true`, or by
+    /// powering them off if `false`.
     pub away_cut_off: bool,
 }
 

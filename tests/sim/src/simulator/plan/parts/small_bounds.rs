@@ -17,8 +17,8 @@ use fastrand::Rng;
 
 use crate::simulator::plan::{Plan, mix};
 
-/// Maximum total size of the values in one Raft entry, in bytes. An entry contains all writes that clients send in one
-/// event loop turn. It must fit in one WAL segment, together with the table of shards at the start of that segment.
+/// Maximum total size of the values in one Raft entry, in bytes. A single entry can hold all the writes that arrive in
+/// one iteration of the event loop, and it must fit in a WAL segment after the table of shards at that segment's start.
 const VALUES_IN_FLIGHT_BYTES_MAX: usize = 100 * 1024;
 
 impl Plan {

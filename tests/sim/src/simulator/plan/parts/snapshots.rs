@@ -19,8 +19,8 @@ pub struct Snapshots {
     pub keep_micros_max: u64,
     /// Percentage of snapshots that their reader never closes.
     pub abandoned_percent: u32,
-    /// Probability, in parts per million, that a message of the protocol for taking a consistent snapshot triggers a
-    /// fault on its sender or receiver.
+    /// Probability, in parts per million, that a snapshot protocol message triggers a fault on its sender or receiver.
+    /// These are the messages with which nodes agree on a consistent snapshot across shards.
     pub fault_ppm: u32,
     /// Maximum number of obsolete checkpoint files that a node may keep open for the snapshots that clients are
     /// reading.

@@ -20,8 +20,8 @@ pub struct Storage {
     pub compression_percent: u32,
     /// Percentage of compression-enabled node starts that use smaller compression blocks than production does.
     pub small_blocks_percent: u32,
-    /// Percentage of node starts after which the node only accepts puts while it has enough free disk space for a
-    /// compaction.
+    /// Chance in percent, applied each time a node starts, that the node reserves disk space for compactions. Such a
+    /// node rejects puts unless enough space is free for a compaction.
     pub merge_room_percent: u32,
     /// Percentage of written values that consist of random, incompressible bytes. The others repeat a single byte.
     pub random_values_percent: u32,

@@ -4,8 +4,8 @@
 use crate::simulator::plan::{Data, Plan};
 
 impl Plan {
-    /// Turns the plan into a short run with a busy topic. The faults are borrowed from either the transaction-focused
-    /// or the backup-focused runs.
+    /// Turns the simulation plan into a short run with a busy topic. It injects the same faults as either a run that
+    /// focuses on transactions or one that focuses on backups.
     pub fn focus_on_topics(&mut self) {
         let mut rng = self.stream("aimed at topics");
         if rng.u32(..3) == 0 {

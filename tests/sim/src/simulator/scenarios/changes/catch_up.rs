@@ -15,10 +15,11 @@ use crate::{
     },
 };
 
-/// Limits the memory for Raft log entries to about two seconds of writes.
+/// Limits the memory for Raft log entries to about two seconds' worth of writes.
 ///
-/// Checkpoint files are still sent four times as fast as new data is written. The rate limit for replica moves is about
-/// twice the write rate, and each written byte raises that limit by two more bytes.
+/// A moving replica can still catch up, because checkpoint files are sent about four times as fast as new data is
+/// written. Half of that speed is the configured rate limit, and half is an extra allowance of two bytes for each byte
+/// written.
 pub(super) fn little_memory(plan: &mut Plan) {
     plan.workload.keys = 1_000;
     plan.workload.value_bytes_max = 1_000;
@@ -33,15 +34,15 @@ pub(super) fn little_memory(plan: &mut Plan) {
     plan.storage = Storage::default();
 }
 
-/// Applies `little_memory`, which limits the memory for Raft log entries, and makes Raft snapshot streams time out
-/// before all files are sent.
+/// Makes Raft snapshot streams time out before all files are sent. Also limits the memory for Raft log entries, as
+/// `little_memory` does.
 pub(super) fn short_streams(plan: &mut Plan) {
     little_memory(plan);
     plan.settings.stream_ticks_max = 40;
 }
 
-/// Uses the write-heavy workload of `little_memory`, but allows enough memory for Raft log entries. Instead, the WAL is
-/// so small that retaining all entries during a replica move would fill it.
+/// Makes the WAL so small that retaining all Raft entries during a replica move would fill it. The workload is as
+/// write-heavy as in `little_memory`, but there is enough memory for the entries.
 pub(super) fn little_log(plan: &mut Plan) {
     little_memory(plan);
     plan.settings.kept_node_bytes_max = 1024 * 1024;
@@ -70,8 +71,8 @@ pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
     streams(stage.world, receiver).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
 }
 
-/// Cuts the power of a node that is receiving a moved replica, at a random disk operation around the time that it
-/// installs its second Raft snapshot.
+/// Moves a replica under such heavy writes that the destination needs a second Raft snapshot. Cuts the destination's
+/// power at a random disk operation around the installation of that snapshot.
 pub(super) fn crash_in_second_round(stage: &mut ScenarioDriver) -> StepResult {
     let (_, receiver) = begin(stage)?;
     stage.until("a further round begins", |world| {

@@ -17,8 +17,8 @@ pub(super) fn three_members(plan: &mut Plan) {
     plan.settings.shards_per_node = 0;
 }
 
-/// An operator tries to place all replicas of a shard on one host. That host then fails, taking down three of the eight
-/// nodes, and the cluster must repair their replicas.
+/// Checks that the cluster repairs its replicas after losing a server process (host) that runs three of its eight
+/// nodes. Before the failure, an operator tries to place all replicas of a shard on that host.
 pub(super) fn host_is_lost(stage: &mut ScenarioDriver) -> StepResult {
     let holds = |world: &World, node: &usize| {
         world.membership.map.shards.iter().any(|row| row.replica_on(NodeId(*node as u64 + 1)).is_some())

@@ -91,8 +91,8 @@ fn raise_after_the_first_copy(stage: &mut ScenarioDriver, node: usize) -> Result
     Ok(directory)
 }
 
-/// Upgrades the one node that runs an older build, while holding the cluster at feature level 3. The scenario can then
-/// raise the level at any time, without another restart.
+/// Upgrades the one node that runs an older build, but prevents the cluster's feature level from rising above 3. The
+/// scenario can then let the level rise at any time, without another restart.
 fn upgrade_with_a_hold(stage: &mut ScenarioDriver) -> StepResult {
     hold_level(stage.world, true);
     stage.world.upgrade_all();

@@ -70,8 +70,8 @@ pub(super) fn unresponsive_survivor(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_move(SHARD, &[a, c])
 }
 
-/// Replaces an unresponsive voter, and then replaces the leader's replica. The second replacement joins as a learner
-/// after the shard's latest checkpoint was taken.
+/// Moves an unresponsive voter's replica to another node, and then does the same with the leader's replica. In the
+/// second move, the new replica joins as a learner after the shard's latest checkpoint was taken.
 pub(super) fn unresponsive_voter(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.lose(c);
@@ -86,9 +86,10 @@ pub(super) fn leader_replaced(stage: &mut ScenarioDriver) -> StepResult {
     stage.move_to(SHARD, &[d, b, c])
 }
 
-/// Checks that a quorum of an outdated Raft configuration can't elect a leader. The group grows from three voters to
-/// five while follower `c` is isolated and the acknowledgements of follower `b` are delayed. `b` and `c`, a quorum of
-/// the old configuration, are then partitioned from the rest.
+/// Checks that a quorum of an outdated Raft configuration can't elect a leader.
+///
+/// The group grows from three voters to five while one original follower is isolated and the other's acknowledgements
+/// are delayed. These two followers, a quorum of the old configuration, are then partitioned from the rest.
 pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
@@ -118,9 +119,11 @@ pub(super) fn old_quorum_restarts(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Grows the Raft group from three voters to five while follower `b` is down. `b` then receives all missed entries
-/// together and writes them in several WAL blocks, but crashes before the last block, which has the commit index.
-/// Finally, `b` is partitioned together with follower `c`, whose log is shorter.
+/// Makes a follower lose the commit index of a configuration change that it has already logged.
+///
+/// The Raft group grows from three voters to five while the follower is down. It then receives all missed entries
+/// together, and crashes before writing the last WAL block, which holds the commit index. Finally, it is partitioned
+/// from the group along with another follower that has a shorter log.
 pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.crash(b);
@@ -142,8 +145,8 @@ pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Crashes the leader when only one other replica, the voter being removed, knows that the group has left its joint
-/// configuration. The remaining replicas still need that replica's vote to elect a leader.
+/// Crashes the leader just after the group has left its joint configuration, when the only other replica that knows
+/// this is the voter being removed. The remaining replicas still need the removed voter's vote to elect a leader.
 pub(super) fn leader_lost_while_leaving(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -193,8 +196,9 @@ pub(super) fn removed_without_notification(stage: &mut ScenarioDriver) -> StepRe
     stage.move_to(META_SHARD, &[a, b, c, d, f])
 }
 
-/// Crashes both ends of a move while their WALs are slow: the destination before its new replica's first term is
-/// synced, and the source before its old replica's tombstone is synced.
+/// Crashes both nodes involved in a replica move, each while it has a slow WAL write in progress. The destination
+/// crashes before it has synced its new replica's first term. The source crashes before it has synced the record of its
+/// old replica's removal.
 pub(super) fn crashes_at_both_ends(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.world.machines[d].slow_factor = 300;
@@ -213,7 +217,8 @@ pub(super) fn crashes_at_both_ends(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Makes every snapshot install take longer than the leader retains its Raft log for lagging followers.
+/// Moves a replica to a node that installs Raft snapshots very slowly. Each installation takes longer than the leader
+/// retains its log for lagging followers.
 pub(super) fn slow_installs(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[a, b, d])?;
@@ -249,9 +254,11 @@ pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the other node is replaced", moves)
 }
 
-/// Corrupts the state of follower `b` while follower `c` is isolated. Then requests the removal of `c`, the only
-/// replica that can break the tie between the leader's state and that of `b`. `c` reconnects to the leader first, and
-/// to `b` a while later.
+/// Requests the removal of the only replica that can resolve a disagreement between the other two.
+///
+/// One follower is isolated while the other's state is corrupted, so that the leader and the corrupted follower have
+/// different digests and neither has a quorum. After its removal is requested, the isolated follower reconnects to the
+/// leader first, and to the corrupted follower a while later.
 pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
@@ -264,8 +271,8 @@ pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Isolates two of five voters and corrupts the state of a third. The two correct replicas that remain can't outvote
-/// the corrupted one with a quorum until the Raft group has shrunk.
+/// Isolates two of five voters and corrupts the state of a third. The two remaining correct replicas are not a quorum,
+/// so they can't outvote the corrupted one until the Raft group shrinks to three.
 pub(super) fn dispute_among_five(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.move_to(SHARD, &[a, b, c, d, e])?;

@@ -34,8 +34,8 @@ pub(super) fn chosen_rate(plan: &mut Plan) {
     plan.chunk_bytes_max = 64 * 1024;
 }
 
-/// Checks that rebuilding a lost 12 MiB replica runs faster than the rate limit for replica moves. At the default
-/// limit, the transfer would take seven ticks.
+/// Checks that the repair of a lost 12 MiB replica is allowed to exceed the default rate limit for replica moves. At
+/// that limit, the transfer would take seven Raft ticks.
 pub(super) fn accelerated_repair(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 192)
 }

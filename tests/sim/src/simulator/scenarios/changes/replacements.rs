@@ -21,8 +21,8 @@ pub(super) fn short_minutes(plan: &mut Plan) {
     plan.settings.silence_ticks = 20;
 }
 
-/// A new, empty node requests to replace a member that was already declared dead, using the same address. The address
-/// is free by then, but the old member must still be removed.
+/// Starts an empty node at the address of a member that was already declared dead, and has it request to replace that
+/// member. The old member must still be removed, even though its address is already free.
 pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
@@ -31,8 +31,8 @@ pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, lost)
 }
 
-/// A new, empty node requests to replace a live member, which must not be replaced. That member restarts occasionally,
-/// and so does the meta shard's leader, which decides on the request.
+/// Checks that a live member is not replaced when an empty node requests to take its place. In the meantime, the member
+/// restarts occasionally, and so does the meta shard's leader, which decides on the request.
 pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("restarts");
     let member = rng.usize(..6);
@@ -54,7 +54,7 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, member)
 }
 
-/// A new, empty node requests to replace a lost member while a network partition leaves that member's shard without a
+/// Checks that an empty node can't replace a lost member while a network partition leaves that member's shard without a
 /// quorum. The replacement must wait until the partition heals.
 pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     let [_, lost, away, ..] = stage.nodes(SHARD);
@@ -67,8 +67,8 @@ pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     until_replaced(stage, lost)
 }
 
-/// An empty node claims a lost member's address while repairs are paused. The replacement must wait until repairs
-/// resume.
+/// Checks that an empty node can't replace a lost member while the operator has paused repairs. The replacement must
+/// wait until repairs resume.
 pub(super) fn paused(stage: &mut ScenarioDriver) -> StepResult {
     set(stage, Setting::RepairPaused, Some(1))?;
     let lost = stage.nodes(SHARD)[1];

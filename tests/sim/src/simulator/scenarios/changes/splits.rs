@@ -59,9 +59,11 @@ pub(super) fn slow_node(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the slow node has the new shard", |world| holds(world, a, CHILD))
 }
 
-/// Crashes a node during a split, after it writes the child shard's files but before it records the new replica in its
-/// WAL. The node returns after the split, creates an empty replica, and crashes again before that replica receives its
-/// data.
+/// Crashes a node during a shard split, when it has written the child shard's files but has not yet recorded the new
+/// replica in its WAL.
+///
+/// The node returns after the split and creates an empty replica of the child shard. It then crashes again before that
+/// replica receives any data.
 pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.request_split()?;
@@ -88,9 +90,12 @@ pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_split()
 }
 
-/// After a split, crashes the parent shard's leader before it can commit the entry that drops the child shard's
-/// records. The checksum that the leader computed for those records is lost. Once the next leader has dropped them, all
-/// replicas restart and load files that still contain the records.
+/// Interrupts the cleanup after a shard split, in which the parent shard drops the records that now belong to the
+/// child.
+///
+/// The parent's leader crashes before it can commit the cleanup entry, and loses the checksum that it computed for
+/// those records. Once the next leader has dropped them, all replicas restart and load files that still contain the
+/// records.
 pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     let is_drop = |entry: &LogEntry| {
@@ -110,9 +115,10 @@ pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Keeps a node down during two shard splits. After restarting, the node is still busy with its first checkpoint while
-/// it applies the rest of the Raft log. Its next checkpoint therefore contains both writes to a child shard's range and
-/// the deletion of that range from the parent.
+/// Keeps a node down during two shard splits, so that it has to replay both when it restarts.
+///
+/// The node is still writing its first checkpoint while it applies the rest of the Raft log. Its next checkpoint of the
+/// parent shard therefore covers both writes to a range and the removal of that range by a split.
 pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
@@ -124,9 +130,11 @@ pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Keeps a node down during a split until it can no longer create the child shard from its own copy of the parent. By
-/// the time it returns, the child is itself being split and has lost another node, so the second split can't finish
-/// without the returning node.
+/// Keeps a node down during a shard split, for so long that it can't build the child shard from its own replica of the
+/// parent.
+///
+/// By the time the node returns, the child shard is itself being split and has lost another node. The second split
+/// therefore can't finish without the returning node.
 pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
@@ -151,8 +159,8 @@ pub(super) fn move_after_drop(stage: &mut ScenarioDriver) -> StepResult {
     stage.move_to(SHARD, &[a, b, d])
 }
 
-/// Waits until `node` has a quorum-confirmed checkpoint in which the parent shard of a split has dropped the child
-/// shard's records. That makes a compaction due. Also slows down all checkpoint threads.
+/// Waits until the parent shard of a split has dropped the child's records, and `node` has a quorum-confirmed
+/// checkpoint that reflects this. A compaction is then due. Also slows down the checkpoint threads of all nodes.
 fn until_drop_confirmed(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     stage.until_dropped(1)?;
     let index = stage.world.observer.header(SHARD).map(|header| header.index);

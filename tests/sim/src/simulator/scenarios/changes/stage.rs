@@ -26,8 +26,8 @@ pub(crate) const SHARD: ShardId = ShardId(1);
 pub(crate) const CHILD: ShardId = ShardId(2);
 /// One second, in microseconds.
 pub(crate) const SECOND: u64 = 1_000_000;
-/// An effectively infinite duration for the fault phase, in microseconds. Node joins and shard splits are scheduled at
-/// random within that phase, so with this duration they only happen when a scenario requests them.
+/// An effectively infinite duration, in microseconds, for a run's fault injection phase. Random node joins and shard
+/// splits are spread over that phase, so in practice they then only happen when a scenario requests them.
 pub(crate) const NEVER_MICROS: u64 = 1 << 60;
 /// Size of a [`large_value`], in bytes.
 pub(crate) const LARGE_VALUE_BYTES: usize = 64 * 1024;
@@ -74,8 +74,7 @@ impl<'a> ScenarioDriver<'a> {
         self.world.run_until(self.world.now + micros);
     }
 
-    /// Runs the simulation until `condition` first holds. On timeout, returns `description`, which describes the condition,
-    /// as the error.
+    /// Runs the simulation until `condition` holds. On timeout, returns `description` as the error.
     pub(crate) fn until(&mut self, description: &'static str, condition: impl Fn(&World) -> bool) -> StepResult {
         self.within(WAIT_MICROS_MAX, condition).then_some(()).ok_or(description)
     }
@@ -191,8 +190,8 @@ impl<'a> ScenarioDriver<'a> {
         self.until(description, |world| world.observer.groups.newest(SHARD).is_some_and(&predicate))
     }
 
-    /// Waits until the shard [`SHARD`] has entered and left a joint Raft configuration. When this returns, only the
-    /// leader knows that the change is committed.
+    /// Waits until the Raft group of [`SHARD`] has completed a change of its voters and left the joint configuration.
+    /// At that point, only the leader knows that the change is committed.
     pub(super) fn until_voters_changed(&mut self) -> StepResult {
         let before = self.world.observer.groups.newest(SHARD).map(|group| group.voters.clone());
         self.until_group("the voters have changed", |group| !group.is_joint() && Some(&group.voters) != before.as_ref())

@@ -63,7 +63,8 @@ fn grow(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the replica is gone", |world| world.membership.map.members.removed.is_empty())
 }
 
-/// Returns the response that the recorded machine received when it joined, with the first shard map that it stored.
+/// Returns the join response for the node whose disk was recorded. The response's shard map is replaced with the first
+/// one that the node stored on disk.
 pub(super) fn join_response(world: &World, moments: &[(Image, ExpectedState)]) -> Option<JoinResponse> {
     let machine = &world.machines[NODE];
     let stored = |(image, _): &(Image, ExpectedState)| {

@@ -45,8 +45,8 @@ pub struct CrashTestConfig {
     pub seed: u64,
     /// Approximate number of post-crash disk states to check.
     pub states: u64,
-    /// Number of additional runs that crash one machine and then keep the whole cluster running, instead of restarting
-    /// that machine in isolation.
+    /// Number of additional runs in which one machine crashes and then rejoins the running cluster. In all other runs,
+    /// the crashed machine is restarted without its peers.
     pub clusters: u64,
 }
 
@@ -60,12 +60,13 @@ pub struct Summary {
     pub parts: Vec<Part>,
     /// Number of disk states checked after a single crash.
     pub first: u64,
-    /// Number of disk steps for which every legal post-crash state was checked.
+    /// Number of disk operations at which the crash test was exhaustive, meaning that it checked every disk state that
+    /// a crash at that point could leave.
     pub complete: u64,
     /// Number of disk states checked after a second crash during recovery from the first.
     pub in_recovery: u64,
-    /// Number of disk states checked after a second crash that happened while a new WAL batch was overwriting the batch
-    /// torn by the first crash.
+    /// Number of disk states checked after two crashes that hit the same place in the WAL. The first crash tore a
+    /// write, and the second interrupted the write that replaced it.
     pub same_block: u64,
     /// Number of disk states checked after the process was killed without a power loss. Includes the states left by a
     /// further crash during or after the restart.
@@ -152,11 +153,13 @@ pub fn run(config: CrashTestConfig) -> Summary {
 
 /// Maximum number of disk states to check for each disk step during recovery.
 const RECOVERY_SUBSETS: usize = 3;
-/// Maximum number of disk steps by which a crash may roll back the key index.
+/// Maximum number of disk operations by which the key index may lag behind the rest of the disk after a simulated
+/// crash.
 const TREE_MOMENTS_BACK: usize = 300;
 /// Maximum number of disk states to check for each disk step while a torn WAL block is overwritten.
 const SAME_BLOCK_SUBSETS: usize = 32;
-/// Maximum payload size of the write that overwrites a torn WAL block, in bytes. This spans several sectors.
+/// Maximum payload size in bytes of the WAL batch that the test writes over a torn write after a crash. It is large
+/// enough to span several sectors.
 const SAME_BLOCK_BYTES: usize = 1_600;
 
 struct Crasher<'a> {
@@ -167,12 +170,12 @@ struct Crasher<'a> {
 }
 
 impl Crasher<'_> {
-    /// Simulates crashes at every disk operation of the recording, and checks the resulting disk states, up to a
-    /// configured total.
+    /// Simulates a crash at every disk operation of the recording, and checks recovery from the resulting disk states.
     ///
-    /// Half of that total goes to single crashes. It is spread evenly over the operations, and any unused share carries
-    /// over to later ones. If there are more operations than states to check, operations are sampled at random. An
-    /// eighth of the total goes to process kills, and the rest to second crashes.
+    /// The number of states to check is a fixed budget. Half of it goes to single power failures, an eighth to process
+    /// kills, and the rest to second crashes. The share for single power failures is spread evenly over the operations,
+    /// and whatever one operation doesn't use carries over to later ones. If that share is smaller than the number of
+    /// operations, they are sampled at random.
     fn crash_everywhere(&mut self, recording: &Recording) -> Result<(), String> {
         let steps = recording.moments.len() as u64;
         for (number, (image, expected)) in (0..).zip(&recording.moments) {
@@ -203,8 +206,10 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Restarts the machine from `disk` and checks its recovery. Half of the time, also simulates a second crash at
-    /// every disk operation of that recovery, unless `second_most` disk states from second crashes were already
+    /// Restarts the machine from `disk` and checks its recovery. In half of the calls, also simulates a second crash at
+    /// every disk operation of that recovery.
+    ///
+    /// `second_most` is the budget for second crashes: they are skipped once that many of their disk states have been
     /// checked.
     fn crash_twice(&mut self, disk: &SimDisk, expected: &ExpectedState, second_most: u64) -> Result<(), String> {
         if self.summary.in_recovery + self.summary.same_block >= second_most || self.rng.bool() {
@@ -217,7 +222,8 @@ impl Crasher<'_> {
     }
 
     /// Restarts the machine as if its process had been killed, then crashes it at every disk operation of its recovery.
-    /// Does nothing if `most` disk states resulting from kills were already checked.
+    ///
+    /// `most` is the budget for such kills: this does nothing once that many of their disk states have been checked.
     fn kill_first(&mut self, image: &Image, expected: &ExpectedState, most: u64) -> Result<(), String> {
         if self.summary.after_kill < most {
             let (in_recovery, same_block) = self.crash_at_each_recovery_step(&image.disk(), expected)?;
@@ -226,16 +232,16 @@ impl Crasher<'_> {
         Ok(())
     }
 
-    /// Returns a copy of `expected`. Half of the time, the copy's key index is rolled back to an older state, which a
-    /// crash can cause because the index is never synced.
+    /// Returns a copy of `expected` in which, half of the time, the key index is rolled back to an older state. A real
+    /// crash can do the same, because the index is never synced.
     fn with_stale_tree(&mut self, recording: &Recording, number: usize, expected: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
         let (_, older) = &recording.moments[number.saturating_sub(back)];
         ExpectedState { tree: older.tree.clone(), ..expected.clone() }
     }
 
-    /// Restarts the machine, then crashes it at every disk operation, first during recovery and then while it writes
-    /// its next WAL batch. Returns the number of disk states checked for the recovery and for the batch.
+    /// Restarts the machine and has it write one WAL batch, simulating a crash at every disk operation along the way.
+    /// Returns the number of disk states checked during the recovery, and the number checked during the write.
     fn crash_at_each_recovery_step(&mut self, disk: &SimDisk, expected: &ExpectedState) -> Result<(u64, u64), String> {
         let mut tape = Tape::new(self.restarter.node, disk);
         let recovered_log = self.restarter.restart_and_check(disk.clone(), expected, Some(&mut tape))?;

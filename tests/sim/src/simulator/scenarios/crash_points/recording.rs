@@ -67,7 +67,7 @@ impl Kind {
 pub struct Part {
     /// The name of the phase, as shown in the test summary.
     pub name: &'static str,
-    /// The range of recorded disk steps that this phase covers.
+    /// The range of recorded disk operations that belong to this phase of the run.
     pub steps: Range<usize>,
     /// Number of disk states checked after a first crash during this phase.
     pub states: u64,
@@ -80,7 +80,8 @@ pub(super) struct Recording {
     pub(super) parts: Vec<Part>,
     /// The cluster's response to the recorded machine's join request, or `None` if the machine is an initial member.
     pub(super) newcomer: Option<JoinResponse>,
-    /// An image of the disk before each step, with the state that must be recoverable after a crash at that step.
+    /// An image of the disk before each disk operation, with the state that must be recoverable after a crash at that
+    /// point.
     pub(super) moments: Vec<(Image, ExpectedState)>,
     /// The digest of every replica state that occurred on any node, by shard and log index.
     pub(super) digests: BTreeMap<(ShardId, LogIndex), Digest>,
@@ -91,7 +92,7 @@ pub(super) struct Recording {
 /// Statistics on a recorded run, used to confirm that it exercises the intended kinds of disk activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecordingStats {
-    /// Number of steps that the recorded disk performed.
+    /// Number of disk operations in the recorded run, each of which is a possible crash point.
     pub steps: usize,
     /// Number of checkpoints written, across all nodes.
     pub checkpoints: u64,

@@ -39,8 +39,8 @@ pub(super) struct Restarter<'a> {
     machine: Machine,
     outputs: Vec<Output>,
     inputs: Vec<Input>,
-    /// Number of recovered replica states whose digest was compared with the digest from the original run. The next
-    /// field, `not_seen`, counts the states for which the original run recorded no digest.
+    /// Number of replica states, recovered after a crash, whose digest was compared with the digest from the original
+    /// run. States for which that run recorded no digest are counted in `not_seen` instead.
     pub(super) compared: u64,
     pub(super) not_seen: u64,
 }

@@ -11,15 +11,15 @@ use fastrand::Rng;
 /// A subset of the unsynced disk changes, identified by their indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subset {
-    /// The disk changes whose index corresponds to a set bit in this mask.
+    /// The unsynced disk changes whose indexes correspond to the set bits of this mask.
     Bits(u64),
-    /// All disk changes before the given index.
+    /// The unsynced disk changes before the given index.
     First(usize),
-    /// All disk changes from the given index onwards.
+    /// The unsynced disk changes from the given index onwards.
     From(usize),
-    /// Only the disk change at the given index.
+    /// Only the unsynced disk change at the given index.
     Only(usize),
-    /// All disk changes except the one at the given index.
+    /// All unsynced disk changes except the one at the given index.
     Without(usize),
     /// A pseudorandom subset, given by a seed and the percentage probability that each index is included.
     Drawn(u64, u8),

@@ -17,8 +17,8 @@ const MIB: u64 = 1024 * 1024;
 /// Capacity of the disk in the full-disk scenarios, in bytes. Deleting two fifths of the values that fit on it is
 /// enough to trigger a major compaction.
 const DISK_BYTES: u64 = 36 * MIB;
-/// Number of writes per second in the full-disk scenarios. The rate takes into account that a node only learns the size
-/// of its files about once per second.
+/// Number of writes per second in the full-disk scenarios. The rate allows for the fact that a node only measures the
+/// size of its files about once per second.
 const WRITES_PER_SECOND: u64 = 20;
 
 pub(crate) fn always_compressed(plan: &mut Plan) {
@@ -102,9 +102,11 @@ pub(crate) fn one_small_disk(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
 }
 
-/// Configures a single node with a small disk, like `one_small_disk`, but with a disk reserve set by the operator. Puts
-/// then leave free space only for the WAL, and not for a compaction. The WAL would take half the disk if it used all
-/// its spare segments, but the writes are too slow for that.
+/// Configures a single node with a small disk, like `one_small_disk`, but as if the operator had set the disk reserve
+/// explicitly. The node then keeps space free only for the WAL, and not for compactions.
+///
+/// The WAL is allowed enough spare segments to take up half the disk, but the writes are too slow for it to use them
+/// all.
 pub(crate) fn chosen_reserve(plan: &mut Plan) {
     one_small_disk(plan);
     plan.storage.merge_room_percent = 0;

@@ -21,8 +21,8 @@ use crate::simulator::{
     world::data::key,
 };
 
-/// Maximum number of keys that one Raft entry expires. The shard may exceed this to keep up with recent writes that set
-/// new deadlines.
+/// The usual limit on the number of keys that one Raft entry expires. The shard may exceed it to keep up with a high
+/// rate of writes that set a TTL.
 const KEYS_PER_EXPIRY_MAX: usize = 256;
 /// Number of keys per hash tag, all of which are written by one transaction.
 const KEYS_PER_TAG: usize = 128;
@@ -60,8 +60,8 @@ fn transfer(stage: &mut ScenarioDriver, to: usize) -> StepResult {
     stage.until("the leadership has moved", |world| world.leader_of(SHARD) == Some(to))
 }
 
-/// Writes a key with a TTL so long that the shard only writes its clock to the Raft log every 8 s. Returns the
-/// simulated time at which the key should expire.
+/// Writes a key with a TTL, and returns the simulated time at which it should expire. The TTL is long enough that the
+/// shard only records the current time in its Raft log every 8 s.
 fn write_with_long_ttl(stage: &mut ScenarioDriver) -> Result<u64, &'static str> {
     stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::SHARED_TIME))?;
     write_with_ttl(stage, 0, 250)
@@ -77,8 +77,8 @@ pub(crate) fn election(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Checks that a key expires on time after leadership moves to a freshly restarted replica, which must receive the
-/// shard's time with the transfer.
+/// Checks that a key expires on time after leadership is transferred to a replica that has just restarted. The new
+/// leader must learn the shard's TTL clock as part of the transfer.
 pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_with_ttl(stage, 0, 30)?;
     stage.run_for(20 * SECOND);
@@ -90,12 +90,12 @@ pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Runs the simulation for `micros` microseconds, and returns by how much the shard's clock fell behind in the
-/// meantime.
+/// Runs the simulation for `micros` microseconds, and returns how far the shard's TTL clock fell behind during that
+/// time.
 ///
-/// The clock falls behind while the shard is leaderless and a `Time` command is in a Raft log but not yet applied
-/// anywhere, because replicas measure elapsed time from when they apply that command. `timed` tracks the log index of
-/// the latest `Time` command.
+/// Replicas count time from the moment they apply a `Time` command. The clock therefore falls behind while the shard
+/// has no leader and such a command is logged but not yet applied anywhere. `timed` tracks the log index of the latest
+/// `Time` command.
 fn run_measuring_lost_time(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex>) -> u64 {
     const STEP_MICROS: u64 = 10_000;
     let note = |entry: &LogEntry| {
@@ -148,9 +148,10 @@ pub(crate) fn restart_of_all(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Checks that a deposed leader's outdated estimate of the shard's clock doesn't expire a key early. The followers
-/// restart while the leader is paused, so the shard's clock falls behind that estimate. A key is then written with a
-/// TTL, and the old leader regains leadership.
+/// Checks that a deposed leader doesn't expire a key early when it regains leadership.
+///
+/// The followers restart while the leader is paused, so the shard's TTL clock falls behind the old leader's estimate of
+/// it. A key is then written with a TTL, and leadership is transferred back to the old leader.
 pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
     let first_due = write_with_long_ttl(stage)?;
     stage.run_for(6 * SECOND);

@@ -15,11 +15,11 @@ use crate::simulator::{
 };
 
 const VALUE_BYTES: usize = 64 * 1024;
-/// The numbers of the keys that the scenario deletes. Their values add up to three times as many bytes as a scan may
-/// read for one page.
+/// The range of key numbers that the scenario deletes. Together, their values are three times as large as the read
+/// limit for one scan page.
 const DELETED: std::ops::Range<usize> = 100..196;
-/// Maximum number of bytes that a scan may read in one event loop turn. This is the turn's byte budget, plus the read
-/// limit for one page of results, plus the final read that exceeds that limit.
+/// Maximum number of bytes that a scan may read in one iteration of the event loop. This is the sum of the iteration's
+/// byte budget, the read limit for one page of results, and the final read that overshoots that limit.
 const TURN_BYTES_MAX: usize = VALUE_BYTES + (2 << 20) + ((1 << 20) + 2 * VALUE_BYTES);
 
 pub(crate) fn small_turns(plan: &mut Plan) {

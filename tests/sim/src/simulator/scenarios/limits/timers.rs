@@ -114,7 +114,7 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
 }
 
 /// Keeps `readers` read-only transactions in flight for `micros` microseconds. Each transaction reads one key in the
-/// shard `primary`, which decides its commit, and one key in the topic partition.
+/// topic partition, and one in `primary`, the shard that decides whether the transaction commits.
 fn read_for(
     world: &mut World,
     partition: &Partition,
@@ -153,8 +153,8 @@ fn read_for(
     Ok(())
 }
 
-/// Configures a single node with a small disk. Half of the seeds simulate a disk reserve set by the operator, in which
-/// case the node keeps no extra space free for compactions.
+/// Configures a single node with a small disk. In half of the seeds, the node keeps no extra space free for
+/// compactions, as happens when the operator sets the disk reserve explicitly.
 pub(crate) fn small_disk(plan: &mut Plan) {
     one_small_disk(plan);
     if plan.stream("reserve").bool() {
@@ -208,8 +208,8 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
     Ok(())
 }
 
-/// Writes large values directly to a topic's timer keys, although the keys declare a message size of zero. These
-/// invalid timers must expire like ordinary keys.
+/// Checks that forged timers of a topic expire like ordinary keys. The test writes large values directly to keys that
+/// normally hold delayed messages, but whose names declare a message size of zero.
 pub(crate) fn forged_timers(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     create_partition(stage)?;

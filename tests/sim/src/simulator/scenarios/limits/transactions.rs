@@ -21,8 +21,8 @@ use crate::simulator::{
 const OTHER_SHARD: ShardId = ShardId(2);
 /// Length of one measurement period, in microseconds. Readers must make progress in every period.
 const PERIOD_MICROS: u64 = 4 * SECOND;
-/// Number of periods over which the writer's throughput is measured. A single period is too noisy: the writer takes
-/// turns with the readers and only gets three turns per period, each delayed by a random backoff.
+/// Number of periods over which the writer's throughput is measured. A single period would be too noisy, because the
+/// writer alternates with the readers and only gets three turns per period, each after a random backoff.
 const PERIODS: usize = 6;
 
 pub(crate) fn two_shards(plan: &mut Plan) {
@@ -31,9 +31,9 @@ pub(crate) fn two_shards(plan: &mut Plan) {
 
 /// Checks that at least one transaction commits every second when transactions lock two keys in opposite orders.
 ///
-/// Clients without sessions repeatedly write the same two keys, or in some runs only read them. Half of the clients use
-/// the first key's shard as the primary shard, and half use the second key's. Either one or two nodes coordinate the
-/// transactions. Retries stay in lockstep unless they back off for different times.
+/// Clients without sessions repeatedly write the same two keys, or in some runs only read them. For half of the
+/// clients, the first key's shard decides the commit, and for the other half the second key's does. Either one or two
+/// nodes coordinate the transactions. Conflicting transactions keep colliding unless they back off for different times.
 pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("callers");
     let callers = [8, 32][rng.usize(..2)];

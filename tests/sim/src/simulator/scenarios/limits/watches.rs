@@ -20,11 +20,11 @@ pub(crate) fn short_history(plan: &mut Plan) {
     plan.workload.operations_per_second = 100;
 }
 
-/// Checks that an idle watch keeps its position while other keys change for much longer than the retained change
-/// history covers, even when the watch is restarted from its resume token.
+/// Checks when a watch of one key loses its position in the change history.
 ///
-/// The client then stops reading while the watched key changes. The watch must now report lost history, and the nodes
-/// must not use extra memory for it.
+/// First, only other keys change, for much longer than the history covers. The watch must keep its position, even when
+/// it is restarted from its resume token. Then the client stops reading while the watched key changes. The watch must
+/// now report lost history, and the nodes must not use extra memory for it.
 pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.add_watch(KeyRange::key(&key(0, 0)), false, 0);
     run_checking_history_size(stage, 12);

@@ -10,8 +10,8 @@ use crate::simulator::{
 };
 
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
-/// Maximum time to elect a new leader with read leases enabled, in microseconds. To protect the old leader's lease,
-/// followers withhold their votes for 375 ms, and only notice on their next tick that this time is up.
+/// Maximum time to elect a new leader with read leases enabled, in microseconds. Followers withhold their votes for 375
+/// ms to protect the old leader's lease, and may then need up to one more tick to notice that they can vote again.
 const ELECTION_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
 /// Maximum time to elect a new leader when the election involves a node with a slow disk, in microseconds. This allows
 /// for a slow WAL sync in each phase of the election, but not for the slow node's own election timeout, which is over a

@@ -11,8 +11,8 @@ use crate::simulator::{
 
 const LEADER_TRANSFER_MICROS_MAX: u64 = 60 * MILLI;
 
-/// Configures two shards with many writes, some async and some without a session. Lookups miss the cache, so entries
-/// are applied late.
+/// Configures two shards with many writes, some of them async and some without a client session. A fifth of the key
+/// lookups miss the cache, which delays applying entries.
 pub(super) fn mixed_writes(plan: &mut Plan) {
     plan.shards = 2;
     plan.workload.operations_per_second = 400;

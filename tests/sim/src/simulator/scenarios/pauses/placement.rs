@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Timeout for all shards to reach their preferred leaders again after a placement change, in seconds. It allows for
-/// the one-minute wait between two transfers of the same shard to its preferred leader.
+/// Timeout for all shards to return to their preferred leaders after a placement change, in seconds. It exceeds a
+/// minute because a shard waits that long between two such leadership transfers.
 const SETTLE_AGAIN_SECONDS: u64 = 80;
 
 pub(super) fn any_size(plan: &mut Plan) {
@@ -43,8 +43,8 @@ pub(super) fn one_large_key(plan: &mut Plan) {
     plan.workload.operations_per_second = 10;
 }
 
-/// Fails the run unless leaderships are evenly spread over the nodes. Leadership can only move to another replica of
-/// the same shard, so a leader's shard count is only compared with those of the nodes that host such replicas.
+/// Fails the run unless leaderships are evenly spread over the nodes. They are uneven if a shard's leader leads at
+/// least two more shards than another node that has a replica of that shard, and so could take it over.
 fn expect_even(stage: &mut ScenarioDriver) {
     let counts = leaderships(stage.world);
     let is_uneven = stage.world.membership.map.shards[1..].iter().any(|row| {

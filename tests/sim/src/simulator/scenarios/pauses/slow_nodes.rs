@@ -44,8 +44,8 @@ fn without_changes(stage: &mut ScenarioDriver, part: impl FnOnce(&mut ScenarioDr
     }
 }
 
-/// Waits for the leaders to settle, randomly either gathered on one node or spread. Returns a node that leads at least
-/// one shard.
+/// Chooses at random between placing all leaders on one node and spreading them over the nodes, and waits until the
+/// leaders are in place. Returns a node that leads at least one shard.
 fn settled_leader(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
     if stage.world.plan.stream("mode").bool() {
         return stage.gather();

@@ -99,8 +99,8 @@ pub(super) fn drain_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Makes the zone of the first two nodes the leader zone, and waits for all leaders to move there. Returns one of those
-/// nodes that leads a shard.
+/// Configures the cluster to place its leaders in the zone of the first two nodes, and waits for all leaders to move
+/// there. Returns a node in that zone that leads a shard.
 fn settle_in_the_leader_zone(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
     stage.until("the zones are known", |world| world.membership.map.nodes.iter().all(|node| !node.zone.is_empty()))?;
     let zone = zone_hash(&stage.world.membership.map.nodes[0].zone);
