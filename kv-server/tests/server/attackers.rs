@@ -104,9 +104,11 @@ async fn read_grants(mut read: OwnedReadHalf, window: &Semaphore) -> std::io::Re
     }
 }
 
-/// Connects to `address` and sends each of `messages` as a gRPC message on its own HTTP/2 stream. Each element is a
-/// pair of the length to declare and the number of bytes to actually send. Obeys HTTP/2 flow control, because a
-/// protocol violation would close the connection. Returns only when the connection is closed or fails.
+/// Connects to `address` and sends incomplete gRPC messages, each on its own HTTP/2 stream. Returns only when the
+/// connection is closed or fails.
+///
+/// Each element of `messages` gives the length that a message declares, and the number of bytes to actually send. The
+/// sender obeys HTTP/2 flow control, because a protocol violation would close the connection.
 async fn send_partial_messages(address: SocketAddr, messages: &[(usize, usize)]) {
     let (read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
     let window = Semaphore::new(65_535);

@@ -30,8 +30,8 @@ use crate::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// The smallest memory budget for client requests and responses that a node allows. With this budget, a connection is
-/// limited to 320 HTTP/2 streams, of which 256 can be streaming calls.
+/// The lowest memory budget for client requests and responses that a node can be configured with. It limits a
+/// connection to 320 HTTP/2 streams, of which 256 can be streaming calls.
 const SMALL_MEMORY_BYTES: usize = 8 * MIB;
 const LARGE_VALUE_BYTES: usize = 150_000;
 /// How long a node's call queue may stall. If no call finishes for this long, the node rejects the queued calls.
@@ -63,9 +63,10 @@ async fn slow_channel(cluster: &TestCluster) -> Channel {
     endpoint(cluster).initial_connection_window_size(65_535).connect().await.unwrap()
 }
 
-/// Makes `count` concurrent calls, and asserts that all succeed. A call is retried if the node rejected it for a reason
-/// that depends on the machine's speed: too many requests were waiting, or the queue of calls stalled. A stall is only
-/// tolerated once `STALL_TIMEOUT` has elapsed.
+/// Makes `count` concurrent calls, and asserts that all succeed.
+///
+/// Two kinds of rejection depend on the machine's speed, and are retried: too many requests were waiting, or the node's
+/// queue of calls stopped moving. The second is only accepted once `STALL_TIMEOUT` has elapsed.
 async fn assert_all_succeed(count: usize, call: impl AsyncFn() -> Result<(), Status>) {
     let began = Instant::now();
     let retried = async || loop {

@@ -61,8 +61,8 @@ async fn a_stream_answers_every_operation_and_requires_a_handshake() {
     assert_eq!((kinds[&3], kinds[&4]), (v1::ErrorKind::Invalid, v1::ErrorKind::Invalid));
 }
 
-/// Waits until, in every shard, the replica on `node` is either the leader or a follower whose progress, as reported by
-/// the leader, satisfies `is_so`.
+/// Waits until every shard's leader reports a follower status for `node` that satisfies `is_so`. Shards that `node`
+/// itself leads are exempt.
 async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool) {
     loop {
         let status = client.status().await.unwrap();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 /// How long puts run against the healthy cluster before the fault is injected.
 pub const HEALTHY: Duration = Duration::from_secs(2);
-/// Time that a cluster is given to react to a slow disk. The p99 latency reported for after the fault only covers puts
-/// that start at least this long after it was injected.
+/// Time that a cluster is given to react to a slow disk. Puts that start within this time of the fault are excluded
+/// from the reported post-fault p99 latency.
 pub const REACTION: Duration = Duration::from_secs(5);
 /// Bucket width of a latency timeline. Each bucket holds the highest latency among the puts that started in it.
 pub const INTERVAL: Duration = Duration::from_millis(100);

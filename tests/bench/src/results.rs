@@ -53,17 +53,19 @@ pub const CHECKPOINT_BYTES: &str = "checkpoint B/put";
 /// Metric name for the bytes read from the storage device per operation, summed over all nodes.
 pub const DEVICE_BYTES: &str = "B from the device/op";
 
-/// Metric name for read amplification: the bytes read through system calls per byte of data that a replica stores.
+/// Metric name for read amplification: the bytes that the servers read through system calls, divided by the bytes of
+/// keys and values that were put, counting every replica.
 pub const READ: &str = "rchar per byte";
-/// Metric name for write amplification: the bytes written through system calls per byte of data that a replica stores.
+/// Metric name for write amplification: the bytes that the servers wrote through system calls, divided by the bytes of
+/// keys and values that were put, counting every replica.
 pub const WRITTEN: &str = "wchar per byte";
 /// Metric name for resident memory in MiB, averaged over the nodes. The maximum over all rounds is reported.
 pub const MEMORY: &str = "memory MiB";
 /// Metric name for the total size of one node's files in MiB. The maximum over all rounds is reported.
 pub const DISK: &str = "disk MiB";
 
-/// The topology of a kv benchmark cluster: how many server processes it has, how they become part of it, and how many
-/// members each one runs.
+/// The topology of a kv benchmark cluster: how many server processes bootstrap it, how many join later, and how many
+/// nodes each process runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Topology {
     /// Number of server processes that bootstrap the cluster.
@@ -115,8 +117,8 @@ pub struct Series {
 }
 
 impl Series {
-    /// The placeholder workload name under which failover metrics are saved. A real name is not needed, because each
-    /// metric's name already includes the injected fault.
+    /// The value of the `workload` field in failover results, which have no real workload name. The injected fault is
+    /// part of each metric's name instead.
     pub const OPERATIONS: &str = "operations";
 
     /// Creates a series, rounding the values to four decimal places.
@@ -144,7 +146,7 @@ pub enum Line {
 /// The parsed contents of the results file, without superseded results.
 #[derive(Debug)]
 pub(crate) struct Results {
-    /// The setups of the benchmark sessions that still have results which were not superseded.
+    /// The machine and server versions of each benchmark session, omitting sessions whose results were all superseded.
     pub(crate) setups: Vec<Setup>,
     pub(crate) series: Vec<Series>,
 }

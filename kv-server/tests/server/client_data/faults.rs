@@ -111,9 +111,10 @@ async fn a_scan_and_a_watch_continue_during_writes_and_a_split() {
     }
 }
 
-/// Checks that watches whose events are never read do not stall other watches. The test opens more watches than one
-/// connection has HTTP/2 streams, and leaves more data unread than the flow-control window of a connection for batched
-/// requests can hold.
+/// Checks that watches whose events are never read do not stall other watches.
+///
+/// The test opens more watches than a single connection has HTTP/2 streams. It also leaves enough data unread to fill
+/// the flow-control window of the connections that carry the client's batched requests.
 #[tokio::test]
 #[ignore = "slow"]
 async fn watches_that_are_not_read_stall_no_other() {

@@ -15,7 +15,8 @@ use super::{
     *,
 };
 
-/// Publishes and claims `batches` maximum-size batches, and schedules every message for a retry after `pause`.
+/// Publishes `batches` full batches of messages, receives them as a consumer, and schedules every message for a retry
+/// after `pause`.
 async fn postpone(topic: &Topic, batches: usize, pause: Duration) {
     let mut claimed = Vec::new();
     for _ in 0..batches {

@@ -15,8 +15,8 @@ use crate::{
     support::{checkpoint_files, data_files, metric, random_value, start_cluster, until_layout},
 };
 
-/// Number of keys written per batch, for a total of 400 kB of values. A much larger batch would produce a delta
-/// checkpoint file that stays uncompressed until the node's write load subsides.
+/// Number of keys written per batch, for a total of 400 kB of values. The batch is kept small because a node leaves
+/// large delta files uncompressed until its write load subsides.
 const BATCH_KEYS: usize = 20;
 const VALUE_BYTES: usize = 20_000;
 const BATCH_BYTES: f64 = (BATCH_KEYS * VALUE_BYTES) as f64;
@@ -62,8 +62,9 @@ impl Node {
         self.cluster.ready().await.unwrap();
     }
 
-    /// Keeps overwriting one key until the shard has a checkpoint file with format version 2. This can take a moment,
-    /// because a shard adopts a new feature level some time after the cluster does.
+    /// Keeps overwriting one key until the shard has a checkpoint file in format 2, the format that supports
+    /// compression. This can take a moment, because a shard adopts a new feature level some time after the cluster
+    /// does.
     async fn until_format_2(&self) {
         until(async || {
             self.client.put("probe", random_value("probe", 12_000)).await.unwrap();

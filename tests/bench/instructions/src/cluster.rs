@@ -201,8 +201,8 @@ impl Cluster {
     }
 }
 
-/// Stands in for a new node's checkpoint thread: returns the completion event for a job that loads a replica's state.
-/// Panics on any other kind of job.
+/// Fakes the checkpoint thread of a new node, by immediately returning the completion event for a job that loads a
+/// replica's state. Panics on any other kind of job.
 fn load(job: CheckpointJob) -> CheckpointEvent {
     let CheckpointJob::Load { shard, replica, initial: Some(header), .. } = job else {
         panic!("the load is too small for a checkpoint: {job:?}")

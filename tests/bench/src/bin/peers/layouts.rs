@@ -78,8 +78,7 @@ async fn measure(
     Ok([(PER_SECOND, window.per_second()), (CPU, cpu_micros), (ERRORS, window.record.failures() as f64)].into())
 }
 
-/// Returns the average number of peers per node, counting only the peers with which the node shares at least one data
-/// shard.
+/// Returns the average number of other nodes with which a node has at least one data shard in common.
 fn partners(layout: &Layout) -> f64 {
     let mut pairs = BTreeSet::new();
     for nodes in layout.shards.iter().filter(|shard| shard.arc.is_some()).map(Shard::nodes) {

@@ -34,7 +34,7 @@ use crate::{
     systems::{self, System},
 };
 
-/// Minimum number of client connections. With this many, more operations are in flight than a node handles in one
+/// Minimum number of client connections. This is enough to keep more operations in flight than a node can handle in one
 /// iteration of its event loop.
 const CONNECTIONS: usize = 8;
 /// Number of operations per batch message. Each connection has at most `OUTSTANDING` operations in flight.
@@ -153,8 +153,8 @@ async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1:
     Ok((host, map))
 }
 
-/// Returns encoded request batches with one get or put for each key that the node `member` owns, in random order.
-/// Leftover keys that would not fill a whole batch are dropped.
+/// Builds encoded request batches for the node `member`, with one get or put for each key that it owns, in random
+/// order. A final, partial batch is dropped.
 fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Bytes> {
     let operation = |id: u64| {
         let key = Bytes::from(format!("{id:016}"));

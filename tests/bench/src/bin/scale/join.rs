@@ -16,8 +16,8 @@ use kv_sim::disk::MemoryStore;
 
 use crate::{MEMBERS, REPLICATION, host_of, zone_of};
 
-/// Size limit for an incremental shard map update, in bytes per shard whose entry changed or whose replicas are planned
-/// to move. The limit also allows the same number of bytes for the update's fixed overhead.
+/// Maximum size of an incremental shard map update, in bytes per affected shard. A shard is affected if its entry
+/// changed or its replicas are planned to move. The update may also use this many bytes for its fixed overhead.
 const BYTES_PER_ROW_MAX: usize = 64;
 
 /// The meta shard's state machine and its in-memory store.
@@ -152,8 +152,10 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     }
 }
 
-/// Returns the number of replicas that the newly joined host should receive. Each zone holds one replica of every
-/// shard, so a host in a zone with more hosts than the others gets fewer replicas than the cluster-wide average.
+/// Returns the number of replicas that the newly joined host should receive.
+///
+/// This is below the cluster-wide average if the host's zone has more hosts than the other zones, because each zone
+/// holds exactly one replica of every shard.
 fn share_of_last_host(map: &ShardMap) -> f64 {
     let shards = (map.shards.len() - 1) as f64;
     let zone = zone_of(NodeId(map.nodes.len() as u64));
@@ -177,8 +179,8 @@ fn check_spread(map: &ShardMap) -> Result<(), String> {
     map.shards.iter().find(is_crowded).map_or(Ok(()), |row| Err(format!("too close together: {row:?}")))
 }
 
-/// Returns the number of new replicas that the replica moves planned in `map` would create. Fails if any of those
-/// replicas is not on `host`.
+/// Returns the number of replicas that the moves planned in `map` would create. Fails if any of them would be created
+/// outside `host`.
 fn moves_to(host: NodeId, map: &ShardMap) -> Result<usize, String> {
     let planned =
         map.members.plans.iter().flat_map(|(shard, plan)| plan.replicas.iter().map(move |place| (*shard, place)));

@@ -61,7 +61,8 @@ impl Schedule {
     }
 }
 
-/// Maps each watched key that was written but has not expired yet to the earliest time at which it may expire.
+/// The earliest time at which each key may expire. Contains the watched keys that were written and have not expired
+/// yet.
 #[derive(Clone, Default)]
 struct Deadlines(Arc<Mutex<HashMap<Bytes, Instant>>>);
 

@@ -34,8 +34,8 @@ use crate::{systems::NODES, values::new_value};
 
 /// Interval between the starts of consecutive puts.
 const PACE: Duration = Duration::from_millis(1);
-/// Interval between the starts of the fixed-rate puts while other clients saturate the cluster. With a shorter
-/// interval, puts would pile up in etcd's queues and time out.
+/// Interval between the failover benchmark's fixed-rate puts when other clients are also saturating the cluster. With a
+/// shorter interval, puts would pile up in etcd's queues and time out.
 const SATURATED_PACE: Duration = Duration::from_millis(20);
 /// Length of the initial part of a failover run, over which the baseline latency is measured. Puts that start in this
 /// period complete before the fault is injected, even on a saturated cluster.

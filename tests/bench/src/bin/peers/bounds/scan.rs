@@ -24,8 +24,10 @@ use super::{
 use crate::measure::cpu_of_threads;
 
 const PREFIX: &str = "scan/";
-/// How the data is loaded into kv, as (concurrent writes, keys per write). `ETCD_WRITES` is the equivalent for etcd.
-/// etcd is loaded with multi-key transactions only because they are many times faster than single puts.
+/// The number of concurrent writes, and the number of keys per write, with which the scan benchmark loads its data into
+/// kv.
+///
+/// etcd uses `ETCD_WRITES` instead, because it loads multi-key transactions many times faster than single puts.
 const KV_WRITES: (usize, usize) = (256, 1);
 const ETCD_WRITES: (usize, usize) = (4, 100);
 /// Delay before each scan, which lets the servers finish background work.
@@ -92,8 +94,8 @@ async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, S
     Ok(stores[0].clone())
 }
 
-/// Loads a new kv cluster, waits until checkpoints have flushed all entries from the memtables to disk, and measures a
-/// scan.
+/// Measures a scan that is served from disk. Starts a new kv cluster, writes `entries`, and waits until they are all
+/// flushed from the memtables before scanning.
 async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Scanned, String> {
     let cluster = run.cluster(&EARLY_CHECKPOINTS).await?;
     let store = fill(&cluster, entries).await?;

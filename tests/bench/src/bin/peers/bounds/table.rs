@@ -70,7 +70,7 @@ impl Row {
         if values.len() > 1 { format!("{} ({} to {})", at(0.5), at(0.0), at(1.0)) } else { at(0.5) }
     }
 
-    /// Returns two table cells: a description of the row's bound, and whether kv met it.
+    /// Returns two table cells: the row's performance target, and whether kv met it.
     fn verdict(&self) -> (String, String) {
         let kv = quantile(&self.kv, 0.5);
         let etcd = quantile(&self.etcd, 0.5);

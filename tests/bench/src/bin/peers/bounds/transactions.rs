@@ -20,7 +20,7 @@ use crate::measure::Usage;
 
 /// Number of concurrent client tasks, each with one operation in flight.
 const CALLERS: usize = 64;
-/// Number of keys per client task. Must be divisible by the number of keys in each benchmarked transaction.
+/// Number of keys that each client task writes. It must be a multiple of every transaction size in the benchmark.
 const KEYS: usize = 32;
 
 /// The kind of write that a workload issues.
@@ -113,8 +113,8 @@ struct Caller {
     store: Store,
     /// The keys that this task owns, each with the revision of its latest write.
     keys: Vec<(String, u64)>,
-    /// Number of times this task has overwritten all of its keys. Also used as the random seed for the latest value
-    /// written.
+    /// Number of times this client task has overwritten all of its keys. This number also seeds the random value that
+    /// was written last.
     passes: u64,
 }
 
@@ -145,8 +145,8 @@ impl Caller {
         Ok(())
     }
 
-    /// Verifies that a transaction has no effect if it expects an outdated revision for one of its keys, and that every
-    /// key still holds the last value written to it.
+    /// Verifies that a transaction with an outdated expected revision has no effect. Then verifies that each of this
+    /// client task's keys holds the last value written to it.
     async fn check(self) -> Result<(), String> {
         let mut stale = self.keys.clone();
         stale[KEYS - 1].1 -= 1;

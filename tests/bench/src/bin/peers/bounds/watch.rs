@@ -31,8 +31,7 @@ const WATCHERS: u64 = 10_000;
 /// How long the watchers stay idle while their memory and CPU use is measured. This is long enough for kv to send each
 /// watcher two progress notifications with a new resume token.
 const QUIET: Duration = Duration::from_secs(11);
-/// Stride of the final check that the watchers still work: one in every `CHECKED_EVERY` watchers is sent an event and
-/// must receive it.
+/// At the end of the benchmark, one in this many watchers is sent an event, to check that the watchers still work.
 const CHECKED_EVERY: usize = 100;
 /// Maximum number of watch streams per connection, the same as in kv-client.
 const STREAMS_MAX: usize = 128;
@@ -59,9 +58,10 @@ pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String
     Ok(())
 }
 
-/// Opens a watch on `node` and measures how long each put's event takes to arrive. Returns two lists of latencies in
-/// milliseconds: one measured from the put's acknowledgement (negative if the event arrived first), and one measured
-/// from the start of the put.
+/// Opens a watch on `node`, and measures how long the event for each put takes to arrive.
+///
+/// Returns two lists of latencies in milliseconds. The first is measured from the put's acknowledgement, and is
+/// negative if the event arrived earlier. The second is measured from the start of the put.
 async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), String> {
     let store = cluster.store().await?;
     let watched = [(1, Watched::Prefix(PREFIX.to_owned()))];

@@ -135,8 +135,8 @@ impl Watches {
     }
 }
 
-/// Returns a stream that yields `requests` in order, waiting for and consuming one permit from the semaphore `room`
-/// before each. The stream stays open after the last request.
+/// Returns a stream that yields `requests` in order, consuming one permit from the semaphore `room` for each. The
+/// stream waits while no permit is available, and stays open after the last request.
 fn paced<T: Send>(requests: Vec<T>, room: Arc<Semaphore>) -> impl Stream<Item = T> + Send {
     let sent = stream::iter(requests).then(move |request| {
         let permit = room.clone().acquire_owned();

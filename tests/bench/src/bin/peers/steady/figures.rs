@@ -15,8 +15,10 @@ use crate::{measure::Usage, systems::NODES};
 
 const MIB: f64 = 1_048_576.0;
 
-/// The measurements from one system's turn in a benchmark round. Throughput and latencies cover only the measurement
-/// window. Operation counts and resource usage also include the operations before and after that window.
+/// The measurements of one system in one benchmark round.
+///
+/// Throughput and latencies cover only the timed window. Operation counts and resource usage also include the
+/// operations that ran just before and after it.
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     pub(super) window: Duration,
@@ -75,8 +77,10 @@ impl Turn {
     }
 }
 
-/// Computes one system's metrics, keyed by name, from its measurements in each benchmark round (`turns`). Some metrics
-/// have one value per round. Those that are dominated by infrequent compactions have a single value for all rounds.
+/// Computes one system's metrics, keyed by name, from its measurements in each benchmark round (`turns`).
+///
+/// Some metrics have one value per round. Others depend heavily on infrequent compactions, and have a single value that
+/// covers all rounds.
 pub(super) fn of(turns: &[Turn], plan: &Plan) -> BTreeMap<&'static str, Vec<f64>> {
     let each = |of: fn(&Turn) -> f64| turns.iter().map(of).collect::<Vec<_>>();
     let mut figures = BTreeMap::from([

@@ -35,9 +35,9 @@ impl Listing {
         }
     }
 
-    /// Counts the major compactions since the listing `before`. Each one creates a new base file, either for a kv shard
-    /// or for Valkey's append-only file, so this counts the new base files. A file that was both created and deleted
-    /// between the two listings is missed.
+    /// Counts the major compactions since the earlier directory listing `before`, by counting new base files. Each
+    /// compaction of a kv shard creates one, and so does each rewrite of Valkey's append-only file. A file that was
+    /// both created and deleted between the two listings is missed.
     pub(super) fn base_merges_since(&self, before: &Self) -> usize {
         let names = self.paths.difference(&before.paths).map(|path| name(path));
         names.filter(|name| is_numbered(name, "base-") || name.ends_with(".base.rdb")).count()

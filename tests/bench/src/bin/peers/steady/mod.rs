@@ -32,8 +32,8 @@ use store::Store;
 
 /// The Zipf exponent of YCSB's key distribution.
 const ZIPF_SKEW: f64 = 0.99;
-/// Maximum length of the measurement window when kv is benchmarked with unary gRPC calls, in seconds. A short window is
-/// enough, because the longer kv-client runs use the same cluster and already capture its compactions.
+/// Maximum time for which kv is measured with unary gRPC calls in each round, in seconds. It needn't be long enough to
+/// include compactions, because the longer runs with kv-client on the same cluster already measure those.
 const SINGLE_CALLS_SECS_MAX: u32 = 2;
 
 /// The state of a steady-state benchmark in progress.

@@ -27,8 +27,8 @@ const RAMP: Duration = Duration::from_millis(300);
 /// Sampling period for idle detection. A cluster is idle if its servers use less than [`IDLE_CPU`] during one period.
 const IDLE_SPAN: Duration = Duration::from_millis(200);
 const IDLE_CPU: Duration = Duration::from_millis(40);
-/// Timeout for a workload's last responses, and for the background work that it leaves behind. If it expires, the
-/// cluster is considered failed.
+/// How long to wait, after a workload stops, for its last responses and for the servers' background work to finish. If
+/// this timeout expires, the cluster is considered failed.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A preloaded cluster whose processes are suspended between measurements.

@@ -22,8 +22,8 @@ use crate::drivers::Driver;
 pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 /// Timeout for a new cluster to finish rebalancing its replicas and leaders.
 const SETTLE_WAIT: Duration = Duration::from_secs(180);
-/// Number of concurrent tasks per kv client, equal to the client's limit on in-flight operations to one node. The
-/// per-node limit is the relevant one because a single node receives all operations when it leads every shard.
+/// Number of concurrent benchmark tasks that share one kv client. This equals the client's limit on in-flight
+/// operations to a single node, so that the limit isn't exceeded even if one node leads every shard.
 const CALLERS_OF_A_CLIENT: u32 = 1_024;
 
 /// Returns the path of the kv-server binary: `given` if set, or else the kv-server in the same directory as this

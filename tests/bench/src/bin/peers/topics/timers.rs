@@ -16,8 +16,8 @@ use super::{BATCH, Queue, ROUND, Result, cost, median, take, value};
 use crate::systems::System;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// Number of concurrent tasks that fill a topic with maximum-size batches. It is low enough that their combined batches
-/// stay below the limit on unacknowledged deliveries.
+/// Number of concurrent tasks that fill a topic with messages. Each task uses maximum-size batches, so many more tasks
+/// would exceed the limit on unacknowledged deliveries.
 const FILLERS: usize = 4;
 const SINGLE_SAMPLES: usize = 50;
 
@@ -96,7 +96,7 @@ async fn postpone(topic: &Topic, count: u64) -> Result<()> {
     try_join_all(callers).await.map(drop)
 }
 
-/// Measures how long after its delay expires a message reaches a waiting consumer. Returns the samples in milliseconds.
+/// Publishes delayed messages one at a time, and returns how late each one reached a waiting consumer, in milliseconds.
 async fn lateness(topic: &Topic) -> Result<Vec<f64>> {
     let mut consumer = topic.consume("g").await?;
     let mut samples = Vec::new();
@@ -111,8 +111,8 @@ async fn lateness(topic: &Topic) -> Result<Vec<f64>> {
     Ok(samples)
 }
 
-/// Publishes `count` delayed messages that are due simultaneously, and returns the number of timers that fire per
-/// second.
+/// Publishes `count` delayed messages that are all due at the same time, and returns how many of them become available
+/// per second.
 async fn burst(topic: &Topic, count: u64) -> Result<f64> {
     let due = Instant::now() + Duration::from_secs(5 + count / 25_000);
     publish_delayed(topic, count, due).await?;
