@@ -425,7 +425,7 @@ impl CompactionLane {
     /// arrive once per second and serve as the worker's clock.
     ///
     /// A compaction can be postponed by files that are in use, a restart, a full disk or sustained writes. It is
-    /// requeued here because there may be no further checkpoint to trigger it.
+    /// requeued here because there may be no new checkpoint to trigger it.
     pub(super) fn count_scrub(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         self.scrubs_before_verification = self.scrubs_before_verification.saturating_sub(1);
 
