@@ -23,8 +23,8 @@ const DOUBLINGS_MAX: u32 = 4;
 /// Number of election timeouts for which a stalled leader doesn't campaign after stepping down. It would otherwise win
 /// again, because it has the longest log.
 const ABSTAIN_TIMEOUTS: u64 = 4;
-/// How long a leader that stepped down for lack of commits keeps its doubled stall timeout, as a multiple of that
-/// timeout. This must leave the other replicas enough time to try leading before this replica is elected again.
+/// How long a leader that stepped down because it could not commit keeps its doubled stall timeout, as a multiple of
+/// that timeout. This must leave the other replicas enough time to try leading before this replica is elected again.
 const RELAPSE_FACTOR: u64 = 3;
 
 /// Detects that a leader's commit index has stopped advancing despite pending entries.

@@ -75,7 +75,7 @@ const NO_SPACE_RETRY_TICKS: u64 = 20;
 /// Number of ticks that a replica at its memtable or log size limit waits for a checkpoint mark in the Raft log. If
 /// none arrives, the replica takes a checkpoint on its own.
 const OVERDUE_TICKS: u64 = 4;
-/// Grace period in microseconds after a checkpoint or a Raft log truncation, during which no further checkpoint is
+/// Grace period in microseconds after a checkpoint or a Raft log truncation, during which no new checkpoint is
 /// requested to free log space. This is about how long a quorum takes to confirm a checkpoint, or the WAL to record a
 /// truncation.
 const PROGRESS_GRACE_MICROS: u64 = 200_000;
