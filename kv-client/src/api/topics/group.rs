@@ -237,7 +237,7 @@ impl Group {
     /// request for messages would recreate the group.
     ///
     /// Below cluster feature level 5, removing a group from a queue can also delete messages that this group was going
-    /// to retry. The first 128 of those messages are safe. Each further one is deleted, unless another group had not
+    /// to retry. The first 128 of those messages are safe. Each of the others is deleted, unless another group had not
     /// yet received it when it failed.
     ///
     /// # Errors
