@@ -43,8 +43,8 @@ pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Grace period for a connection's open calls to finish after a GOAWAY. The connection is then closed.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections per port that may be closing gracefully at the same time. Any further connections are
-/// aborted instead.
+/// Maximum number of connections per port that may be closing gracefully at the same time. Beyond this limit,
+/// connections are aborted instead.
 ///
 /// Closing connections don't count towards the port's connection limit, so their number is also capped at an eighth of
 /// that limit.
