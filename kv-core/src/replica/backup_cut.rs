@@ -24,9 +24,9 @@ use crate::{
 /// How long a leader postpones its regular checkpoints after each request from a backup client, in microseconds. The
 /// same limit applies before and after the backup's write pause.
 const PAUSE_MICROS: u64 = 30_000_000;
-/// How long one stage of a backup may last while the node's memtables or Raft logs are full, in microseconds. After
-/// that, the leader aborts the backup. A backup postpones checkpoints, and the blocked writes need a checkpoint to free
-/// memory.
+/// Once a backup's current stage has lasted this many microseconds, the leader aborts the backup if the node's
+/// memtables or WAL are full. A backup postpones checkpoints, and the node needs a checkpoint before it can accept
+/// writes again.
 const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 
 /// A shard leader's state for the backup that it is taking part in.

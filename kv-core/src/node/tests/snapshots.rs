@@ -110,7 +110,7 @@ impl Fixture {
         self.cluster.settle();
     }
 
-    /// Delivers one message of the protocol that opens a cross-shard snapshot, as if the network had delayed or
+    /// Delivers one message of the protocol that coordinates a cross-shard snapshot, as if the network had delayed or
     /// duplicated that message.
     fn deliver(&mut self, table: &SnapshotTable, from: NodeId, to: NodeId, step: CutStep) {
         let message =
