@@ -58,7 +58,7 @@ impl StateHeader {
     }
 
     /// Returns the furthest hash ring position to which this shard's range may be extended when recovering from quorum
-    /// loss. The positions beyond it were split off to child shards, and this shard has already dropped their records.
+    /// loss. The range must not reach a split-off child shard whose records this shard has already dropped.
     pub(crate) fn last_not_dropped(&self) -> Position {
         Position(self.dropped.iter().map(|child| child.arc.first.0.saturating_sub(1)).min().unwrap_or(u64::MAX))
     }

@@ -39,8 +39,8 @@ pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Fixed overhead in bytes that each lock counts towards `LOCK_BYTES_MAX`, in addition to its key and value.
 pub const LOCK_BYTES: usize = 256;
 /// Maximum number of locks in a shard's commit list. The list holds the locks in other shards that belong to
-/// transactions which this shard committed as their primary shard. While the list is full, the shard aborts new
-/// transactions.
+/// transactions which this shard committed as their primary shard. While the list is full, the shard aborts the
+/// cross-shard transactions for which it is the primary shard.
 pub const COMMIT_LIST_LOCKS_MAX: usize = 65_536;
 
 /// A cross-shard transaction's lock on a single key. The key does not have to exist.

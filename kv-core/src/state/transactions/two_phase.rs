@@ -256,10 +256,10 @@ pub(crate) fn decision_on(sessions: &Sessions, owner: &TransactionId) -> Option<
     }
 }
 
-/// Converts the write outcome cached in a session into a transaction decision.
+/// Converts the outcome that a session reports for a sequence number into a transaction decision.
 ///
-/// Returns `Decision::Forgotten` if the outcome isn't that of a transaction. In that case another write has used the
-/// transaction's sequence number, so the transaction can no longer commit.
+/// Returns `Decision::Forgotten` if the outcome isn't that of a transaction, for example because another kind of write
+/// used the same sequence number, or because the session expired. The transaction can then no longer commit.
 fn decision_of(outcome: CommandOutcome) -> Decision {
     match outcome {
         CommandOutcome::Transacted(transacted) => (*transacted).into(),
