@@ -21,10 +21,10 @@ pub enum ErrorKind {
     /// A queue is full, either in this client or on the node. Wait for [`Error::retry_after`] and retry.
     Overloaded,
     /// The node is low on disk space, and rejects puts until space is freed. It still accepts deletes, as long as at
-    /// least half of its reserved disk space remains.
+    /// least half of its disk reserve (`--disk-reserve-bytes`) remains.
     ///
-    /// This error can occur while the disk still has gigabytes free. By default, the node reserves enough space to
-    /// compact (merge) its largest shard.
+    /// This error can occur while the disk still has gigabytes free. In addition to the reserve, puts by default leave
+    /// enough free space to compact (merge) the node's largest shard.
     DiskFull,
     /// The deadline expired before the call completed. Retry, or set a longer deadline.
     Timeout,
