@@ -151,9 +151,9 @@ impl Model {
         Some(())
     }
 
-    /// Makes a leader report its shard's state as of the log index at which it paused writes. For a snapshot, the
-    /// leader must first confirm its leadership. For a backup, it reports immediately and confirms its leadership in a
-    /// later step.
+    /// Makes a leader report its shard's state as of the log index that the snapshot or backup captures (`cut_index`).
+    /// For a snapshot, the leader must first confirm its leadership. For a backup, it reports without that
+    /// confirmation, which follows in a later step.
     pub(super) fn report(&self, state: &mut State, shard: usize) -> Option<()> {
         let is_snapshot = self.scenario.modes[shard] == Mode::Snapshot;
         let leader = *state.shards[shard].addressee();
