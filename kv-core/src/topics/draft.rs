@@ -91,7 +91,8 @@ pub(super) struct Draft<'a> {
     /// The offsets of the messages whose retries this command discarded. [`Self::free_unpinned`] has yet to check
     /// whether these messages can be deleted.
     pub(super) unpinned: Vec<u64>,
-    /// The consumer groups that this command has modified.
+    /// The consumer groups that this command has modified. Likewise, `pins` holds the per-message retry counts that it
+    /// has modified.
     groups: Vec<(Name, Group)>,
     pins: BTreeMap<u64, Pin>,
     /// The writes collected so far. Writes of the partition's metadata and consumer group records are only added when

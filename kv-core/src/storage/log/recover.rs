@@ -509,7 +509,8 @@ impl Entries {
     }
 }
 
-/// Returns the payload of the block that closes WAL segment `segment`. The payload is the number of the next segment.
+/// Returns the payload of the block that closes WAL segment `segment`. The payload is the number of the next segment,
+/// which is also that segment's epoch.
 pub(crate) fn close_payload(segment: SegmentNumber) -> [u8; 8] {
     (segment.0 + 1).to_le_bytes()
 }
