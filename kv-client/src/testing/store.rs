@@ -119,7 +119,8 @@ impl Store {
     }
 
     /// Returns how long a long poll for topic messages may sleep before it must check again, even if no write wakes it.
-    /// Returns `None` if messages are available now.
+    /// Returns `None` if the poll must finish now, because messages are available or the partition would reject the
+    /// next command.
     pub(super) fn time_to_wait(&mut self, wait: &Wait) -> Option<Duration> {
         let next_expiry = self.expire().unwrap_or(Duration::MAX);
         let moment = self.moment();
