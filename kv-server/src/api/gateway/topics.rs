@@ -124,7 +124,8 @@ impl Gateway {
     }
 
     /// Claims messages from a topic, waiting if none are available, and passes them to `answer` to build the response.
-    /// Until `answer` returns, the messages count against the connection's memory limit for unread responses.
+    /// Until `answer` returns, the messages count as unread responses of the connection, towards the node's memory
+    /// limit for clients.
     pub(crate) async fn claim<T>(
         &self,
         caller: Caller,

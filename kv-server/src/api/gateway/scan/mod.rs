@@ -93,8 +93,8 @@ struct OpenScan {
     renewal: JoinSet<Error>,
     /// Notifies the snapshot renewal task whenever the client requests another page.
     progress: Arc<Notify>,
-    /// Accounts for the memory of the entries buffered in `merge`, against the connection's limit on responses that the
-    /// client hasn't read yet.
+    /// Charges the memory of the entries buffered in `merge` to the client's connection. It counts towards the node's
+    /// limit on responses that clients haven't read yet.
     unread: UnreadCharge,
     audit_line: Option<PendingLine>,
     /// The scan's time-limited permit to fetch pages. It is held between pages, while the connection sends them.
