@@ -30,7 +30,8 @@ struct Call {
     run_outcome: Option<CommandOutcome>,
     is_refused: bool,
     /// If the write was acknowledged before it committed (an async write), the index and term of its log entry
-    /// according to that acknowledgement.
+    /// according to that acknowledgement. `blocked` lists the log entries in which a transaction's lock blocked the
+    /// write.
     accepted: Option<(LogIndex, Term)>,
     blocked: Vec<(LogIndex, Term)>,
 }
