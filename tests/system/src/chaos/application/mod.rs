@@ -140,7 +140,8 @@ impl Application {
         if is_killed { self.start(copy) } else { Ok(()) }
     }
 
-    /// Returns how long the application under test is paused each time, in seconds, as given by `--app-pause-secs`.
+    /// Returns the lengths of the application's successive pauses in seconds, as given by `--app-pause-secs`. The
+    /// copies of the application take turns being paused.
     pub(crate) fn pause_secs(&self) -> &[u64] {
         &self.options.app_pause_secs
     }
