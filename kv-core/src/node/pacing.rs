@@ -257,8 +257,9 @@ impl Lane {
         self.shards.values_mut().for_each(|shard| shard.admitted_bytes = 0);
     }
 
-    /// Removes throttled writes from the queue until it holds at most `bytes_max` bytes. Each step removes the oldest
-    /// write if there is enough memory to run it, and the newest write otherwise.
+    /// Removes throttled writes from the queue until it holds at most `bytes_max` bytes. Each step releases the oldest
+    /// write if it fits in memory, as an ordinary write always does. Otherwise the oldest write keeps its place, and
+    /// the newest is removed.
     fn shed(
         &mut self,
         bytes_max: usize,
@@ -297,8 +298,8 @@ impl Lane {
         }
     }
 
-    /// Finishes throttling a dequeued write. Returns the write for submission if there is enough memory for it, and
-    /// otherwise rejects it as overloaded.
+    /// Finishes throttling a dequeued write, and returns it for submission to its replica. A bulk (large) write that
+    /// doesn't fit in memory is rejected as overloaded instead.
     fn end_wait(
         &mut self,
         request: Request,

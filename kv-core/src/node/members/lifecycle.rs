@@ -66,7 +66,7 @@ impl ReplicaLifecycle {
         Self { tombstones: log.tombstones.keys().copied().collect(), ..Self::default() }
     }
 
-    /// Checks whether `replica` is still waiting to be created, or its files are being deleted.
+    /// Checks whether `replica` is waiting to be created empty (without a state), or its files are being deleted.
     pub(crate) fn is_pending(&self, replica: ReplicaId) -> bool {
         self.pending_creation.contains_key(&replica) || self.deleting.contains_key(&replica)
     }

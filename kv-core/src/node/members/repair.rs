@@ -184,8 +184,8 @@ impl FailureDetector {
 /// Returns the reason why unreachable nodes must not be declared dead right now, if any. Nodes that no longer hold
 /// replicas are ignored.
 ///
-/// `next` is the node that would be declared dead next. That has to wait until all dead nodes have been replaced,
-/// except those that ran in the same server process as `next`.
+/// `next` is the node that would be declared dead next. That has to wait while a dead node is still being replaced,
+/// unless that node ran in the same server process as `next`.
 fn repair_hold_reason(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Option<RepairHold> {
     let hosts = &map.members.hosts;
     let holding: BTreeSet<_> = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.node).collect();

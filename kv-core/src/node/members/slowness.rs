@@ -83,7 +83,8 @@ impl SlowNodeState {
         *self = Self { busy_thousandths: self.busy_thousandths, ..Self::default() };
     }
 
-    /// Returns why a majority of the voting peers considers this node slow, or `None` if there is no such majority.
+    /// Returns why this node is considered slow, or `None` unless more than half of the nodes that share a shard with
+    /// it report it as slow.
     fn majority_reason(&self, votes: SlowVotes) -> Option<SlowReason> {
         // An overloaded node also responds late, and its leaderships would only overload the next node. Under possible
         // overload, delay votes can therefore extend a slow period but not start one.
