@@ -34,8 +34,8 @@ use crate::model::{
 /// Maximum number of entries in a page of scan results.
 pub const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Maximum total size in bytes of the keys and values in a page of merged scan results, unless the page has only one
-/// entry. A page from a single shard may exceed it slightly, because that page includes the entry that reaches the
-/// limit.
+/// entry. A page from a single shard may exceed it by up to one entry, because that page includes the entry that
+/// reaches the limit.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Minimum number of entries, and minimum number of bytes, that a scan requests from each shard, however many shards
 /// there are. A scan only requests fewer entries when it is close to the caller's limit on results.
@@ -219,7 +219,8 @@ impl ScanMerger {
     }
 
     /// Chooses which oversized scan entries to fetch now. Each element of `large` is a hash range whose next entry was
-    /// too large for a page. Returns as many of them as fit in the prefetch budget, in scan order.
+    /// too large for a page. Returns as many of them as fit in the prefetch budget, in scan order. The first is
+    /// returned regardless of the budget if the scan can't make progress without it.
     fn select_large_to_fetch<'a>(
         &self,
         mut large: Vec<(&'a Part, &'a KeyRange)>,

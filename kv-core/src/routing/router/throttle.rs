@@ -20,8 +20,8 @@ const HALF_LIFE_MICROS: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Throttle {
     since: Time,
-    /// Number of recent operations addressed to the node, including those that it rejected and those that the client
-    /// throttled.
+    /// Number of recent operations that the node responded to, including those that it rejected, plus those that the
+    /// client throttled.
     attempted: u32,
     /// Number of recent operations that the node accepted, meaning that it sent any response other than an overload
     /// error.

@@ -49,7 +49,7 @@ pub struct ChangesRequest {
     /// belongs to the history that it lost.
     pub generation: Option<Generation>,
     /// The key at which the watch's initial listing of existing entries continues, or `None` if no listing is in
-    /// progress. The client has not received this key yet.
+    /// progress. The client has not received this key or any later one yet.
     pub unlisted: Option<Bytes>,
     /// Whether to return only keys, without their values.
     pub keys_only: bool,
