@@ -75,7 +75,7 @@ pub(crate) enum BlobCommand {
         #[arg(value_name = "BUCKET[/PREFIX]")]
         prefix: String,
     },
-    /// Delete a blob; to free its space immediately, as on a full disk, add --grace 0
+    /// Delete a blob; on a full disk, this only works with --grace 0
     Rm {
         /// The blob to delete
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
