@@ -176,8 +176,8 @@ impl Draft<'_> {
     /// Moves a consumer group's position back to `offset`, and returns the number of stored messages that will be
     /// redelivered.
     ///
-    /// Retries that the group has already scheduled are not cancelled. Finding their timers would take a scan, and the
-    /// retries of messages before `offset` are still needed.
+    /// Retries that the group has already stored in separate timers are not cancelled. The command has no way to look
+    /// up those timers, and the retries of messages before `offset` are still needed.
     fn rewind(&mut self, name: &Name, offset: u64) -> PlanResult<usize> {
         let mut group = self.group(name)?;
         let next = group.next.min(offset);

@@ -71,8 +71,8 @@ pub(crate) struct DiskSpace {
     unused_log_bytes: Option<u64>,
     /// Whether puts must leave enough free disk space for the WAL to grow to its usual size (see `unused_log_bytes`).
     ///
-    /// This rule is only used if the operator set the disk reserve explicitly, which turns off the usual headroom for
-    /// compaction. It takes effect once the disk has had enough free space to satisfy it.
+    /// This rule is only used if the usual headroom for compaction is turned off, for example because the operator
+    /// lowered the disk reserve. It takes effect once the disk has had enough free space to satisfy it.
     keeps_unused_log_bytes: bool,
     /// Remaining disk space allowance, in bytes, for the delayed topic messages that this node's leaders append. Each
     /// report of the free disk space renews it. `None` before the first report.

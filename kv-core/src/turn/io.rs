@@ -75,7 +75,8 @@ pub enum Input {
         bytes: u64,
     },
     /// Makes the node reject puts early enough to keep disk space for a compaction of its largest replica, in addition
-    /// to the disk reserve. Delivered once at startup, unless the operator set the reserve explicitly.
+    /// to the disk reserve. Delivered once at startup, unless the operator turned this headroom off, for example by
+    /// lowering the reserve.
     ReserveCompactionHeadroom,
     /// Restores the node's compaction headroom after a restart. The headroom is the disk space that puts must leave
     /// free for compaction. Delivered once at startup, after [`Input::ReserveCompactionHeadroom`].
