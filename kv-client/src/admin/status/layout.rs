@@ -43,7 +43,7 @@ pub struct Layout {
     /// All shards, sorted by id. The meta shard has id 0.
     pub shards: Vec<Shard>,
     /// Whether the cluster is waiting for a call to [`Admin::accept_plan`](crate::admin::Admin::accept_plan) before it
-    /// replaces nodes and splits shards automatically.
+    /// makes any automatic changes, such as replacing nodes, splitting shards or moving replicas.
     pub awaits_acceptance: bool,
     /// The changes that the cluster is about to make automatically, or `None` if no meta shard leader reported them.
     pub outlook: Option<Outlook>,
