@@ -81,8 +81,8 @@ pub struct Checkers {
     bounded_age: bounded_age::BoundedAge,
     same_state_at_mark: same_state_at_mark::SameStateAtMark,
     model: model::Model,
-    /// Whether the cluster lost committed entries. If so, all checks are disabled except the comparison with the
-    /// reference model.
+    /// Whether the cluster lost committed entries. If so, replica events are only compared with the reference model,
+    /// and the other checkers skip them.
     is_after_loss: bool,
 }
 

@@ -157,8 +157,8 @@ pub enum SyncedRecord {
 /// Something that a replica did or that happened to it, as reported by the simulator to the checkers.
 #[derive(Clone, Debug)]
 pub enum Fact {
-    /// A replica started after its node's process was started or restarted. It has only the state that it recovered
-    /// from disk.
+    /// A replica started, either because its node's process started or because the replica was just created. It has
+    /// only the state given here, and retains nothing in memory from an earlier start.
     Started {
         /// The replica that started.
         place: ReplicaLocation,

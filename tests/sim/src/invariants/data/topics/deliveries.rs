@@ -21,8 +21,9 @@ pub(super) struct Deliveries {
     /// this map.
     states: BTreeMap<u64, DeliveryState>,
     pub(super) prefers_new_message: bool,
-    /// The offsets that had a pending retry when the consumer group was rewound to an earlier offset. Each of these
-    /// messages may be delivered one extra time, because the old retry is still scheduled.
+    /// The offsets that had a retry stored outside the consumer group's record, such as in a timer, when the group was
+    /// rewound to an earlier offset. Each of these messages may be delivered one extra time, because the old retry is
+    /// still scheduled.
     rewound: BTreeSet<u64>,
 }
 
@@ -427,8 +428,8 @@ impl Deliveries {
 
     /// Advances the consumer group to offset `end`.
     ///
-    /// Pending retries are kept, except for those that predate a rewind of the group. The checker stops expecting
-    /// those, because it can't tell whether they have already finished.
+    /// Retries that are waiting in timers are kept, except for those that predate a rewind of the group. The checker
+    /// stops expecting those, because it can't tell whether they have already finished.
     pub(super) fn skip(&mut self, end: u64, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             _ if *offset >= end => true,

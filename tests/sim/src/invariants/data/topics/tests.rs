@@ -323,7 +323,7 @@ fn a_stored_message_that_leaves_the_list_is_detected() {
 }
 
 /// The offset of the first message whose retry must be stored in a separate timer, because a consumer group's record
-/// only holds 128 pending deliveries.
+/// only holds 128 waiting retries.
 const FIRST_OVERFLOW_OFFSET: u64 = 128;
 
 fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
