@@ -106,8 +106,8 @@ async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, Che
 
 /// Scans a writer's most recent keys, and describes any gap or missing key in their sequence.
 ///
-/// The scan is split into two pages, with a delay between them. The first page ends just after the key that the writer
-/// will put next.
+/// The scan is split into two pages, with a delay between them. The first page ends slightly ahead of the writer's
+/// current position.
 async fn scan_slowly(task: &mut Task, source: Source, writer: &Writer, acknowledged: i64) -> Result<Option<String>> {
     let first = (acknowledged - RECENT_KEYS).max(0);
     let boundary = writer.key(writer.acknowledged() + 2);
