@@ -87,8 +87,9 @@ pub enum CheckpointJob {
         header: StateHeader,
     },
     /// Records that a quorum of the shard's voters computed the same state digest for a checkpoint, which makes the
-    /// checkpoint *confirmed*. Only a confirmed checkpoint may be sent to peers, or compacted together with the older
-    /// files that it builds on. Completes with the `Confirmed` event once this is durable.
+    /// checkpoint *confirmed*. It may then be sent to peers, and compacted together with the older files that it builds
+    /// on. An unconfirmed checkpoint never leaves the node. Completes with the `Confirmed` event once the confirmation
+    /// is durable.
     Confirmed {
         /// The shard that the replica belongs to.
         shard: ShardId,

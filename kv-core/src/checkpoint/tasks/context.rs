@@ -77,7 +77,7 @@ pub(crate) struct WorkerContext {
 
 impl WorkerContext {
     /// Returns the log index of the replica's newest pinned checkpoint, if any. A checkpoint is pinned while a Raft
-    /// snapshot transfer or a shard split needs its files, which protects them from compaction.
+    /// snapshot transfer, a backup or a shard split needs its files, which protects them from compaction.
     pub(crate) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let copied = self.prepared.values().filter(|base| base.from == replica).map(|base| base.source.0);
         self.offers.pins(replica).chain(copied).max()
