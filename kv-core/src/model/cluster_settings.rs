@@ -49,8 +49,8 @@ pub enum Setting {
     RepairPaused,
     /// The logging verbosity, as an index into [`LOG_LEVELS`].
     LogLevel,
-    /// A node is considered slow if its latency exceeds that of its peers by at least this many milliseconds. Only
-    /// peers that share a shard with the node are compared. 0 disables slow node detection.
+    /// Minimum number of milliseconds by which a node's latency must exceed that of its peers for the node to be
+    /// considered slow. Only peers that share a shard with the node are compared. 0 disables slow node detection.
     SlowMs,
     /// The zone in which leaders should be placed, as the [`zone_hash`] of its name.
     LeaderZone,

@@ -233,8 +233,9 @@ impl Starts {
         Ok(true)
     }
 
-    /// Frees space in the startup history file by dropping the entries of peers that are no longer members. Does
-    /// nothing while the file still has space for another peer.
+    /// Frees space in the startup history file by dropping the entries of peers that are no longer members, so that a
+    /// new peer doesn't make the file grow. Does nothing while fewer than `RELEASED_PEERS_MAX` peers are recorded,
+    /// which is the capacity of the file at its original size.
     pub fn make_room(&mut self, is_member: impl Fn(NodeId) -> bool) {
         if self.peers.len() >= RELEASED_PEERS_MAX {
             self.peers.retain(|peer, _| is_member(*peer));
