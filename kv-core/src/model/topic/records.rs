@@ -84,8 +84,9 @@ pub struct Head {
     pub bytes: u64,
     /// Number of messages that were dropped because they expired or the partition was full.
     pub dropped: u64,
-    /// Whether the partition may still store messages that every consumer group is done with, and that can be deleted.
-    /// This can happen after a group is removed, for example.
+    /// Whether a cleanup sweep of the partition is pending, for example after a consumer group was removed. If the
+    /// topic is a queue, the partition may then still store messages that every group is done with, which the sweep
+    /// deletes.
     pub needs_sweep: bool,
     /// The offsets of the partition's stored messages. This omits offsets that were moved to overflow pages, and those
     /// that were removed while their message waits for a retry. [`Extra::parked`](super::Extra::parked) counts both

@@ -44,8 +44,8 @@ pub enum Need<'a> {
     Admin,
     /// Permission to take backups. Administrators who can read all keys have it implicitly.
     Backup,
-    /// Permission to close the cluster to normal writes in order to restore a backup. Only an administrator who can
-    /// write all keys has it, because no other user could complete the restore.
+    /// Permission to close the cluster to clients in order to restore a backup. Only an administrator who can write all
+    /// keys has it, because no other user could complete the restore.
     Restore,
 }
 
