@@ -152,8 +152,7 @@ pub struct ReplicaReport {
     pub lag: u64,
     /// The latest revision in the replica's state machine.
     pub revision: Revision,
-    /// Whether the replica has verified its data against the expected digest (hash) since its node started. It serves
-    /// no requests until then.
+    /// Whether the replica has loaded and verified its state since its node started. It serves no requests until then.
     pub verified: bool,
     /// The reason the replica is out of service. Empty if it is in service.
     pub trouble: String,
