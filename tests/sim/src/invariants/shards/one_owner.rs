@@ -11,8 +11,8 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::Fact;
 
-/// Checks that each position on the hash ring is owned by at most one shard per shard map epoch. Records each shard's
-/// hash range at every epoch.
+/// Checks that no two shards own the same position on the hash ring at the same epoch (the version of a shard's entry
+/// in the shard map). Records each shard's hash range at every epoch.
 #[derive(Debug, Default)]
 pub struct OneOwner {
     arcs: BTreeMap<(ShardId, Epoch), Arc>,
