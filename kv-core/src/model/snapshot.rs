@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `Open` | the meta shard's leader | `Table` |
 //! | `Open` of a range within one hash tag | first the leader of that tag's shard | `Table`, or `NeedsCut` |
-//! | `Renew`, `GiveWay` | the coordinator in the snapshot id | `Table`, or `Lost` |
+//! | `Renew`, `RenewEvictable` | the coordinator in the snapshot id | `Table`, or `Lost` |
 //! | `Close` | the coordinator in the snapshot id | `Closed` |
 //! | `Get`, `Page` | the node in the matching part of the table | as for a normal read, or `Lost` |
 //!

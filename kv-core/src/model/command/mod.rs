@@ -71,8 +71,8 @@ pub enum Command {
     Recover {
         /// The feature level to raise the shard's state to.
         level: Level,
-        /// The last position of the shard's hash range after the recovery. The range only changes if a split was in
-        /// progress.
+        /// The last position of the shard's hash range after the recovery. It only differs from the current one if the
+        /// recovery has to complete or undo a split.
         last: Position,
         /// How far to advance the shard's revision counter. `None` below feature level 3, where revisions and session
         /// ids advance by a constant instead.
