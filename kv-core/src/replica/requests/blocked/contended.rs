@@ -26,8 +26,8 @@ const RESERVED_MICROS: u64 = 1_000_000;
 /// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.
 const KEYS_MAX: usize = 1_024;
 
-/// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's monotonic
-/// clock.
+/// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's steady clock,
+/// which ignores clock jumps.
 #[derive(Debug, Default)]
 pub(super) struct ContendedKeys(BTreeMap<Key, Contention>);
 

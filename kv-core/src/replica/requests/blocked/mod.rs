@@ -167,8 +167,9 @@ impl BlockedRequests {
     /// Decides whether a cross-shard transaction must be refused its locks because other requests have priority on one
     /// of the keys. Returns the rejection, or `None` if the transaction can proceed.
     ///
-    /// Writers have priority over a read-only transaction. A command or key expiry that is already waiting for the key
-    /// has priority over any transaction.
+    /// Writers have priority over a read-only transaction while the key is reserved for them. A write or key expiry
+    /// that is already waiting for the key has priority over any transaction. So does a waiting read-only command,
+    /// unless the key is reserved for writers.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| {
             let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
