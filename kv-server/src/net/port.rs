@@ -18,9 +18,9 @@ const PROBE_CONNECTIONS_MAX: usize = 256;
 /// By default, an HTTP port that serves the key-value API allows one connection per this many bytes of the memory
 /// budget, up to [`CONNECTIONS_MAX`].
 const BUDGET_BYTES_PER_HTTP_CONNECTION: usize = 128 * 1024;
-/// Number of file descriptors to keep in reserve when computing the HTTP port's connection limit. That limit is three
-/// quarters of the open file limit, minus the other ports' limits and this reserve. It is always at least a sixteenth
-/// of the open file limit.
+/// Number of file descriptors to keep in reserve when capping the HTTP port's configured connection limit. The cap is
+/// three quarters of the open file limit, minus the other ports' limits and this reserve, but at least a sixteenth of
+/// the open file limit.
 const SPARE_FILES: usize = 256;
 /// Time within which a new connection must make its first call, or it is closed.
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(20);

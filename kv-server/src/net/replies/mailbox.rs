@@ -133,7 +133,8 @@ impl Backlog {
     }
 
     /// Counts a watch response of `bytes` bytes towards the client stream's buffer limit. Returns `None` if that buffer
-    /// is full or the port is low on memory. In the latter case, `deferrals` is incremented.
+    /// is full. Also returns `None`, and increments `deferrals`, if the response is large, the port is low on memory,
+    /// and `deferrals` is still below `DEFERRALS_MAX`.
     fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<BacklogCharge> {
         let port = self.connection.as_ref().map(|connection| connection.port_memory());
         let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
@@ -306,8 +307,8 @@ impl Poll {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Returns how long to wait before resending this watch request after its response was dropped. There is only a
-    /// delay if the port was low on memory. If the client's buffer was merely full, the delay is zero.
+    /// Returns how long to wait before resending this watch request after its response was dropped. The delay is zero
+    /// unless a response to this request was ever dropped because the port was low on memory.
     pub(crate) fn retry_delay(&self) -> Duration {
         if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }
