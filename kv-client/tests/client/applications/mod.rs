@@ -29,7 +29,7 @@ fn park<T>(call: impl IntoFuture<IntoFuture = Call<T>>) -> Call<T> {
 }
 
 /// Makes enough concurrent writes to `key` to exceed the window of sequence numbers that a session may have
-/// outstanding. This blocks forever if an earlier write in the session never releases its sequence number.
+/// outstanding. The writes can't all succeed if an earlier write in the session never releases its sequence number.
 async fn write_past_session_window(client: &Client, key: &str) {
     try_join_all((0..=WINDOW_MAX).map(|_| client.put(key, "v").into_future())).await.unwrap();
 }

@@ -48,8 +48,8 @@ fn collect_words(path: &Path, words: &mut BTreeSet<String>) {
 }
 
 /// Checks that the node serves exactly the paths in its OpenAPI description. The HTTP router can't list its routes, so
-/// the test collects every string literal in the server's source code that could be a path, and sends a request to
-/// each.
+/// the test collects every string literal that could be a path from the source files that define the routes, and sends
+/// a request to each.
 #[tokio::test]
 async fn the_node_serves_the_described_paths_and_no_others() {
     let (_cluster, caller, description) = start().await;
