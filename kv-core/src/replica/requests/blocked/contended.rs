@@ -27,7 +27,7 @@ const RESERVED_MICROS: u64 = 1_000_000;
 const KEYS_MAX: usize = 1_024;
 
 /// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's steady clock,
-/// which ignores clock jumps.
+/// which advances by at most one second between event loop turns.
 #[derive(Debug, Default)]
 pub(super) struct ContendedKeys(BTreeMap<Key, Contention>);
 
