@@ -18,7 +18,7 @@ pub(super) const COMPRESSED_FLAG: u32 = 1 << 31;
 /// Maximum size of the records in one block of a checkpoint file, in bytes.
 pub(super) const BLOCK_BYTES_MAX: u32 = 8 * 1024 * 1024;
 /// Maximum size in bytes to which the fuzz target decompresses a block when it recomputes a mutated checkpoint file's
-/// digest. The blocks in all seed inputs are far smaller.
+/// digest. If a block is larger, the file's digest is left uncorrected. The blocks in all seed inputs are far smaller.
 const SEALED_RECORD_BYTES_MAX: usize = 64 * 1024;
 
 /// The location of a block in a checkpoint file, parsed without verifying its checksum.

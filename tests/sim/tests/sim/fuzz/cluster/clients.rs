@@ -39,7 +39,8 @@ pub(super) struct Clients {
     pub(super) read: BTreeMap<RequestId, Revision>,
     registers: BTreeMap<ShardId, Register>,
     judged: BTreeSet<ShardId>,
-    /// Number of read responses that were checked for linearizability or bounded staleness, and passed.
+    /// Number of read responses, at any consistency level, that were checked against the known history of the shard's
+    /// key. Each of them passed, because a failed check panics.
     pub(super) reads_judged: u64,
 }
 
