@@ -53,9 +53,9 @@ impl Digraph {
     /// Finds a node that can block all elections if it is the leader when the network's links are cut.
     ///
     /// Such a leader can't reach a quorum, but its last log entries still reach some voters. Every node that does reach
-    /// a quorum misses those entries, and needs a vote from one of those voters. Raft makes the voters reject such a
-    /// candidate because its log is older. They can't become leader themselves, and no node can forward the entries to
-    /// the candidates.
+    /// a quorum misses those entries, and needs a vote from one of those voters. The voters can't rule out that their
+    /// newer entries are committed, so Raft makes them reject such a candidate. They can't become leader themselves,
+    /// and no node can forward the entries to the candidates.
     #[must_use]
     pub fn trap(self) -> Option<usize> {
         let candidates = || (0..NODES).filter(|node| self.reaches_quorum(*node));

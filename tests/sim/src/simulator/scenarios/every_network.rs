@@ -34,8 +34,9 @@ const HOLD_MICROS: u64 = 10_000_000;
 /// the network allows a leader to be elected, every shard must serve a write during this period.
 const SERVE_MICROS: u64 = 4_000_000;
 
-/// The list of network topologies, by number, that are exempt from the liveness check. In these, a leader without a
-/// quorum can [block all elections](Digraph::trap), so a shard may stall even though some node reaches a quorum.
+/// The list of network topologies, by number, that are exempt from the liveness check. These are exactly the topologies
+/// in which a leader without a quorum can [block all elections](Digraph::trap), so that a shard may stall even though
+/// some node reaches a quorum.
 const EXCEPTIONS: &str = include_str!("../../../networks-exceptions.txt");
 
 /// The result of running a cluster on one network topology.
