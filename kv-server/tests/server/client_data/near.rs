@@ -36,8 +36,8 @@ async fn hit(client: &Client, key: &str, value: Option<&str>) -> Read {
     .await
 }
 
-/// Asserts that the client's cache serves `value` for all `keys` once its staleness bound has elapsed. The keys are
-/// read continuously until then. The caller must have changed the keys beforehand.
+/// Asserts that gets return `value` for all `keys` once the staleness bound has elapsed, whether or not they hit the
+/// client's near-cache. The keys are read continuously until then. The caller must have changed the keys beforehand.
 async fn all_become(client: &Client, keys: &[String], value: Option<&str>) {
     let changed = Instant::now();
     while changed.elapsed() <= BOUND {

@@ -94,8 +94,8 @@ async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, S
     Ok(stores[0].clone())
 }
 
-/// Measures a scan that is served from disk. Starts a new kv cluster, writes `entries`, and waits until they are all
-/// flushed from the memtables before scanning.
+/// Measures a scan that is served from checkpoint files, through the key index. Starts a new kv cluster, writes
+/// `entries`, and waits until they are all flushed from the memtables before scanning.
 async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Scanned, String> {
     let cluster = run.cluster(&EARLY_CHECKPOINTS).await?;
     let store = fill(&cluster, entries).await?;

@@ -36,8 +36,8 @@ impl Listing {
     }
 
     /// Counts the major compactions since the earlier directory listing `before`, by counting new base files. Each
-    /// compaction of a kv shard creates one, and so does each rewrite of Valkey's append-only file. A file that was
-    /// both created and deleted between the two listings is missed.
+    /// major compaction of a kv shard creates one, and so does each rewrite of Valkey's append-only file. A file that
+    /// was both created and deleted between the two listings is missed.
     pub(super) fn base_merges_since(&self, before: &Self) -> usize {
         let names = self.paths.difference(&before.paths).map(|path| name(path));
         names.filter(|name| is_numbered(name, "base-") || name.ends_with(".base.rdb")).count()
