@@ -139,7 +139,7 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
 ///
 /// `bound` is this node's session memory limit in bytes. Eviction starts when the node with the most replicas is
 /// estimated to use three quarters of that limit. Sessions are spread evenly across shards, so the estimate is this
-/// node's average usage per replica times that replica count.
+/// node's average usage per replica times that replica count, and needs no message from that node.
 ///
 /// Each shard is then trimmed to an equal share of half the limit. The share is part of the proposed command, so all
 /// replicas evict the same sessions even if their limits differ.

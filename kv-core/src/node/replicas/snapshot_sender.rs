@@ -351,7 +351,8 @@ impl SnapshotSender {
     }
 
     /// Removes an outgoing checkpoint stream, and drops the stream's hold on its files. If Raft requested the stream,
-    /// the replica takes over protecting the already sent files from compaction.
+    /// the replica first takes over protecting the already sent files from compaction, so that they are never left
+    /// unprotected.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
         if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.reason, stream.sent_index) {

@@ -40,8 +40,8 @@ pub(super) struct CutScheduler {
     waiting_backup: Option<Backup>,
     /// The backup request that is currently being served, if any.
     running_backup: Option<Backup>,
-    /// The id of the last backup that requested a cut (a consistent point across all shards). Each backup gets only one
-    /// attempt, because a second could leave it with checkpoints from different points in time.
+    /// The id of the last backup that requested a cut (a consistent point across all shards). Each backup may request
+    /// only one cut, because a second could leave it with checkpoints from different points in time.
     last_backup: Option<CutId>,
     attempt: Option<Attempt>,
     /// The earliest time at which this node may start its next attempt at a cross-shard snapshot or backup.

@@ -49,8 +49,8 @@ pub(super) enum Target {
 /// The outcome of one step of work on a snapshot read.
 enum Progress {
     Done(Result<Answer, Error>),
-    /// The snapshot read isn't done yet. A committed transaction's write had to be applied to the snapshot first, and
-    /// nothing was read.
+    /// The snapshot read isn't done yet, because this step only prepared the pinned state: it applied a committed
+    /// transaction's write, or sorted the memtables for a scan.
     Prepared,
     Missed(FetchNumber),
 }

@@ -32,8 +32,8 @@ pub(super) struct Leftovers {
 
 #[derive(Debug)]
 struct LeftoverScan {
-    /// The log index of the latest split whose leftover records this scan looks for in the parent shard. The leftovers
-    /// of earlier splits are covered too.
+    /// The log index at which the parent shard last settled a split, or recovered from quorum loss. This scan looks for
+    /// the records left over from all splits up to that index.
     since: LogIndex,
     /// The leader's term when the search for leftover records started. The search restarts in a new term, because the
     /// deletions that it proposed may have been lost.

@@ -31,7 +31,8 @@ impl Operator {
     }
 
     /// Creates a fixture whose backup steps are delayed by `delay`. The cluster runs at a feature level too low for
-    /// nodes to coordinate a backup themselves, so the client's steps control how long writes are paused.
+    /// nodes to coordinate the backup's cut (a consistent point across all shards) themselves, so the client's steps
+    /// control how long writes are paused.
     fn with_delay(delay: fn(BackupStep) -> u64) -> Self {
         let settings = Settings { level: Level::FOURTH, ..Settings::default() };
         Self { cluster: Cluster::start(1, 6, &settings), delay, ..Self::new() }

@@ -149,7 +149,8 @@ impl Pins {
     }
 
     /// Makes space for a snapshot of `users` by evicting the newest snapshot of the user who has the most. Does nothing
-    /// unless that user has at least two more snapshots than one of `users`. Returns whether a snapshot was evicted.
+    /// unless that user has at least two more snapshots than one of `users`. Snapshots that share the same pinned state
+    /// count as one, and are evicted together. Returns whether anything was evicted.
     fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
         let most_cuts = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
