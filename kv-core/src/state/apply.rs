@@ -135,7 +135,8 @@ impl ShardState {
     /// Applies a log entry that changes the Raft configuration.
     ///
     /// # Errors
-    /// Fails if the change is not valid for the current configuration. The applied index still advances in that case.
+    /// Fails if the change is not valid for the current configuration. The configuration is then left unchanged, but
+    /// the applied index still advances.
     pub fn apply_configuration(
         &mut self,
         index: LogIndex,

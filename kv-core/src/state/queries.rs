@@ -266,8 +266,9 @@ impl ShardState {
         self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 
-    /// Returns the locks of the cross-shard transactions for which this shard made the decision to commit. Each lock id
-    /// is paired with the hash ring position that identifies this shard as the transaction's primary shard.
+    /// Returns the shard's commit list: the locks of the cross-shard transactions that it has recorded as committed.
+    /// Each lock id is paired with the hash ring position of its transaction's primary key. Transactions whose primary
+    /// key is outside the shard's hash range are omitted.
     pub fn commit_list(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.locks.commit_list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
     }

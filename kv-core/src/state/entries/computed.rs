@@ -28,8 +28,9 @@ use crate::{
 /// work is deferred to later entries. The limit is needed because every topic command or expiry may rewrite a head, and
 /// a malicious user can write one of up to 1 MiB.
 const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Topic metadata records up to this size, in bytes, are never held back by a log entry's metadata budget. The entry
-/// stays cheap to apply even if each of its keys involves a record of this size.
+/// Size in bytes up to which topic metadata is harmless: a log entry stays cheap to apply even if each of its keys
+/// involves a record of this size. The entry's metadata budget never defers the expiry of keys in a partition whose
+/// metadata is this small.
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
 
 /// The result of the parts of a transaction whose writes the shard computes: its topic command and its counter
@@ -66,8 +67,8 @@ impl Writer<'_> {
     }
 
     /// Charges the size of a topic partition's metadata records to the current log entry's metadata budget. Call this
-    /// before expiring keys in that partition. Returns `false` if the budget is exhausted, in which case the keys must
-    /// not expire yet.
+    /// before expiring keys in that partition. Returns `false` if the budget is exhausted and the records total more
+    /// than `SMALL_RECORD_BYTES`, in which case the keys must not expire yet.
     pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
         if self.header.level < Level::FAIR_EXPIRY {
             return Ok(true);

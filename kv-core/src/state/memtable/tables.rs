@@ -95,8 +95,9 @@ pub(crate) struct Memtables {
     pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
     active_order: KeyOrder,
     frozen_order: KeyOrder,
-    /// Records prefetched from the key index for the next log entry. A concurrent checkpoint can't make them stale,
-    /// because it only changes keys that are in the frozen memtable, and such keys are never prefetched.
+    /// Records prefetched from the key index for the next log entry, which stay valid until that entry is applied. A
+    /// concurrent checkpoint can't make them stale, because it only changes keys that are in the frozen memtable, and
+    /// such keys are never prefetched.
     prefetched: BTreeMap<RecordKey, Option<Bytes>>,
     prefetched_bytes: usize,
     /// Known tombstone-only key ranges. This is a `RefCell` because scans add to it while only reading the state.

@@ -449,7 +449,7 @@ fn initial_positions(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Ve
 ///
 /// The shard may be missing from the map, because a split just created it or a recovery from quorum loss removed it. In
 /// that case this returns `None` at first. After enough retries, it returns the shard that owns the hash range
-/// according to the map.
+/// according to the map, unless the last response redirected the watch to the missing shard.
 fn row_of<'a>(place: &ArcPosition, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);
