@@ -48,9 +48,10 @@ pub struct Collected {
 }
 
 impl Bucket {
-    /// Garbage-collects the data of replaced and deleted blobs whose [grace period](Bucket::grace) has expired. Also
-    /// starts the grace period of abandoned uploads. Every put does some of this work automatically. It is safe to run
-    /// concurrently with writers, readers and other collections.
+    /// Garbage-collects all obsolete data whose [grace period](Bucket::grace) has expired, such as that of replaced
+    /// blobs, deleted blobs and abandoned uploads. Also starts the grace period of newly abandoned uploads. Every put
+    /// does some of this work automatically. It is safe to run concurrently with writers, readers and other
+    /// collections.
     ///
     /// Starting a grace period requires a write. If a disk is full, abandoned uploads are therefore deleted
     /// immediately.

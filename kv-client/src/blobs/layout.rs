@@ -149,7 +149,7 @@ impl Bucket {
 
     /// Adds two writes to the transaction `to`. The first records that a blob upload is in `stage`. The second sets a
     /// timer, a key with a TTL that protects the upload from garbage collection. The TTL is the writer's lease for an
-    /// upload in progress, and the grace period otherwise.
+    /// upload in progress, and the grace period otherwise. A grace period of zero deletes the timer instead.
     pub(super) fn register(&self, to: Transaction, upload: UploadId, stage: Stage, name: &str) -> Transaction {
         let registered = to.put(self.registration_key(upload), [&[VERSION, stage as u8], name.as_bytes()].concat());
         match if stage == Stage::Writing { LEASE } else { self.grace } {

@@ -59,8 +59,8 @@ pub struct Chosen {
     blobs: BTreeMap<(String, UploadId), Blob>,
     /// Total number of keys in the topics and blobs that are to be restored and don't exist in the cluster.
     pub missing_keys: u64,
-    /// Total number of keys in the blobs that the restore skips. A blob is skipped if the cluster already has a
-    /// different blob under the same name.
+    /// Total number of keys in the blobs that the restore skips because the cluster already has a different blob under
+    /// the same name. Blobs are only skipped for this reason if `compare` is called with `only_missing`.
     pub present_keys: u64,
     /// The manifest keys of the cluster's blobs that the restore would overwrite.
     pub overwritten: BTreeSet<Bytes>,

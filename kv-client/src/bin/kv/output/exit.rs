@@ -109,8 +109,8 @@ impl From<Error> for Exit {
     }
 }
 
-/// Returns advice to print after a failed cluster administration request. Returns `None` if the cluster rejected the
-/// request, since the error message then already says what to do.
+/// Returns advice to print after a failed cluster administration request. Returns `None` if the request was rejected as
+/// invalid, unsupported or conflicting, since the error message then already says what to do.
 fn advice_on_operation(error: &Error) -> Option<&'static str> {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => Some(

@@ -92,8 +92,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Appends the received item `first` to the output buffer, followed by any other items that the subscription can
-    /// return without waiting.
+    /// Appends the received item `first` to the output buffer, followed by other items that the subscription can return
+    /// without waiting, until the batch is full or `--limit` is reached.
     fn gather(&mut self, first: &Received) -> kv_client::Result<()> {
         self.add(first);
         while self.left > 0

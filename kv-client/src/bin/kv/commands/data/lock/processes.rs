@@ -30,7 +30,8 @@ static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(
 struct Commands {
     /// The running child commands by process id, each with a cell that is set to its exit status when it is reaped.
     running: BTreeMap<u32, Arc<OnceLock<Termination>>>,
-    /// Number of child commands that this process has started so far.
+    /// Number of child commands that this process has started so far. `live_trees` counts those whose `ProcessTree` has
+    /// not been dropped yet.
     started: u64,
     live_trees: usize,
 }
