@@ -130,7 +130,7 @@ fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {
 /// node shuts down.
 ///
 /// A stopping leader normally records the time as part of its leadership transfer. A sole voter makes no transfer, so
-/// it must record the time explicitly.
+/// it must record the time explicitly, to resume from that time after its own restart.
 pub(super) fn must_log_time_before_stop(consensus: &Consensus, machine: &Machine) -> bool {
     keeps_time(consensus, machine) && consensus.configuration().all_voters().count() == 1
 }

@@ -467,8 +467,9 @@ impl Marks {
         self.is_full_for_bulk && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
     }
 
-    /// Returns whether a missing checkpoint digest may still arrive from any voter, including this replica. This
-    /// applies to the newest checkpoint, and to a checkpoint whose digests conflict.
+    /// Returns whether a missing checkpoint digest may still arrive. This is the case if another voter hasn't reported
+    /// on this replica's newest checkpoint yet. It is also the case if this replica's own digest is missing, because it
+    /// has no checkpoint or the other replicas' digests conflict at a later index.
     ///
     /// The leader ignores unresponsive voters. A follower can't tell which voters are responsive, so it counts them
     /// all.
