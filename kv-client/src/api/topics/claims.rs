@@ -37,8 +37,9 @@ use super::{
 };
 use crate::model::error::{Outcome, Result};
 
-/// Maximum number of empty responses that a consumer's `claim` call accepts once its wait time is up, before it returns
-/// an empty batch. A shard can send many empty responses while it skips over deleted messages.
+/// Number of empty responses, counted from the start of a consumer's `claim` call, after which the call returns an
+/// empty batch as soon as its wait time is up. A shard can send many empty responses while it skips over deleted
+/// messages.
 const EMPTY_CLAIMS_MAX: u64 = 256;
 
 /// Number of consecutive empty responses after which a consumer starts to back off before each request for messages.

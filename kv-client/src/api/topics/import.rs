@@ -355,8 +355,8 @@ impl TopicImport {
         Ok(true)
     }
 
-    /// Reserves a partition for this import, and then deletes any keys left in it. The reservation is a placeholder
-    /// metadata record, which blocks writes by any other import.
+    /// Reserves a partition for this import, taking it over from any other import, and then deletes any keys left in
+    /// it. The reservation is a placeholder metadata record, and writing it makes the other import's later writes fail.
     ///
     /// Returns the placeholder's revision, or `None` if the partition belongs to an existing topic or was reserved
     /// concurrently.

@@ -59,10 +59,11 @@ impl Delay {
     }
 }
 
-/// Adjusts the remaining delays of imported messages, so that the messages become due in timestamp order.
+/// Adjusts the remaining delays of imported messages, so that the time that the export took doesn't reorder them.
 ///
 /// An export records each message's remaining delay at the moment it reads the message. A message that is read later
-/// therefore appears to have less time left, and could overtake one that was due before it.
+/// therefore appears to have less time left, and could overtake one with an earlier timestamp. Only differences of up
+/// to `READ_GAP_MAX` are corrected.
 pub(super) fn preserve_order(delays: &mut [Delay]) {
     delays.sort_unstable_by_key(|delay| (delay.time_ms, delay.slot));
     let mut last_read = Duration::ZERO;
