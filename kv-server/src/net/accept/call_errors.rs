@@ -43,10 +43,10 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// gRPC libraries add this header when their retry policy resends a call.
 const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
 /// How long before its deadline an unfinished call gets a timeout response, so that the response still reaches a
-/// distant client in time. The margin is two Raft ticks, capped at a tenth of the call's timeout.
+/// distant client in time. This margin is capped at a tenth of the call's timeout.
 ///
-/// The request handler's own deadline is a second margin earlier. That lets the handler time out first, with a more
-/// informative error.
+/// The request handler's own deadline is earlier by the same margin again, which equals two Raft ticks at the default
+/// tick length. That lets the handler time out first, with a more informative error.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 /// In-flight calls get an error response this long before their connection is forcibly closed.
 const CLOSE_MARGIN: Duration = Duration::from_millis(100);
