@@ -19,13 +19,13 @@ pub struct KeyValue {
 pub struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Empty: the key alone.
+    /// The exclusive end of the key range. If empty, only `key` is read.
     #[prost(bytes = "bytes", tag = "2")]
     pub range_end: ::prost::bytes::Bytes,
-    /// 0: no limit.
+    /// Maximum number of keys to return, or 0 for no limit.
     #[prost(int64, tag = "3")]
     pub limit: i64,
-    /// From any member, however old; otherwise linearizable.
+    /// Whether any member may serve the read from its local state, however stale. If false, the read is linearizable.
     #[prost(bool, tag = "7")]
     pub serializable: bool,
 }
@@ -42,7 +42,7 @@ pub struct PutRequest {
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
-    /// 0: none.
+    /// The id of the lease to attach to the key, or 0 for no lease.
     #[prost(int64, tag = "3")]
     pub lease: i64,
 }
@@ -51,7 +51,7 @@ pub struct PutResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
 }
-/// Without its field `result`, it demands equality.
+/// A condition of a transaction. etcd's `result` field is omitted, so the comparison always tests for equality.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Compare {
     #[prost(enumeration = "compare::Target", tag = "2")]
@@ -194,7 +194,7 @@ pub mod event {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseGrantRequest {
-    /// Seconds.
+    /// The requested time to live of the lease, in seconds.
     #[prost(int64, tag = "1")]
     pub ttl: i64,
 }
