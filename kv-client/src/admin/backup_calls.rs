@@ -78,7 +78,8 @@ impl Nodes {
         self.cluster.routing.cluster()
     }
 
-    /// Calls `inspect` with the client's shard map. Fails with `StaleEpoch` if there is no map or `inspect` returns `None`.
+    /// Calls `inspect` with the client's shard map. Fails with `StaleEpoch` if there is no map or `inspect` returns
+    /// `None`.
     pub fn with_map<T>(&self, inspect: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
         let found = self.cluster.routing.router().checked_map().and_then(inspect);
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "a shard is missing from the shard map"))

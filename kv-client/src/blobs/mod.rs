@@ -204,8 +204,8 @@ impl Bucket {
     }
 
     /// Commits the transaction `change`, which replaces or deletes a blob's manifest. If the blob already exists,
-    /// `dispose_old` is called to add the writes that dispose of its old upload. Retries if another writer changes the blob
-    /// concurrently.
+    /// `dispose_old` is called to add the writes that dispose of its old upload. Retries if another writer changes the
+    /// blob concurrently.
     ///
     /// Returns the new revision and the old upload's id, if any.
     async fn replace_with(

@@ -65,9 +65,9 @@ impl BackupDiff {
         self.has_keys
     }
 
-    /// Compares a shard in two backups, and calls `on_difference` in key order for each differing key in the later shard's hash
-    /// range. Also verifies the file hashes and digests of both shards. Returns a new `BackupDiff` that holds the
-    /// transaction locks found in the two shards.
+    /// Compares a shard in two backups, and calls `on_difference` in key order for each differing key in the later
+    /// shard's hash range. Also verifies the file hashes and digests of both shards. Returns a new `BackupDiff` that
+    /// holds the transaction locks found in the two shards.
     ///
     /// # Errors
     /// Returns a human-readable description of where a backup is corrupt.

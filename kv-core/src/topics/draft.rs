@@ -302,8 +302,8 @@ impl<'a> Draft<'a> {
             return None;
         }
 
-        // Leave an existing key unchanged. When it expires, `handle_expired` recreates it if any delivery is still due in
-        // the future.
+        // Leave an existing key unchanged. When it expires, `handle_expired` recreates it if any delivery is still due
+        // in the future.
         let key = self.partition.clock();
         let ttl = Ttl::clamped(self.context.until(last).millis().max(CLOCK_MILLIS_MIN));
         (self.lookup)(&key).is_none().then(|| PlannedWrite::Put(key, Value::default(), Some(ttl)))

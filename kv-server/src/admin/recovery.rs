@@ -265,8 +265,8 @@ impl LeftCluster {
         })
     }
 
-    /// Returns the shards for which a node has [corrupt checkpoints](kv_core::checkpoint::CheckpointVerification::corrupt), in
-    /// ascending order.
+    /// Returns the shards for which a node has [corrupt
+    /// checkpoints](kv_core::checkpoint::CheckpointVerification::corrupt), in ascending order.
     #[must_use]
     pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
         let Some(left) = self.survivor(node) else { return Vec::new() };

@@ -1,5 +1,5 @@
-//! Runs the core's node: the [`event_loop`], the [`threads::log_thread`] and the [`threads::checkpoint_thread`], preceded by the node's
-//! [`entry`] into the cluster.
+//! Runs the core's node: the [`event_loop`], the [`threads::log_thread`] and the [`threads::checkpoint_thread`],
+//! preceded by the node's [`entry`] into the cluster.
 //!
 //! # Threads
 //!

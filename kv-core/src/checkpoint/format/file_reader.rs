@@ -134,8 +134,8 @@ impl FileReader {
         Some(StoredIndex { file_hash: self.trailer.description.hash, index, size })
     }
 
-    /// Reads and discards records until the work budget `budget` is used up. Returns `true` once the whole file has been
-    /// read and verified.
+    /// Reads and discards records until the work budget `budget` is used up. Returns `true` once the whole file has
+    /// been read and verified.
     pub(crate) fn skip(&mut self, files: &mut dyn FileSource, budget: &mut StepBudget) -> Result<bool, CorruptFile> {
         while !budget.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };

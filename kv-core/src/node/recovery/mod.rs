@@ -68,11 +68,11 @@ pub struct SurvivingNode {
     pub checkpoints: BTreeMap<ReplicaId, Footer>,
     /// The paths of each replica's [corrupt checkpoints](crate::checkpoint::CheckpointVerification::corrupt).
     pub damaged: BTreeMap<ReplicaId, Vec<String>>,
-    /// The reasons why files were [skipped](crate::checkpoint::CheckpointVerification::skipped), for each replica that has such
-    /// files.
+    /// The reasons why files were [skipped](crate::checkpoint::CheckpointVerification::skipped), for each replica that
+    /// has such files.
     pub skipped: BTreeMap<ReplicaId, Vec<String>>,
-    /// The shards whose [Raft logs were truncated](crate::checkpoint::CheckpointVerification::is_log_truncated) because the disk lost
-    /// synced entries.
+    /// The shards whose [Raft logs were truncated](crate::checkpoint::CheckpointVerification::is_log_truncated) because
+    /// the disk lost synced entries.
     pub truncated: BTreeSet<ShardId>,
     /// The startup history stored in the data directory, which is used to detect that a directory is an outdated copy.
     pub starts: Starts,

@@ -199,8 +199,8 @@ impl Consensus {
     /// Takes the next step of the shard's planned membership change, and asks nodes to create any missing replicas.
     /// Called on every tick, but does nothing on a follower.
     ///
-    /// The `is_suspect` callback tells whether a voter's state may be corrupt. Returns `true` if the next step is blocked
-    /// because of such a voter.
+    /// The `is_suspect` callback tells whether a voter's state may be corrupt. Returns `true` if the next step is
+    /// blocked because of such a voter.
     pub(crate) fn advance_plan(
         &mut self,
         has_state: bool,
@@ -424,8 +424,8 @@ mod tests {
     }
 
     /// Runs a membership change plan until it completes or has to wait, and returns the resulting configuration and the
-    /// steps taken. All replicas except `unresponsive` are ready immediately, and the first responsive voter starts as the
-    /// leader.
+    /// steps taken. All replicas except `unresponsive` are ready immediately, and the first responsive voter starts as
+    /// the leader.
     fn run_plan(mut configuration: Configuration, plan: &Plan, unresponsive: &[u64]) -> (Configuration, Vec<String>) {
         let mut steps = Vec::new();
         let mut leader = *configuration.voters.iter().find(|voter| !unresponsive.contains(&voter.0)).unwrap();

@@ -393,8 +393,8 @@ mod tests {
 
     const BLOCK_BYTES: u64 = 8_192;
 
-    /// Tampers with a WAL segment file through `tamper`, evicts the file from the page cache, and returns whether a write
-    /// at `offset` then detects the corruption.
+    /// Tampers with a WAL segment file through `tamper`, evicts the file from the page cache, and returns whether a
+    /// write at `offset` then detects the corruption.
     fn detects_corruption(offset: u64, tamper: impl Fn(&File)) -> bool {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();

@@ -23,8 +23,8 @@ pub(super) struct UploadProgress {
 }
 
 impl UploadProgress {
-    /// Records a read of `bytes` bytes, and returns whether a progress notification is due. `complete_bytes` is the total
-    /// size of the complete messages received on the connection.
+    /// Records a read of `bytes` bytes, and returns whether a progress notification is due. `complete_bytes` is the
+    /// total size of the complete messages received on the connection.
     pub(super) fn record_read(&mut self, bytes: usize, complete_bytes: u64) -> bool {
         if complete_bytes != self.complete_bytes {
             *self = Self { complete_bytes, ..Self::default() };

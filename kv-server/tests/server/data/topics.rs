@@ -322,8 +322,8 @@ async fn a_forwarded_publish_with_an_id_waits_for_a_slow_leader() {
     let leader = until(async || client.admin().layout().await.unwrap().shards.last().unwrap().leader).await.0;
     let mut follower = topics(&cluster, leader % 3 + 1).await;
 
-    // Make each commit take longer than `SILENCE_TIMEOUT_MICROS`, after which a node abandons a forwarded call that is safe to
-    // retry.
+    // Make each commit take longer than `SILENCE_TIMEOUT_MICROS`, after which a node abandons a forwarded call that is
+    // safe to retry.
     for node in cluster.nodes() {
         cluster.faults(node).unwrap().slow_log(Duration::from_micros(SILENCE_TIMEOUT_MICROS * 3 / 2));
     }

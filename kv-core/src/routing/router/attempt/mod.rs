@@ -22,9 +22,9 @@
 //!   the time since the first failure. While a node rejects the operation for other reasons, such as overload, the
 //!   backoff doubles each time.
 //! * A frozen node keeps its connections open. The first attempt therefore also times out when the node has sent
-//!   nothing at all for [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::aborts_on_silence`]). The operation then only tries other
-//!   nodes, for the same duration or until that node responds. A node that is responding to other operations gets the
-//!   full timeout, so overload doesn't cause additional retries.
+//!   nothing at all for [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::aborts_on_silence`]). The operation then only tries
+//!   other nodes, for the same duration or until that node responds. A node that is responding to other operations gets
+//!   the full timeout, so overload doesn't cause additional retries.
 
 use crate::{
     model::{

@@ -85,8 +85,8 @@ impl Outbox {
         None
     }
 
-    /// Releases a slot in the flow control window identified by `window_key`. If a watch poll is queued for that window, it
-    /// takes over the slot and is returned for sending.
+    /// Releases a slot in the flow control window identified by `window_key`. If a watch poll is queued for that
+    /// window, it takes over the slot and is returned for sending.
     pub(super) fn release(&self, window_key: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&window_key)?;

@@ -42,8 +42,8 @@ impl Source {
 /// Runs `command` against a snapshot of the key range `snapshot_of`, or against the live cluster if `snapshot_of` is
 /// `None`. The snapshot is closed no matter how the command ends.
 ///
-/// The command must print through [`Output::write_chunk`](crate::output::Output::write_chunk). With a blocking write, a slow consumer
-/// of the output would keep the snapshot from being renewed.
+/// The command must print through [`Output::write_chunk`](crate::output::Output::write_chunk). With a blocking write, a
+/// slow consumer of the output would keep the snapshot from being renewed.
 pub(super) async fn read(
     client: Client,
     snapshot_of: Option<Keys>,

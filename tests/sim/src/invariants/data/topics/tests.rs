@@ -86,8 +86,8 @@ impl Fixture {
         self.checker.ran(&run, self.micros, 1_000_000, &mut ExpiryChecker::default()).map_err(|(property, _)| property)
     }
 
-    /// Expires the first key whose kind matches `matches_kind`, and lets `forge` tamper with the resulting writes before they
-    /// are checked.
+    /// Expires the first key whose kind matches `matches_kind`, and lets `forge` tamper with the resulting writes
+    /// before they are checked.
     fn expire(
         &mut self,
         matches_kind: fn(KeyKind) -> bool,

@@ -92,8 +92,8 @@ impl<'a> ScenarioDriver<'a> {
         false
     }
 
-    /// Sends a cluster command for `shard` to the meta shard's leader, retrying every second until `is_reflected` holds for
-    /// the shard map.
+    /// Sends a cluster command for `shard` to the meta shard's leader, retrying every second until `is_reflected` holds
+    /// for the shard map.
     fn request(
         &mut self,
         shard: ShardId,

@@ -53,8 +53,8 @@ impl<'a> Restarter<'a> {
         Self { recording, node, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
     }
 
-    /// Restarts the machine from `disk` and checks its recovery against `expected`. If `tape` is given, also records the
-    /// disk activity. Returns the recovered WAL contents.
+    /// Restarts the machine from `disk` and checks its recovery against `expected`. If `tape` is given, also records
+    /// the disk activity. Returns the recovered WAL contents.
     ///
     /// # Errors
     /// Returns a description of the violated property.

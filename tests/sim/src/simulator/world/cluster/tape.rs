@@ -100,7 +100,8 @@ impl Tape {
 }
 
 impl ExpectedState {
-    /// Checks whether `recovered` is an acceptable result of recovering the WAL, either with or without the in-flight batch.
+    /// Checks whether `recovered` is an acceptable result of recovering the WAL, either with or without the in-flight
+    /// batch.
     pub(crate) fn allows(&self, recovered: &Recovered) -> bool {
         *recovered == *self.settled || self.in_flight.as_deref() == Some(recovered)
     }

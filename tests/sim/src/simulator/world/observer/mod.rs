@@ -222,7 +222,8 @@ impl Observer {
         self.checkers.take_effects()
     }
 
-    /// Returns a key that has an expiry deadline and hasn't expired yet, considering only keys accepted by `is_selected`.
+    /// Returns a key that has an expiry deadline and hasn't expired yet, considering only keys accepted by
+    /// `is_selected`.
     #[must_use]
     pub fn key_with_deadline(&self, is_selected: impl Fn(&Key) -> bool) -> Option<&Key> {
         self.checkers.model().key_with_deadline(is_selected)
