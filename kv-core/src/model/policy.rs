@@ -27,7 +27,8 @@ pub struct Policy {
 /// A change to the cluster policy. Changes are idempotent, so applying one twice has no further effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyChange {
-    /// A no-op that acts as a read barrier. Reading the policy after it is applied gives a linearizable result.
+    /// A no-op that acts as a read barrier. Once this command is applied, a read of the cluster policy (upgrade hold,
+    /// invitations and settings) is linearizable.
     Read,
     /// Sets or clears the upgrade hold, which keeps the cluster's feature level from rising.
     HoldLevel(bool),

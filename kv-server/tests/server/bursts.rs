@@ -65,8 +65,9 @@ async fn slow_channel(cluster: &TestCluster) -> Channel {
 
 /// Makes `count` concurrent calls, and asserts that all succeed.
 ///
-/// Two kinds of rejection depend on the machine's speed, and are retried: too many requests were waiting, or the node's
-/// queue of calls stopped moving. The second is only accepted once `STALL_TIMEOUT` has elapsed.
+/// A slow machine can cause two rejections, which are retried. "Too many requests waiting" is always retried. A
+/// rejection at the concurrency limit is retried only if the burst has already lasted `STALL_TIMEOUT`, and fails the
+/// test otherwise.
 async fn assert_all_succeed(count: usize, call: impl AsyncFn() -> Result<(), Status>) {
     let began = Instant::now();
     let retried = async || loop {

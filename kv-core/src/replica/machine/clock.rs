@@ -62,7 +62,7 @@ impl Estimate {
 #[derive(Debug, Default)]
 pub(super) struct ShardClock {
     own: Estimate,
-    /// Estimates received from other replicas that haven't been evaluated yet, at most one per node.
+    /// Other replicas' estimates of the shard's TTL clock, at most one per node. They are kept here until evaluated.
     received: BTreeMap<NodeId, Estimate>,
     /// Number of ticks spent waiting for the other replicas' estimates, or `None` if no request is pending.
     request_ticks: Option<u64>,

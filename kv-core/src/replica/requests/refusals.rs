@@ -27,7 +27,7 @@ pub(super) const NEXT_COMMIT_RETRY_MS: u64 = 10;
 /// agreed on so far, in milliseconds.
 const LEVEL_RETRY_MS: u64 = 200;
 
-/// Returns the shard's row in the shard map and its leader. Errors include both as routing hints for the client.
+/// Returns the routing hints to attach to an error response: the shard's row in the shard map, and the shard's leader.
 pub(super) fn hint(consensus: &Consensus, cx: &Context<'_>) -> (Option<ShardRow>, Option<NodeId>) {
     (cx.map.row(consensus.shard()).cloned(), consensus.leader())
 }

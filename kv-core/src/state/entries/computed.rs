@@ -41,8 +41,8 @@ type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 /// Returns whether a delayed topic message is larger than its key declares. Such a message is stored under a timer key,
 /// which includes the message's size. Only a user who writes to the topic's keys directly can cause a mismatch.
 ///
-/// The leader limits the size of an expiry batch by looking only at the keys. An oversized timer therefore expires like
-/// an ordinary key, and its value is discarded.
+/// The leader limits the size of an expiry batch by looking only at the keys. Delivering an oversized message could
+/// exceed that limit, so its timer key expires like an ordinary key instead, and the message is discarded.
 pub(crate) fn is_oversized_timer(kind: KeyKind, entry: &Entry, level: Level) -> bool {
     let KeyKind::Slot(Slot::Timer { bytes, .. }) = kind else { return false };
     let message_bytes = entry.value.as_bytes().len().saturating_sub(VALUE_BYTES_MAX - DELAYED_BYTES_MAX);

@@ -28,8 +28,8 @@ pub struct Members {
     pub fourth: u64,
     /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
-    /// Percentage of build changes that put a node on its older release instead of the newest one. Has no effect if
-    /// `older` is 0.
+    /// Probability, in percent, that a node whose binary is replaced gets an older release instead of the newest one.
+    /// Has no effect if [`Self::older`] is 0.
     pub back_percent: u32,
     /// Number of machines that join the cluster during the run.
     pub joins: u64,

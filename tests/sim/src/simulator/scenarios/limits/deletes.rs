@@ -142,7 +142,7 @@ pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-/// Sends a single write without retries, and runs the simulation for one interval at the rate `WRITES_PER_SECOND`.
+/// Sends a single write without retries, and runs the simulation for `1 / WRITES_PER_SECOND` seconds.
 /// Returns whether the write succeeded in that time.
 fn is_written(stage: &mut ScenarioDriver, number: usize, action: Action) -> bool {
     let write =

@@ -56,8 +56,8 @@ impl World {
         self.schedule_bootstrap_fault();
     }
 
-    /// Wipes a node's disk, provided that a quorum of each shard keeps its data. The wipe is always allowed early in
-    /// bootstrap, while the data directory can't be recorded as a cluster member yet.
+    /// Wipes a node's disk, provided that a quorum of each shard keeps its data. Early in bootstrap the wipe is always
+    /// allowed, because no bootstrap record can list the node's data directory yet.
     fn lose_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let on_disk = self.machines[node].on_disk();
