@@ -1,6 +1,6 @@
 //! `txn`: runs one transaction read from a file or standard input.
 //!
-//! The input is either one [statement](kv_client::console::statement) per line, or JSON objects with an `op` and the
+//! The input is either one [statement] per line, or JSON objects with an `op` and the
 //! fields of a [`Record`], concatenated or in an array. The entire input is read before anything is sent to the
 //! cluster.
 
