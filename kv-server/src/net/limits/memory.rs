@@ -7,8 +7,9 @@
 //! of its bytes have already left our queues, the whole connection is closed. The affected operations fail with an
 //! unknown outcome, as on any broken stream.
 //!
-//! Invariant: a client that does not read its responses only harms itself. The client and HTTP ports share one limit.
-//! The peer port has its own, so that no client can cause a peer connection to be closed.
+//! A client that does not read its responses is therefore the first to be penalized, but it can still slow down other
+//! clients, because all connections of the client and HTTP ports share one limit. The peer port has its own limit, so
+//! that no client can cause a peer connection to be closed.
 //!
 //! A client can't know in advance how large a scan page or a shard's changes will be. So once half of the limit is
 //! used, large responses are deferred before any connection is closed because of them. See `response_stream.rs` and

@@ -163,7 +163,7 @@ pub const ROWS: &[Row] = &[
         "L S O R A",
     ),
     row("ten times the load", NONE, "`sim --overload`", NONE, "`attack`", "B A"),
-    row("a peer that lies", NONE, "fuzzing", NONE, "no", "L S R B"),
+    row("malformed messages from peers", NONE, "fuzzing", NONE, "no", "L S R B"),
     row("garbage from disk or network; floods", NONE, "fuzzing", NONE, "`attack`", "B, no panic"),
 ];
 
