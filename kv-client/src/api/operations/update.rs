@@ -109,18 +109,18 @@ impl<'a, E: From<Error>> Update<'a, E> {
         // there is no conditional write to detect a stale read.
         let read =
             || Get::new(backend.clone(), &key).consistency(Consistency::Linearizable).deadline(left()).into_future();
-        let mut held = read().await?;
         let mut budget = RetryBudget::within(left());
         let mut conflicts = 0;
 
         loop {
+            let held = read().await?;
             let next = decide(held.as_ref())?;
             let sent = Instant::now();
-            let conflict = match write(&backend, &key, next, expiry, held, conflicts > 0, left()).await {
+            match write(&backend, &key, next, expiry, held, left()).await {
                 Ok(holds) => return Ok(holds),
-                Err(error) if error.kind() == ErrorKind::Conflict => error,
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
                 Err(error) => return Err(error.into()),
-            };
+            }
 
             budget.record_write(sent);
             let backoff = conflict_backoff(conflicts);
@@ -130,11 +130,6 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
             tokio::time::sleep(backoff).await;
-
-            held = match conflict.into_current_entry() {
-                Some(entry) => Some(entry),
-                None => read().await?,
-            };
         }
     }
 }
@@ -147,16 +142,15 @@ async fn write(
     next: Next,
     expiry: Expiry,
     held: Option<Entry>,
-    is_contended: bool,
     deadline: Duration,
 ) -> Result<Option<Entry>> {
     let revision = held.as_ref().map_or(Revision(0), |entry| entry.revision);
     match next {
         Next::Keep => Ok(held),
         Next::Delete if held.is_none() => Ok(None),
-        Next::Delete => write_if_revision(Delete::new(backend.clone(), key), revision, is_contended, deadline)
-            .await
-            .map(|_receipt| None),
+        Next::Delete => {
+            write_if_revision(Delete::new(backend.clone(), key), revision, deadline).await.map(|_receipt| None)
+        }
         Next::Put(value) => {
             let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
                 (put, _) if expiry.keep_ttl && held.is_some() => put.keep_ttl(),
@@ -164,7 +158,7 @@ async fn write(
                 (put, None) => put,
             };
 
-            let receipt = write_if_revision(put, revision, is_contended, deadline).await?;
+            let receipt = write_if_revision(put, revision, deadline).await?;
             let revision = receipt.revision.ok_or_else(|| {
                 Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
                     .with_outcome(Outcome::Unknown)
@@ -174,16 +168,8 @@ async fn write(
     }
 }
 
-async fn write_if_revision<What>(
-    change: Change<What>,
-    revision: Revision,
-    is_contended: bool,
-    deadline: Duration,
-) -> Result<Receipt> {
-    let change = change.if_revision(revision).durability(Durability::Sync).deadline(deadline);
-    // After one conflict another is likely, so request the previous entry: the conflict error then includes it, which
-    // saves a read. Without contention, the old value would only waste bandwidth.
-    if is_contended { change.return_previous().await } else { change.await }
+async fn write_if_revision<What>(change: Change<What>, revision: Revision, deadline: Duration) -> Result<Receipt> {
+    change.if_revision(revision).durability(Durability::Sync).deadline(deadline).await
 }
 
 impl<E> fmt::Debug for Update<'_, E> {
@@ -203,6 +189,8 @@ impl<'a, E: From<Error> + 'a> IntoFuture for Update<'a, E> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
     use crate::testing::{Failure, Fault, MemoryKv};
 
@@ -222,6 +210,29 @@ mod tests {
             .collect();
         results.sort_unstable();
         assert_eq!(results, (1..=50).collect::<Vec<_>>(), "each returned the entry that it had written");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_retry_reads_the_key_after_its_backoff() {
+        let kv = MemoryKv::new();
+        let client = kv.client();
+        let mut seen = Vec::new();
+        let update = client.update("a", |old| {
+            seen.push(number(old));
+            "0"
+        });
+        let mut update = update.deadline(Duration::from_secs(60)).into_future();
+
+        // One write lands between the read and the write of each attempt, and another during the backoff.
+        for round in 1..=4 {
+            let other = kv.client();
+            kv.interrupt_after(1, move || drop(other.put("a", "100").into_future().now_or_never()));
+            assert!((&mut update).now_or_never().is_none(), "the update backs off");
+            client.put("a", round.to_string()).await.unwrap();
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        update.await.unwrap();
+        assert_eq!(seen, [0, 1, 2, 3, 4]);
     }
 
     #[tokio::test]
