@@ -5,7 +5,10 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use kv_client::{Revision, Transaction, Txn};
 use pyo3::{prelude::*, types::PyList};
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::AbortHandle,
+};
 
 use crate::{
     arguments::{BuilderExt, Key, Signed, Text, Time, Unsigned, Value, check_one_ttl},
@@ -154,6 +157,7 @@ pub(crate) struct Interactive(ProcessLocal<Arc<RunState>>);
 struct RunState {
     current: Mutex<Option<Run>>,
     events: tokio::sync::Mutex<mpsc::UnboundedReceiver<Event>>,
+    task: AbortHandle,
 }
 
 struct Run {
@@ -185,7 +189,7 @@ impl From<kv_client::Error> for RunError {
 #[pymethods]
 impl Interactive {
     #[new]
-    fn new(client: &Client, timeout: Option<Time>) -> Result<Self> {
+    fn new(client: &Client, timeout: Option<Time>, is_nested: bool) -> Result<Self> {
         let connection = client.connection()?;
         let (events, received) = mpsc::unbounded_channel();
 
@@ -195,17 +199,25 @@ impl Interactive {
             drop(runs.send(Event::Run(Run { txn: Arc::new(txn), result_sender: verdict })));
             async { if has_succeeded.await == Ok(true) { Ok(()) } else { Err(RunError::Function) } }
         };
-        let transaction = connection.client.try_transaction(hand_over);
+        let transaction = connection.client.try_transaction(hand_over).nested(is_nested);
         let transaction = transaction.with(timeout, |transaction, timeout| transaction.deadline(timeout.0));
 
-        connection.spawn(async move {
+        let task = connection.runtime.handle.spawn(async move {
             let end = match transaction.await {
                 Ok(()) | Err(RunError::Function) => Ok(()),
                 Err(RunError::Client(error)) => Err(error.into()),
             };
             drop(events.send(Event::End(end)));
         });
-        Ok(Self(connection.own(Arc::new(RunState { current: Mutex::default(), events: received.into() }))))
+        let state = RunState { current: Mutex::default(), events: received.into(), task: task.abort_handle() };
+        Ok(Self(connection.own(Arc::new(state))))
+    }
+
+    /// Stops the transaction if it is still running, so that it doesn't hold up other calls that wait for its keys.
+    fn cancel(&self) {
+        if let Ok(runs) = self.0.get() {
+            runs.task.abort();
+        }
     }
 
     /// Reports whether the transaction's current attempt, if any, has succeeded. The returned call yields `true` if

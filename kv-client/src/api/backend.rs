@@ -10,9 +10,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, Either};
-use kv_core::{
-    error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, topic::Wait, watch::WatchToken,
-};
+use kv_core::{error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, watch::WatchToken};
 use kv_proto::{limits, v1};
 use tokio::{
     runtime::{self, Handle},
@@ -22,6 +20,7 @@ use tracing::{Instrument, Span};
 
 use super::{
     near_cache::{self, NearCaches},
+    operations::contention::queues::KeyQueues,
     releases::Releases,
 };
 use crate::{
@@ -70,19 +69,17 @@ impl Default for Settings {
     }
 }
 
-/// An in-process store that responds immediately. The only implementation is [`MemoryKv`](crate::testing::MemoryKv).
+/// An in-process store. Outside of this crate's tests, the only implementation is
+/// [`MemoryKv`](crate::testing::MemoryKv).
 pub(crate) trait LocalStore: Debug + Send + Sync {
     /// Executes an operation against the store and returns its result.
-    fn run(&self, operation: Operation) -> Result<Answer>;
+    fn run(&self, operation: Operation) -> BoxFuture<'_, Result<Answer>>;
 
     /// Starts a watch. Returns its initial resume token and the feed of subsequent updates.
     fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)>;
 
     /// Opens a snapshot of a key range.
     fn snapshot(&self, range: &KeyRange) -> Result<Box<dyn View>>;
-
-    /// Waits until a topic partition has messages available.
-    fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>>;
 }
 
 /// Executes a client's calls directly on a node in the same process. This lets the server implement its topic API with
@@ -170,6 +167,7 @@ struct Shared {
     store: Store,
     settings: Settings,
     releases: Arc<Releases>,
+    key_queues: KeyQueues,
 }
 
 enum Store {
@@ -249,7 +247,8 @@ impl Backend {
     }
 
     fn new(store: Store, settings: Settings) -> Self {
-        Self { shared: Arc::new(Shared { store, settings, releases: Arc::default() }), claims: Vec::new() }
+        let shared = Shared { store, settings, releases: Arc::default(), key_queues: KeyQueues::default() };
+        Self { shared: Arc::new(shared), claims: Vec::new() }
     }
 
     /// Returns a clone of this backend that is tied to the given distributed locks. Its operations fail if a cluster
@@ -260,6 +259,10 @@ impl Backend {
 
     pub(super) fn releases(&self) -> &Arc<Releases> {
         &self.shared.releases
+    }
+
+    pub(super) fn key_queues(&self) -> &KeyQueues {
+        &self.shared.key_queues
     }
 
     pub(super) fn consistency(&self) -> Consistency {
@@ -328,10 +331,7 @@ impl Backend {
                 };
                 connected.near_caches.run(&connected.cluster, operation, &self.claims, deadline).await
             }
-            Store::Local(store) => match operation {
-                Operation::AwaitMessages(wait) => store.await_messages(*wait).await,
-                operation => store.run(operation),
-            },
+            Store::Local(store) => store.run(operation).await,
             Store::Relayed(relay) => {
                 let result =
                     relay.call(convert::operation(&operation, None), deadline.unwrap_or(self.deadline())).await?;

@@ -39,7 +39,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryFutureExt, future::ready, stream::BoxStream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use self::layout::Stage;
 pub(crate) use self::layout::UploadId;
@@ -52,10 +52,7 @@ pub use self::{
 use crate::{
     api::{
         client::Client,
-        operations::{
-            retry_budget::{RetryBudget, conflict_backoff},
-            transaction::Transaction,
-        },
+        operations::{retry_budget::RetryBudget, transaction::Transaction},
     },
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
@@ -216,7 +213,7 @@ impl Bucket {
         dispose_old: impl Fn(Transaction, UploadId) -> Transaction,
     ) -> Result<(Revision, Option<UploadId>)> {
         let key = self.manifest_key(name);
-        let rounds = RetryBudget::within(self.deadline());
+        let mut budget = RetryBudget::within(self.deadline());
         let mut conflicts = 0;
         loop {
             let old = self.head_if(name, condition).await?;
@@ -224,17 +221,19 @@ impl Bucket {
                 Some(old) => dispose_old(change.clone().require(&key, old.revision), old.upload),
                 None => change.clone().require_absent(&key),
             };
+            let began = Instant::now();
             match self.commit(commit).await {
                 Err(error) if is_conflict(&error) && error.key() == Some(key.as_bytes()) => conflicts += 1,
                 ended => return Ok((ended?, old.map(|old| old.upload))),
             }
 
-            let pause = conflict_backoff(conflicts);
-            if !rounds.has_time_after(pause) {
+            budget.record_write(began);
+            let backoff = budget.backoff(conflicts);
+            if !budget.has_time_after(backoff) {
                 let message = format!("other writers changed the blob {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message));
             }
-            sleep(pause).await;
+            sleep(backoff).await;
         }
     }
 }

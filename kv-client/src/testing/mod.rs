@@ -194,14 +194,30 @@ impl MemoryKv {
         }
     }
 
+    /// Waits until a topic partition has messages available. Failures are never injected here, because the client makes
+    /// this call internally and the application never sees it.
+    async fn await_messages(&self, wait: Wait) -> Result<Answer> {
+        let changed = self.lock().store.changed.clone();
+        loop {
+            let change = changed.notified();
+            let Some(pause) = self.lock().store.time_to_wait(&wait) else { return Ok(Answer::Awaited(true)) };
+            let _or_a_delivery_is_due = tokio::time::timeout(pause, change).await;
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 }
 
 impl LocalStore for MemoryKv {
-    fn run(&self, operation: Operation) -> Result<Answer> {
-        self.run_with_faults(operation, Store::apply)
+    fn run(&self, operation: Operation) -> BoxFuture<'_, Result<Answer>> {
+        Box::pin(async move {
+            match operation {
+                Operation::AwaitMessages(wait) => self.await_messages(*wait).await,
+                operation => self.run_with_faults(operation, Store::apply),
+            }
+        })
     }
 
     fn snapshot(&self, range: &KeyRange) -> Result<Box<dyn View>> {
@@ -210,19 +226,6 @@ impl LocalStore for MemoryKv {
             None => Ok(Box::new(CopiedRange::new(self.clone(), &mut state.store, range))),
             Some((error, _)) => Err(error),
         }
-    }
-
-    /// Waits until a topic partition has messages available. Failures are never injected here, because the client makes
-    /// this call internally and the application never sees it.
-    fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>> {
-        Box::pin(async move {
-            let changed = self.lock().store.changed.clone();
-            loop {
-                let change = changed.notified();
-                let Some(pause) = self.lock().store.time_to_wait(&wait) else { return Ok(Answer::Awaited(true)) };
-                let _or_a_delivery_is_due = tokio::time::timeout(pause, change).await;
-            }
-        })
     }
 
     fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)> {

@@ -8,6 +8,7 @@ from typing import Self, TypeVar
 
 from kv_client import _native
 from kv_client._blocking import run
+from kv_client._nesting import IN_TRANSACTION_FUNCTION
 from kv_client.arguments import Data, Time, check_has_run
 from kv_client.errors import Invalid
 from kv_client.results import Entry, entry_of
@@ -42,7 +43,15 @@ class Txn(Writes):
 
 def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeout: Time | None) -> T:
     """Runs `function` in a transaction, retrying for as long as the Rust client requests another attempt."""
-    runs = _native.Interactive(client, timeout)
+    runs = _native.Interactive(client, timeout, IN_TRANSACTION_FUNCTION.get())
+    try:
+        return _retry(client, runs, function)
+    finally:
+        # The traceback of a cancellation or an interrupt may keep `runs` alive for a long time.
+        runs.cancel()
+
+
+def _retry(client: _native.Client, runs: _native.Interactive, function: Callable[[Txn], T]) -> T:
     run(runs.next_run(has_succeeded=False))
 
     while True:
@@ -59,10 +68,14 @@ def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeou
 
 
 def _call(function: Callable[[Txn], T], txn: Txn) -> T:
+    was_nested = IN_TRANSACTION_FUNCTION.get()
+    IN_TRANSACTION_FUNCTION.set(True)
     try:
         result = function(txn)
     finally:
         txn._runs = None
+        # `reset` would raise if a garbage collection closed this coroutine from another context.
+        IN_TRANSACTION_FUNCTION.set(was_nested)
 
     check_has_run(result, txn)
     if isinstance(result, Transaction):

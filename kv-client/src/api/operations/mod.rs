@@ -2,6 +2,7 @@
 //! awaits it.
 
 pub(crate) mod bulk;
+pub(crate) mod contention;
 pub(crate) mod expiry;
 pub(crate) mod get;
 pub(crate) mod lock;

@@ -1,4 +1,4 @@
-//! Time budget for calls that retry after conflicts.
+//! Time budget and backoff for calls that retry after conflicts.
 //!
 //! A write that is interrupted by the deadline has an unknown outcome, whereas a write that was never sent definitely
 //! did not happen. So an attempt only starts if enough time is left for it to be likely to finish.
@@ -11,12 +11,22 @@ use tokio::time::Instant;
 /// needs only a quarter of that timeout, and a call whose earlier writes were slow needs more.
 const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
+/// Number of losses after which the backoff stops growing. Its upper bound is then the time of 128 writes.
+pub(crate) const BACKOFF_DOUBLINGS_MAX: u32 = 8;
+
+/// Maximum backoff. A call with a short timeout backs off for at most a fifth of that timeout.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The shortest write time that a backoff is based on. An in-memory store takes no time at all.
+const WRITE_TIME_MIN: Duration = Duration::from_micros(500);
+
 /// Decides whether a call has time for another attempt, based on its deadline and the duration of its slowest write so
 /// far. Time spent in application code doesn't count as write time.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     pub(crate) deadline: Instant,
     total: Duration,
+    fastest_write: Option<Duration>,
     slowest_write: Duration,
 }
 
@@ -24,17 +34,49 @@ impl RetryBudget {
     /// Creates the budget for a call that starts now and must finish within `total`.
     pub(crate) fn within(total: Duration) -> Self {
         let total = total.min(crate::api::backend::TIMEOUT_MAX);
-        Self { deadline: Instant::now() + total, total, slowest_write: Duration::ZERO }
+        Self { deadline: Instant::now() + total, total, fastest_write: None, slowest_write: Duration::ZERO }
+    }
+
+    pub(crate) fn began(&self) -> Instant {
+        self.deadline - self.total
+    }
+
+    pub(crate) fn total(&self) -> Duration {
+        self.total
+    }
+
+    pub(crate) fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Records the duration of a write that started at `began` and just completed.
     pub(crate) fn record_write(&mut self, began: Instant) {
-        self.slowest_write = self.slowest_write.max(began.elapsed());
+        let duration = began.elapsed();
+        self.fastest_write = Some(self.fastest_write.map_or(duration, |fastest| fastest.min(duration)));
+        self.slowest_write = self.slowest_write.max(duration);
     }
 
-    /// Returns whether there would still be enough time for another attempt after waiting for `pause`.
-    pub(crate) fn has_time_after(&self, pause: Duration) -> bool {
-        Instant::now() + pause + self.reserve() < self.deadline
+    /// Estimates how long a write takes when nothing delays it, from the call's writes so far.
+    pub(crate) fn write_time(&self) -> Duration {
+        self.fastest_write.unwrap_or_default().max(WRITE_TIME_MIN)
+    }
+
+    /// Returns a random backoff for a call that has lost to other writers `losses` times. The upper bound is the time
+    /// of one write after the first loss, and doubles with each further loss. Without the randomness, the losers would
+    /// collide again.
+    pub(crate) fn backoff(&self, losses: u32) -> Duration {
+        let bound = self.write_time() / 2 * (1 << losses.min(BACKOFF_DOUBLINGS_MAX));
+        bound.min(BACKOFF_MAX).min(self.total / 5).mul_f64(fastrand::f64())
+    }
+
+    /// Returns the time from which no further attempt may start.
+    pub(crate) fn last_attempt_at(&self) -> Instant {
+        self.deadline - self.reserve()
+    }
+
+    /// Returns whether there would still be enough time for another attempt after waiting for `backoff`.
+    pub(crate) fn has_time_after(&self, backoff: Duration) -> bool {
+        Instant::now() + backoff < self.last_attempt_at()
     }
 
     /// Returns whether there is still enough time to send the current attempt's write, now that its reads and
@@ -47,18 +89,6 @@ impl RetryBudget {
         (3 * self.slowest_write).clamp((self.total / 4).min(BASE_RESERVE_MAX), self.total / 2)
     }
 }
-
-/// Returns the backoff before the next retry, given the number of earlier conflicts. The delay is zero if `conflicts`
-/// is 0. Otherwise it is random with an exponentially growing bound, so that concurrent updates of a key don't all
-/// retry at the same time.
-pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
-    match conflicts {
-        0 => Duration::ZERO,
-        _ => Duration::from_micros(fastrand::u64(..=BACKOFF_MICROS_MAX.min(500 << conflicts.min(10)))),
-    }
-}
-
-const BACKOFF_MICROS_MAX: u64 = 50_000;
 
 #[cfg(test)]
 mod tests {

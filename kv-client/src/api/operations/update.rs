@@ -9,6 +9,7 @@ use std::{
     fmt,
     future::{Future, IntoFuture},
     pin::Pin,
+    slice,
     time::Duration,
 };
 
@@ -16,8 +17,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
+    contention::Contender,
     get::Get,
-    retry_budget::{RetryBudget, conflict_backoff},
     write::{Change, Delete, Put},
 };
 use crate::{
@@ -101,71 +102,69 @@ impl<'a, E: From<Error>> Update<'a, E> {
 
     async fn run(self) -> Result<Option<Entry>, E> {
         let Self { backend, key, mut decide, deadline, expiry } = self;
-        let deadline = deadline.unwrap_or(backend.deadline());
-        let began = Instant::now();
-        let left = || deadline.saturating_sub(began.elapsed());
-
-        // Always read linearizably, regardless of the client's default. If the closure leaves the entry unchanged,
-        // there is no conditional write to detect a stale read.
-        let read =
-            || Get::new(backend.clone(), &key).consistency(Consistency::Linearizable).deadline(left()).into_future();
-        let mut budget = RetryBudget::within(left());
-        let mut conflicts = 0;
+        let mut contender = Contender::new(backend.key_queues(), deadline.unwrap_or(backend.deadline()), "the key");
+        let keys = slice::from_ref(&key);
 
         loop {
-            let held = read().await?;
-            let next = decide(held.as_ref())?;
-            let sent = Instant::now();
-            match write(&backend, &key, next, expiry, held, left()).await {
-                Ok(holds) => return Ok(holds),
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
+            // Always read linearizably, regardless of the client's default. If the closure leaves the entry unchanged,
+            // there is no conditional write to detect a stale read.
+            let read = Get::new(backend.clone(), &key).consistency(Consistency::Linearizable);
+            let held = read.deadline(contender.budget.time_left()).await?;
+            let value = match decide(held.as_ref())? {
+                Next::Keep => return Ok(held),
+                Next::Delete if held.is_none() => return Ok(None),
+                Next::Delete => None,
+                Next::Put(value) => Some(value),
+            };
+
+            let revision = held.map_or(Revision(0), |entry| entry.revision);
+            if let Some(delay) = contender.before_write(keys) {
+                drop(value);
+                contender.wait(delay).await?;
+                continue;
+            }
+
+            let began = Instant::now();
+            match write(&backend, &key, value, expiry, revision, contender.budget.time_left()).await {
+                Ok(entry) => {
+                    contender.after_write();
+                    return Ok(entry);
+                }
+                Err(error) if error.kind() == ErrorKind::Conflict => contender.budget.record_write(began),
                 Err(error) => return Err(error.into()),
             }
 
-            budget.record_write(sent);
-            let backoff = conflict_backoff(conflicts);
-            conflicts += 1;
-            if !budget.has_time_after(backoff) {
-                let message = format!("other writers changed the key {conflicts} times before the deadline");
-                return Err(Error::not_applied(ErrorKind::Timeout, message).into());
-            }
-            tokio::time::sleep(backoff).await;
+            let delay = contender.after_conflict(keys, None);
+            contender.wait(delay).await?;
         }
     }
 }
 
-/// Performs the put or delete that an update's closure asked for (`next`), and returns the key's resulting entry. The
-/// write only succeeds if the key hasn't changed since `held` was read and passed to the closure.
+/// Writes `value` to the key, or deletes the key if `value` is `None`, and returns the key's resulting entry. The write
+/// only succeeds if the key is still at `revision`, where 0 means that it is absent.
 async fn write(
     backend: &Backend,
     key: &[u8],
-    next: Next,
+    value: Option<Bytes>,
     expiry: Expiry,
-    held: Option<Entry>,
+    revision: Revision,
     deadline: Duration,
 ) -> Result<Option<Entry>> {
-    let revision = held.as_ref().map_or(Revision(0), |entry| entry.revision);
-    match next {
-        Next::Keep => Ok(held),
-        Next::Delete if held.is_none() => Ok(None),
-        Next::Delete => {
-            write_if_revision(Delete::new(backend.clone(), key), revision, deadline).await.map(|_receipt| None)
-        }
-        Next::Put(value) => {
-            let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
-                (put, _) if expiry.keep_ttl && held.is_some() => put.keep_ttl(),
-                (put, Some(ttl)) => put.ttl(ttl),
-                (put, None) => put,
-            };
+    let Some(value) = value else {
+        return write_if_revision(Delete::new(backend.clone(), key), revision, deadline).await.map(|_receipt| None);
+    };
+    let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
+        (put, _) if expiry.keep_ttl && revision != Revision(0) => put.keep_ttl(),
+        (put, Some(ttl)) => put.ttl(ttl),
+        (put, None) => put,
+    };
 
-            let receipt = write_if_revision(put, revision, deadline).await?;
-            let revision = receipt.revision.ok_or_else(|| {
-                Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
-                    .with_outcome(Outcome::Unknown)
-            })?;
-            Ok(Some(Entry { value, revision }))
-        }
-    }
+    let receipt = write_if_revision(put, revision, deadline).await?;
+    let revision = receipt.revision.ok_or_else(|| {
+        Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
+            .with_outcome(Outcome::Unknown)
+    })?;
+    Ok(Some(Entry { value, revision }))
 }
 
 async fn write_if_revision<What>(change: Change<What>, revision: Revision, deadline: Duration) -> Result<Receipt> {

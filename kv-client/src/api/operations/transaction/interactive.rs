@@ -5,7 +5,8 @@
 //! read to still be at the revision that the closure read. So the transaction takes effect as if it ran at the moment
 //! of its commit.
 //!
-//! Invariant: the closure is only rerun after a conflict, because a conflict proves that the commit had no effect.
+//! Invariant: the closure is only rerun if its commit definitely had no effect, because the commit had a conflict, was
+//! aborted, or was never sent.
 
 use std::{
     collections::BTreeMap,
@@ -25,14 +26,14 @@ use kv_core::{
 };
 use tokio::time::Instant;
 
-use super::{Transaction, mutation};
+use super::{Transaction, contender, mutation};
 use crate::{
     api::{
         backend::Backend,
         operations::{
+            contention::{Contender, Delay, in_closure},
             get::Get,
             lock::guard::LockGuard,
-            retry_budget::{RetryBudget, conflict_backoff},
         },
     },
     model::{
@@ -46,6 +47,10 @@ use crate::{
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// A closure counts as slow if it takes longer than this many commits. After an abort, the commit of a slow closure is
+/// resent instead of running the closure again.
+const SLOW_CLOSURE_COMMITS: u32 = 4;
+
 /// An interactive transaction whose reads and writes are made by a closure, created by
 /// [`Client::transaction`](crate::Client::transaction) or [`Client::try_transaction`](crate::Client::try_transaction).
 /// `T` is the result type and `E` is the error type.
@@ -54,13 +59,14 @@ pub struct Interactive<'a, T, E = Error> {
     backend: Backend,
     body: Body<'a, T, E>,
     deadline: Option<Duration>,
+    is_nested: bool,
 }
 
 type Body<'a, T, E> = Box<dyn FnMut(Txn) -> BoxFuture<'a, Result<T, E>> + Send + 'a>;
 
 impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     pub(crate) fn new(backend: Backend, body: Body<'a, T, E>) -> Self {
-        Self { backend, body, deadline: None }
+        Self { backend, body, deadline: None, is_nested: false }
     }
 
     /// Sets the deadline for all of the transaction's reads and commits, including retries. The deadline does not
@@ -75,44 +81,76 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
         self
     }
 
+    /// Declares that this transaction was started by the closure of another one. The client detects that automatically
+    /// unless the closure runs outside the transaction's task.
+    #[doc(hidden)] // Used by the Python package.
+    pub fn nested(mut self, is_nested: bool) -> Self {
+        self.is_nested = is_nested;
+        self
+    }
+
     async fn run(self) -> Result<T, E> {
-        let Self { backend, mut body, deadline } = self;
-        let mut budget = RetryBudget::within(deadline.unwrap_or(backend.deadline()));
-        let deadline = budget.deadline;
-        let mut conflicts = 0;
+        let Self { backend, mut body, deadline, is_nested } = self;
+        let mut contender = contender(&backend, deadline);
+        if is_nested {
+            contender.bypass_queues();
+        }
 
         loop {
             let state = Arc::new(Mutex::new(TxnState::default()));
-            let result = body(Txn { backend: backend.clone(), deadline, state: state.clone() }).await;
+            let txn = Txn { backend: backend.clone(), deadline: contender.budget.deadline, state: state.clone() };
+            let began = Instant::now();
+            let result = in_closure(async { body(txn).await }).await;
             let commit = std::mem::take(&mut *lock(&state)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
 
-            if !commit.is_read_only() && !budget.has_time_to_write() {
+            if !commit.is_read_only() && !contender.budget.has_time_to_write() {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
-            match commit.run(&backend, &mut budget).await {
-                Ok(_) => return result,
-                Err(error) if is_write_conflict(&error, &commit) => {}
+            let keys = commit.read_modify_write_keys();
+            let delay = match try_commit(&commit, &keys, began.elapsed(), &backend, &mut contender).await {
+                Ok(None) => return result,
+                Ok(Some(delay)) => delay,
+                Err(error) if is_write_conflict(&error, &commit) => contender.after_conflict(&keys, error.key()),
                 // Don't return the closure's own error either: its reads weren't validated, so they may be
                 // inconsistent.
                 Err(error) => return Err(error.into()),
-            }
+            };
 
-            // Back off even before the first retry. An attempt takes a long time, so the writers that lost would
-            // collide again.
-            conflicts += 1;
-            let backoff = conflict_backoff(conflicts);
-            if !budget.has_time_after(backoff) {
-                let message =
-                    format!("other writers changed the transaction's keys {conflicts} times before the deadline");
-                return Err(Error::not_applied(ErrorKind::Timeout, message).into());
-            }
-
-            drop(result);
-            tokio::time::sleep(backoff).await;
+            // The result may own a resource, such as a lock guard, that the calls ahead need.
+            drop((result, commit));
+            contender.wait(delay).await?;
         }
     }
+}
+
+/// Commits one run of a closure that took `closure_time`, and that both read and wrote `keys`. Returns `None` once it
+/// has committed, or otherwise the delay after which the closure must run again.
+async fn try_commit(
+    commit: &Transaction,
+    keys: &[Bytes],
+    closure_time: Duration,
+    backend: &Backend,
+    contender: &mut Contender<'_>,
+) -> Result<Option<Delay>> {
+    if keys.is_empty() {
+        return commit.run(backend, contender).await.map(|_committed| None);
+    }
+    if let Some(delay) = contender.before_write(keys) {
+        return Ok(Some(delay));
+    }
+
+    while commit.attempt(backend, contender).await?.is_none() {
+        // The transaction that caused the abort has probably changed one of the keys, so it is usually best to read
+        // them again. But it may only have read a key, and then a slow closure would be repeated for nothing.
+        let is_slow = closure_time > SLOW_CLOSURE_COMMITS * contender.budget.write_time();
+        match contender.after_abort(keys) {
+            backoff @ Delay::Backoff(_) if is_slow => contender.wait(backoff).await?,
+            delay => return Ok(Some(delay)),
+        }
+    }
+    Ok(None)
 }
 
 /// Returns whether a commit failed because of a concurrent write, so that a retry could succeed. Conflicts caused by a

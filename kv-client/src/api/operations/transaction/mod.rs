@@ -12,13 +12,14 @@ use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     command::{self, Lifetime, Mutation, Transacted},
+    ring,
     topic::TopicResult,
     types::{Key, Value},
 };
 use tokio::time::Instant;
 
 use self::topic_step::{Published, TopicStep, published};
-use super::{Call, lock::guard::LockGuard, retry_budget::RetryBudget};
+use super::{Call, contention::Contender, lock::guard::LockGuard};
 use crate::{
     api::backend::Backend,
     model::{
@@ -184,42 +185,75 @@ impl Transaction {
         Error::not_applied(ErrorKind::Conflict, message).with_current(Some(current)).with_key(key.as_bytes())
     }
 
-    async fn run(&self, backend: &Backend, budget: &mut RetryBudget) -> Result<Committed> {
-        if let Some(error) = &self.invalid {
-            return Err(error.clone());
+    /// Returns the keys whose revision the transaction both requires and changes. Of several concurrent transactions
+    /// with such a key, only one can commit.
+    fn read_modify_write_keys(&self) -> Vec<Bytes> {
+        let steps = &self.steps;
+        let is_changed = |(key, revision): &&(Key, Revision)| {
+            // Deleting an absent key doesn't change its revision.
+            let changes_it = |write: &Mutation| write.key == *key && (write.put.is_some() || *revision != Revision(0));
+            steps.mutations.iter().any(changes_it) || steps.increments.iter().any(|(counter, _)| counter == key)
+        };
+        steps.requirements.iter().filter(is_changed).map(|(key, _)| key.as_bytes().clone()).collect()
+    }
+
+    /// Returns the keys that the transaction puts or deletes outside its primary shard. It has to lock these keys, so
+    /// concurrent transactions that write one of them abort each other.
+    fn locked_write_keys<Shard: PartialEq>(&self, shard_of: impl Fn(&Key) -> Shard) -> Vec<Bytes> {
+        let Some(primary) = self.steps.written_keys().next().map(&shard_of) else { return Vec::new() };
+        let keys = self.steps.mutations.iter().map(|mutation| &mutation.key);
+        keys.filter(|key| shard_of(key) != primary).map(|key| key.as_bytes().clone()).collect()
+    }
+
+    /// Returns the keys for which the transaction queues if it is going to be resent unchanged. There are none if it
+    /// changes a key whose revision it requires, because that revision would be out of date after the wait.
+    fn resend_queue_keys(&self, backend: &Backend) -> Vec<Bytes> {
+        let Some(connected) = backend.found() else { return Vec::new() };
+        if !self.steps.is_spread() || !self.read_modify_write_keys().is_empty() {
+            return Vec::new();
+        }
+        let router = connected.cluster.routing.router();
+        self.locked_write_keys(|key| Some(router.checked_map()?.row_at(ring::position(key.as_bytes()))?.shard))
+    }
+
+    /// Commits the transaction, and resends it unchanged whenever the cluster aborts it.
+    async fn run(&self, backend: &Backend, contender: &mut Contender<'_>) -> Result<Committed> {
+        let keys = self.resend_queue_keys(backend);
+        if let Some(delay) = contender.before_write(&keys) {
+            contender.wait(delay).await?;
         }
 
-        let is_read_only = self.is_read_only();
-        let mut aborts = 0;
         loop {
-            let began = Instant::now();
-            let sent = self.send(backend, budget.deadline).await;
-            budget.record_write(began);
-
-            match sent {
+            match self.attempt(backend, contender).await? {
                 // The shard no longer has the read results. A read-only transaction has no effect, so just run it
                 // again.
-                Ok(Some(Committed { reads: None, .. })) if is_read_only => {}
-                Ok(Some(committed)) => return Ok(committed),
-                Ok(None) => {
-                    aborts += 1;
-                    let backoff = abort_backoff(began.elapsed(), aborts);
-                    if !budget.has_time_after(backoff) {
-                        let message = format!(
-                            "the transaction was aborted {aborts} times before the deadline: other transactions held its \
-                             keys, or one of its shards did not answer"
-                        );
-                        return Err(Error::not_applied(ErrorKind::Timeout, message));
-                    }
-                    tokio::time::sleep(backoff).await;
+                Some(Committed { reads: None, .. }) if self.is_read_only() => {}
+                Some(committed) => return Ok(committed),
+                None => {
+                    let delay = contender.after_abort(&keys);
+                    contender.wait(delay).await?;
                 }
-                Err(error) if is_read_only => return Err(error.with_outcome(Outcome::NotApplied)),
-                Err(error) => return Err(error),
             }
         }
     }
 
-    /// Makes one attempt to commit the transaction. Returns `None` if the cluster aborted it.
+    /// Makes one attempt to commit the transaction, and records it in `contender`. Returns `None` if the cluster
+    /// aborted the transaction.
+    async fn attempt(&self, backend: &Backend, contender: &mut Contender<'_>) -> Result<Option<Committed>> {
+        if let Some(error) = &self.invalid {
+            return Err(error.clone());
+        }
+
+        let began = Instant::now();
+        let sent = self.send(backend, contender.budget.deadline).await;
+        contender.budget.record_write(began);
+        if let Ok(Some(_)) = sent {
+            contender.after_write();
+        }
+        sent.map_err(|error| if self.is_read_only() { error.with_outcome(Outcome::NotApplied) } else { error })
+    }
+
+    /// Sends the transaction to the cluster. Returns `None` if the cluster aborted it.
     async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
         let backend = backend.with_claims(&self.claims);
         let mut full = Vec::new();
@@ -253,16 +287,9 @@ impl Transaction {
     }
 }
 
-/// Maximum backoff before retrying an aborted transaction.
-const ABORT_BACKOFF_MAX: Duration = Duration::from_millis(250);
-
-/// Returns a random backoff before retrying an aborted transaction. Without the randomness, transactions that aborted
-/// each other would collide again.
-///
-/// The upper bound starts at the duration of one fsync, and doubles with each abort, up to sixteen fsyncs. An aborted
-/// attempt takes two fsyncs, so one fsync is estimated as half of `try_took`, the duration of the last attempt.
-fn abort_backoff(try_took: Duration, aborts: u32) -> Duration {
-    (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_BACKOFF_MAX).mul_f64(fastrand::f64())
+/// Creates the retry state for a transaction that starts now. Uses the client's default if `deadline` is `None`.
+fn contender(backend: &Backend, deadline: Option<Duration>) -> Contender<'_> {
+    Contender::new(backend.key_queues(), deadline.unwrap_or(backend.deadline()), "the transaction's keys")
 }
 
 fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutation> {
@@ -314,9 +341,20 @@ impl IntoFuture for Transact {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            let mut budget = RetryBudget::within(self.deadline.unwrap_or(self.backend.deadline()));
-            self.transaction.run(&self.backend, &mut budget).await
-        })
+        Box::pin(async move { self.transaction.run(&self.backend, &mut contender(&self.backend, self.deadline)).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_puts_and_deletes_outside_the_primary_shard_count_as_locked_writes() {
+        let locked = |transaction: Transaction| transaction.locked_write_keys(|key| key.as_bytes()[0]);
+        let writes = Transaction::new().put("a1", "").put("a2", "").put("b1", "").delete("c1").get("d1");
+        assert_eq!(locked(writes.clone()), ["b1", "c1"]);
+        assert_eq!(locked(writes.increment("b2", 1).increment("e1", 1)), ["a1", "a2", "c1"]);
+        assert!(locked(Transaction::new().get("a1").get("b1")).is_empty());
     }
 }

@@ -1,0 +1,190 @@
+//! Decides when an update or a transaction retries after it has lost to another writer.
+//!
+//! If every loser simply retried, a key with many writers would spend its time on attempts that can't succeed. So the
+//! calls of one client take turns:
+//!
+//! 1. After a conflict, a call joins the [queues] of the keys that it both read and wrote. It retries once it is at the
+//!    front of all of them.
+//! 2. A new call runs its closure, and checks for a queue just before it commits. If it has to wait, it runs the closure
+//!    again afterwards. Calls that write nothing therefore never wait.
+//! 3. A call that loses although it is at the front has lost to another client. It backs off and keeps its turn, so the
+//!    whole queue backs off with it.
+//!
+//! The queues are only a scheduling hint. Every commit still checks the revisions that were read, so a mistake here can
+//! delay a call, but can't lose a write. Without conflicts there are no queues.
+
+pub(crate) mod queues;
+#[cfg(test)]
+mod tests;
+
+use std::{slice, time::Duration};
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use self::queues::{KeyQueues, Ticket};
+use super::retry_budget::RetryBudget;
+use crate::{
+    api::backend::DEADLINE_DEFAULT,
+    model::error::{Error, ErrorKind, Result},
+};
+
+/// Minimum time for which a queue must be idle before a waiting call treats the calls ahead as stalled.
+const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    /// Set while the closure of a transaction runs.
+    static IN_CLOSURE: ();
+}
+
+/// Runs `future` as part of a transaction's closure. Calls that start inside it bypass the queues, because the
+/// enclosing transaction may hold the turn that they would wait for.
+pub(crate) fn in_closure<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    IN_CLOSURE.scope((), future)
+}
+
+/// What a call must do before its next attempt.
+#[derive(Clone, Copy, Debug)]
+#[must_use = "pass it to Contender::wait"]
+pub(crate) enum Delay {
+    /// Wait for the calls that are ahead in a queue.
+    Queue,
+    Backoff(Duration),
+}
+
+/// The retry state of one update or transaction.
+pub(crate) struct Contender<'a> {
+    pub(crate) budget: RetryBudget,
+    /// The client's queues, or `None` if this call bypasses them.
+    queues: Option<&'a KeyQueues>,
+    /// Created when the call first joins a queue.
+    ticket: Option<Ticket<'a>>,
+    attempt_began: Instant,
+    conflicts: u32,
+    aborts: u32,
+    /// Names the call's keys in error messages.
+    subject: &'static str,
+}
+
+impl<'a> Contender<'a> {
+    /// Creates the state for a call that starts now and must finish within `timeout`.
+    pub(crate) fn new(queues: &'a KeyQueues, timeout: Duration, subject: &'static str) -> Self {
+        Self {
+            budget: RetryBudget::within(timeout),
+            queues: IN_CLOSURE.try_with(|()| ()).is_err().then_some(queues),
+            ticket: None,
+            attempt_began: Instant::now(),
+            conflicts: 0,
+            aborts: 0,
+            subject,
+        }
+    }
+
+    /// Keeps the call out of all queues, as if it had started [inside a closure](in_closure).
+    pub(crate) fn bypass_queues(&mut self) {
+        self.queues = None;
+    }
+
+    /// Checks whether the call must wait for other calls before it writes `keys`. Joins the keys' queues if any exists.
+    pub(crate) fn before_write(&mut self, keys: &[Bytes]) -> Option<Delay> {
+        let joined = self.ticket.as_ref().map_or(&[][..], Ticket::keys);
+        if joined == keys {
+            return None;
+        }
+        let keys = if self.queues?.has_any(keys) { keys } else { &[] };
+        self.join(keys).then_some(Delay::Queue)
+    }
+
+    /// Records that the call has written its keys, and passes its turn on.
+    pub(crate) fn after_write(&mut self) {
+        if let Some(ticket) = &mut self.ticket {
+            ticket.leave_after_write();
+        }
+    }
+
+    /// Handles a failed revision check. `keys` are those that the attempt both read and wrote, and `changed` is the key
+    /// that another writer changed, if known.
+    pub(crate) fn after_conflict(&mut self, keys: &[Bytes], changed: Option<&[u8]>) -> Delay {
+        self.conflicts += 1;
+        let Some(changed) = changed else { return self.after_loss(keys, keys) };
+        match keys.iter().find(|key| *key == changed) {
+            Some(changed) => self.after_loss(keys, slice::from_ref(changed)),
+            // The attempt only read that key. Taking turns at its other keys would just hold up their writers.
+            None => self.after_loss(&[], &[]),
+        }
+    }
+
+    /// Handles a commit that the cluster aborted, usually because another transaction had locked one of `keys`.
+    pub(crate) fn after_abort(&mut self, keys: &[Bytes]) -> Delay {
+        self.aborts += 1;
+        self.after_loss(keys, keys)
+    }
+
+    /// Joins the queues of `keys`. If no call is ahead, returns a backoff, which applies to the whole queues of
+    /// `contended`, a subset of `keys`.
+    fn after_loss(&mut self, keys: &[Bytes], contended: &[Bytes]) -> Delay {
+        if self.join(keys) {
+            return Delay::Queue;
+        }
+
+        let queue_losses = self.ticket.as_ref().map_or(0, |ticket| ticket.record_loss(contended));
+        let backoff = self.budget.backoff(queue_losses.max(self.conflicts + self.aborts));
+        if let Some(ticket) = &self.ticket {
+            ticket.keep_turn_until(contended, Instant::now() + backoff);
+        }
+        Delay::Backoff(backoff)
+    }
+
+    /// Joins the queues of `keys` and leaves all others. Returns whether the call has to wait.
+    fn join(&mut self, keys: &[Bytes]) -> bool {
+        let Some(queues) = self.queues else { return false };
+        if keys.is_empty() && self.ticket.is_none() {
+            return false;
+        }
+
+        // Calls go in order of arrival, except that a short deadline moves a call forward. Ordering by deadline alone
+        // would let a stream of calls with short deadlines starve one with a long deadline.
+        let priority = self.budget.began() + self.budget.total().min(DEADLINE_DEFAULT) / 2;
+        self.ticket.get_or_insert_with(|| Ticket::new(queues, priority)).join(keys)
+    }
+
+    /// Waits until the next attempt may start.
+    ///
+    /// # Errors
+    /// Fails with `Timeout` if too little time would be left for that attempt.
+    pub(crate) async fn wait(&mut self, delay: Delay) -> Result<()> {
+        let may_retry = match (delay, &self.ticket) {
+            (Delay::Queue, Some(ticket)) => ticket.wait(self.stall_timeout(), self.budget.last_attempt_at()).await,
+            (Delay::Backoff(backoff), _) if self.budget.has_time_after(backoff) => {
+                sleep(backoff).await;
+                true
+            }
+            _ => false,
+        };
+        self.attempt_began = Instant::now();
+        if may_retry && self.budget.has_time_to_write() { Ok(()) } else { Err(self.timeout_error(delay)) }
+    }
+
+    /// Returns how long this call waits for a queue to move before it treats the calls ahead as stalled. The time grows
+    /// with the duration of the call's own last attempt, since the others probably have the same round trip time and a
+    /// similar closure.
+    fn stall_timeout(&self) -> Duration {
+        (4 * self.attempt_began.elapsed()).max(STALL_TIMEOUT_MIN).min(self.budget.total() / 4)
+    }
+
+    fn timeout_error(&self, delay: Delay) -> Error {
+        let Self { conflicts, aborts, subject, .. } = self;
+        let message = match delay {
+            Delay::Queue => format!(
+                "other calls of this client were writing {subject} until the deadline; make fewer concurrent calls, or \
+                 set a longer deadline"
+            ),
+            Delay::Backoff(_) if aborts > conflicts => format!(
+                "the transaction was aborted {aborts} times before the deadline: other transactions held its keys, or \
+                 one of its shards did not answer"
+            ),
+            Delay::Backoff(_) => format!("other writers changed {subject} {conflicts} times before the deadline"),
+        };
+        Error::not_applied(ErrorKind::Timeout, message)
+    }
+}
