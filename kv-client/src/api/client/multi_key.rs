@@ -125,8 +125,10 @@ impl Client {
 
     /// Runs a closure as a transaction and returns its result. The closure reads and writes through the [`Txn`] that it
     /// receives. The writes are committed atomically, and only if none of the keys that were read has changed. If one
-    /// has, the closure is retried after a random backoff, until the deadline. The keys must follow the rules of
-    /// [`Transaction`].
+    /// has, the closure is retried until the deadline. The keys must follow the rules of [`Transaction`].
+    ///
+    /// Calls of this client and its clones that conflict over a key take turns, roughly in the order in which they
+    /// started. Conflicts with other clients are retried after a random backoff.
     ///
     /// The closure may run several times and should have no side effects. An attempt that ends up being retried may
     /// read an inconsistent state. For a closure with its own error type, use [`Client::try_transaction`].

@@ -11,11 +11,15 @@ use tokio::time::Instant;
 /// needs only a quarter of that timeout, and a call whose earlier writes were slow needs more.
 const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
-/// Number of losses after which the backoff stops growing. Its upper bound is then the time of 128 writes.
-pub(crate) const BACKOFF_DOUBLINGS_MAX: u32 = 8;
+/// Number of losses after which the backoff stops growing. Its upper bound is then the time of 256 writes.
+pub(crate) const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 
 /// Maximum backoff. A call with a short timeout backs off for at most a fifth of that timeout.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The smallest factor to which a backoff shrinks as its call runs out of time. Without this limit, the clients of an
+/// overloaded key would all stop backing off.
+const BACKOFF_SCALE_MIN: f64 = 1.0 / 16.0;
 
 /// The shortest write time that a backoff is based on. An in-memory store takes no time at all.
 const WRITE_TIME_MIN: Duration = Duration::from_micros(500);
@@ -62,11 +66,16 @@ impl RetryBudget {
     }
 
     /// Returns a random backoff for a call that has lost to other writers `losses` times. The upper bound is the time
-    /// of one write after the first loss, and doubles with each further loss. Without the randomness, the losers would
-    /// collide again.
+    /// of four writes after the first loss, and doubles with each further loss. Without the randomness, the losers
+    /// would collide again.
+    ///
+    /// The backoff shrinks in proportion to the time that the call has left. Plain exponential backoff favors the
+    /// client that won last, which would keep a hot key while the calls of other clients time out.
     pub(crate) fn backoff(&self, losses: u32) -> Duration {
-        let bound = self.write_time() / 2 * (1 << losses.min(BACKOFF_DOUBLINGS_MAX));
-        bound.min(BACKOFF_MAX).min(self.total / 5).mul_f64(fastrand::f64())
+        let bound = 2 * self.write_time() * (1 << losses.min(BACKOFF_DOUBLINGS_MAX));
+        let time_left = self.last_attempt_at().saturating_duration_since(Instant::now());
+        let scale = time_left.div_duration_f64(self.total - self.reserve()).max(BACKOFF_SCALE_MIN);
+        bound.min(BACKOFF_MAX).min(self.total / 5).mul_f64(scale * fastrand::f64())
     }
 
     /// Returns the time from which no further attempt may start.
@@ -112,6 +121,11 @@ mod tests {
         );
         assert!(RetryBudget::within(HOUR).has_time_after(HOUR / 2));
         assert!(!RetryBudget::within(HOUR).has_time_after(HOUR - BASE_RESERVE_MAX));
+    }
+
+    #[test]
+    fn a_call_without_any_time_has_no_backoff() {
+        assert_eq!(RetryBudget::within(Duration::ZERO).backoff(1), Duration::ZERO);
     }
 
     #[tokio::test]

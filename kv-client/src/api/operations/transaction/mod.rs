@@ -90,6 +90,9 @@ impl Transaction {
     ///
     /// The lock's key counts as one of the transaction's keys. Fencing is cheapest if the lock is in the same shard as
     /// the data, so give both the same hash tag, for example `{jobs}.lock` and `{jobs}/17`.
+    ///
+    /// **Never put the lock's own key.** The holder would lose the lock, and a put without a time to live makes the key
+    /// permanent, which blocks every later contender until someone deletes the key.
     pub fn fence(mut self, guard: &LockGuard) -> Self {
         self.fences.push(self.steps.requirements.len());
         self.claims.push(guard.claim());

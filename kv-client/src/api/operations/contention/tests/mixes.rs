@@ -108,6 +108,7 @@ async fn check_mix(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let kv = DistantKv::new(millis(2 * rng.u64(1..=10)), seed);
     kv.state().aborts_left = rng.u32(..10);
+    kv.state().jitter_millis = rng.u64(..5);
     let clients: Vec<_> = (0..rng.usize(1..=3)).map(|_| kv.client()).collect();
     let spread = rng.u64(1..2_000);
     let calls: Vec<_> = (0..rng.usize(2..80)).map(|_| Call::generate(&mut rng, clients.len(), spread)).collect();

@@ -57,15 +57,30 @@ async fn queued_updates_each_write_their_own_revision() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sixteen_clients_share_a_hot_key_without_failures() {
-    for seed in 0..5 {
-        let kv = DistantKv::new(ROUND_TRIP, seed);
-        let clients: Vec<_> = (0..16).map(|_| kv.client()).collect();
-        let runs = Arc::default();
-        let calls = clients.iter().cycle().take(480).map(|client| adder(client, "stock", Duration::ZERO, &runs));
-        succeed_together(calls).await;
-        assert!(runs.count() <= 480 * 16 / 5, "seed {seed}: {} runs", runs.count());
-    }
+async fn no_client_starves_while_others_keep_a_hot_key_busy() {
+    let kv = DistantKv::new(ROUND_TRIP, 1);
+    kv.state().jitter_millis = 4;
+    let clients: Vec<_> = (0..16).map(|_| kv.client()).collect();
+    let runs = Arc::default();
+    let failures = Arc::new(Runs::default());
+    let end = Instant::now() + millis(10_000);
+
+    let callers = clients.into_iter().cycle().take(240).map(|client| {
+        let (runs, failures) = (Arc::clone(&runs), Arc::clone(&failures));
+        async move {
+            while Instant::now() < end {
+                if adder(&client, "stock", Duration::ZERO, &runs).await.is_err() {
+                    failures.add();
+                }
+            }
+            Ok(())
+        }
+    });
+    succeed_together(callers).await;
+
+    let commits = u32::try_from(kv.number("stock").await).unwrap();
+    assert!(failures.count() < commits / 100, "{} failures and {commits} commits", failures.count());
+    assert!(runs.count() < 3 * commits, "{} runs for {commits} commits", runs.count());
 }
 
 #[tokio::test(start_paused = true)]

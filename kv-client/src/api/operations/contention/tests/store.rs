@@ -36,6 +36,8 @@ pub(super) struct State {
     pub(super) aborts_left: u32,
     /// Requests are held back until this time, as they are during an election.
     pub(super) down_until: Option<Instant>,
+    /// The maximum random delay of a request, in milliseconds. Without it, two clients can alternate perfectly.
+    pub(super) jitter_millis: u64,
 }
 
 impl DistantKv {
@@ -75,7 +77,8 @@ impl DistantKv {
 impl LocalStore for DistantKv {
     fn run(&self, operation: Operation) -> BoxFuture<'_, Result<Answer>> {
         Box::pin(async move {
-            sleep(self.round_trip / 2).await;
+            let jitter = Duration::from_millis(fastrand::u64(..=self.state().jitter_millis));
+            sleep(self.round_trip / 2 + jitter).await;
             let down_until = self.state().down_until;
             if let Some(down_until) = down_until.filter(|until| *until > Instant::now()) {
                 sleep_until(down_until).await;
