@@ -38,7 +38,7 @@ use super::{
     client::Client,
     operations::{
         Call,
-        get::Get,
+        get::{Get, GetMany},
         scan::{Entries, Scan},
         transaction::{Transaction, interactive::Txn},
         update::Update,
@@ -109,6 +109,12 @@ impl<T> Json<T> {
         Typed::on_key(self.plain.get(&key), key.as_ref())
     }
 
+    /// Reads multiple keys concurrently and decodes their values from JSON. A value that can't be decoded only fails
+    /// its own result. See [`Client::get_many`].
+    pub fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Typed<GetMany, T> {
+        Typed::of(self.plain.get_many(keys))
+    }
+
     /// Encodes a value as JSON and writes it to a key. See [`Client::put`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: &T) -> Put
     where
@@ -130,13 +136,40 @@ impl<T> Json<T> {
     where
         T: Serialize + DeserializeOwned,
     {
+        self.try_update(key, move |old| Ok(decide(old)))
+    }
+
+    /// Like [`update`](Self::update), but the closure can fail. An error from the closure aborts the update without
+    /// writing anything. Client errors are converted to the closure's error type. See [`Client::try_update`].
+    ///
+    /// ```
+    /// # type Failed = Box<dyn std::error::Error + Send + Sync>;
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Failed> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let seats = client.json::<u32>();
+    /// let take_one = |free: Option<u32>| free.unwrap_or(0).checked_sub(1).ok_or(Failed::from("sold out"));
+    ///
+    /// seats.put("seats", &1).await?;
+    /// assert_eq!(seats.try_update("seats", take_one).await?.value, 0);
+    /// assert_eq!(seats.try_update("seats", take_one).await.unwrap_err().to_string(), "sold out");
+    /// # Ok(()) }
+    /// ```
+    pub fn try_update<'a, E: From<Error>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        mut decide: impl FnMut(Option<T>) -> std::result::Result<T, E> + Send + 'a,
+    ) -> Typed<Update<'a, E>, T>
+    where
+        T: Serialize + DeserializeOwned,
+    {
         let name = key.as_ref().to_vec();
         let update = self.plain.try_update(&key, move |old| {
             let old = old.map(|old| decode(Some(&name), &old.value)).transpose()?;
-            let new = encode(&name, &decide(old))?;
+            let new = encode(&name, &decide(old)?)?;
             // A NaN can be encoded but not decoded. Detect that before the write, while the error can still be
             // `NotApplied`.
-            decode::<T>(Some(&name), &new).map(|_| new)
+            decode::<T>(Some(&name), &new)?;
+            Ok(new)
         });
         Typed::on_key(update, key.as_ref())
     }
@@ -165,8 +198,8 @@ impl<T> Json<T> {
 
 /// Generates builder methods that forward options to the wrapped untyped operation.
 macro_rules! options {
-    ($plain:ident $(<$life:lifetime>)?: $($option:ident($($name:ident: $type:ty)?)),*) => {
-        impl<T> Typed<$plain $(<$life>)?, T> {$(
+    ($plain:ident $(<$life:lifetime, $error:ident>)?: $($option:ident($($name:ident: $type:ty)?)),*) => {
+        impl<T $(, $error: From<Error>)?> Typed<$plain $(<$life, $error>)?, T> {$(
             #[doc = concat!("Works like [`", stringify!($plain), "::", stringify!($option), "`].")]
             pub fn $option(self $(, $name: $type)?) -> Self {
                 Self { plain: self.plain.$option($($name)?), ..self }
@@ -176,7 +209,8 @@ macro_rules! options {
 }
 
 options!(Get: consistency(consistency: Consistency), deadline(deadline: Duration));
-options!(Update<'_>: ttl(ttl: Duration), keep_ttl(), deadline(deadline: Duration));
+options!(GetMany: consistency(consistency: Consistency), deadline(deadline: Duration));
+options!(Update<'_, E>: ttl(ttl: Duration), keep_ttl(), deadline(deadline: Duration));
 options!(Scan: reverse(), limit(limit: u64), after(key: impl AsRef<[u8]>));
 options!(Scan: consistency(consistency: Consistency), deadline(deadline: Duration));
 options!(Watch: initial(), after(token: WatchToken), deadline(deadline: Duration));
@@ -192,14 +226,29 @@ impl<T: DeserializeOwned + 'static> IntoFuture for Typed<Get, T> {
     }
 }
 
-impl<'a, T: DeserializeOwned + 'a> IntoFuture for Typed<Update<'a>, T> {
-    type Output = Result<Entry<T>>;
+impl<T: DeserializeOwned + 'static> IntoFuture for Typed<GetMany, T> {
+    type Output = Vec<Result<Option<Entry<T>>>>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let keys = self.plain.keys().to_vec();
+        Box::pin(async move {
+            let results = self.plain.await.into_iter().zip(keys);
+            results
+                .map(|(read, key)| read?.map(|entry| Entry::new(key, &entry.value, entry.revision)).transpose())
+                .collect()
+        })
+    }
+}
+
+impl<'a, T: DeserializeOwned + 'a, E: From<Error> + 'a> IntoFuture for Typed<Update<'a, E>, T> {
+    type Output = std::result::Result<Entry<T>, E>;
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let entry = self.plain.await?.expect("the closure always decides for a put");
-            Entry::new(self.key, &entry.value, entry.revision)
+            Ok(Entry::new(self.key, &entry.value, entry.revision)?)
         })
     }
 }

@@ -83,6 +83,11 @@ impl GetMany {
         Self { backend, keys, consistency: None, deadline: None }
     }
 
+    #[cfg(feature = "json")]
+    pub(crate) fn keys(&self) -> &[Bytes] {
+        &self.keys
+    }
+
     /// Sets the read consistency, which determines how stale the results may be.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = Some(consistency);

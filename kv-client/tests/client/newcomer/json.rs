@@ -102,3 +102,38 @@ async fn floats_round_trip_exactly() -> kv_client::Result<()> {
     assert_eq!(lists.get("floats").await?.unwrap().value, floats);
     Ok(())
 }
+
+#[tokio::test]
+async fn get_many_returns_one_result_for_each_key_in_order() -> kv_client::Result<()> {
+    let client = MemoryKv::new().client();
+    let carts = client.json::<Cart>();
+    carts.put("good", &cart(1)).await?;
+    client.put("bad", "[").await?;
+
+    let results = carts.get_many(["bad", "absent", "good"]).deadline(Duration::from_secs(60)).await;
+    let [bad, absent, good] = results.try_into().unwrap();
+    assert_eq!(bad.unwrap_err().key(), Some(&b"bad"[..]));
+    assert_eq!(absent?, None);
+    assert_eq!(good?.map(|entry| (entry.key, entry.value)), Some(("good".into(), cart(1))));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_update_writes_nothing_after_an_error() -> Result<(), super::Failed> {
+    let client = MemoryKv::new().client();
+    let hour = Duration::from_secs(3_600);
+    let carts = client.json::<Cart>();
+    let take_one = |old: Option<Cart>| old.unwrap().items.checked_sub(1).map(cart).ok_or(super::Failed::from("empty"));
+    carts.put("cart", &cart(1)).await?;
+
+    let updated = carts.try_update("cart", take_one).ttl(hour).await?;
+    assert_eq!(updated.value, cart(0));
+    assert_eq!(client.ttl("cart").await?.unwrap().ttl, Some(hour));
+    assert_eq!(carts.try_update("cart", take_one).await.unwrap_err().to_string(), "empty");
+    assert_eq!(carts.get("cart").await?, Some(updated));
+
+    client.put("bad", "[").await?;
+    let error = carts.try_update("bad", take_one).await.unwrap_err().downcast::<kv_client::Error>().unwrap();
+    assert_eq!((error.kind(), error.key()), (ErrorKind::Invalid, Some(&b"bad"[..])));
+    Ok(())
+}
