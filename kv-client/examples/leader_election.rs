@@ -8,7 +8,7 @@ mod common;
 use std::time::Duration;
 
 use common::Failed;
-use kv_client::{Client, Leaders, LockGuard, Transaction};
+use kv_client::{Client, Leaders, LockGuard};
 
 /// The key used for the leader election. The part in braces is a hash tag, which puts the key in the same shard as the
 /// leader's data. A write that is conditional on still being the leader then costs no more than a plain put.
@@ -24,8 +24,7 @@ async fn run(client: &Client, name: &'static str) -> Result<(), Failed> {
 }
 
 async fn lead(client: &Client, name: &str, leadership: &LockGuard) -> Result<(), Failed> {
-    let plan = Transaction::new().fence(leadership).put("example/{scheduler}/plan", format!("made by {name}"));
-    client.transact(plan).await?;
+    client.put("example/{scheduler}/plan", format!("made by {name}")).fence(leadership).await?;
     tokio::time::sleep(Duration::from_millis(100)).await;
     Ok(())
 }

@@ -158,6 +158,7 @@ impl Error {
     ///
     /// * The key is absent. [`Error::current`] is then `None` too.
     /// * The write was retried, and the shard no longer has the entry cached.
+    /// * The write was [fenced](crate::Change::fence).
     /// * The cluster runs a version that doesn't include the entry in conflict errors.
     ///
     /// ```

@@ -164,8 +164,8 @@ impl Failure {
         self.only(OperationFilter::Increments)
     }
 
-    /// Restricts the failure to transactions. This includes the commit of an interactive transaction, as well as
-    /// publishing, claiming and acknowledging topic messages.
+    /// Restricts the failure to transactions. This includes the commit of an interactive transaction, fenced puts
+    /// and deletes, and publishing, claiming and acknowledging topic messages.
     pub fn transactions(self) -> Self {
         self.only(OperationFilter::Transactions)
     }

@@ -18,6 +18,7 @@ mod contention;
 mod data_failures;
 mod dependencies;
 mod fake;
+mod fences;
 mod forged_topics;
 mod idle_subscribers;
 mod newcomer;

@@ -200,17 +200,16 @@ impl Client {
     /// holder that locks it again waits for itself.
     ///
     /// **The lock alone is only advisory.** A holder can stall, lose the lock to someone else, and then resume and
-    /// write anyway. Use [`Transaction::fence`](crate::Transaction::fence) to make the store reject such writes.
-    /// External systems can do the same by checking the [fencing token](crate::LockGuard::token).
+    /// write anyway. Use [`Put::fence`](crate::Change::fence) or [`Transaction::fence`] to make the store reject such
+    /// writes. External systems can do the same by checking the [fencing token](crate::LockGuard::token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
     /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// use kv_client::Transaction;
     /// use std::time::Duration;
     ///
     /// let guard = client.lock("{report}.lock").wait(Duration::from_secs(60)).await?;
-    /// client.transact(Transaction::new().fence(&guard).put("{report}.text", "all is well")).await?;
+    /// client.put("{report}.text", "all is well").fence(&guard).await?;
     /// guard.release().await?;
     /// # Ok(()) }
     /// ```

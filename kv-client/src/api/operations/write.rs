@@ -8,13 +8,17 @@ use kv_core::{
     types::Value,
 };
 
-use super::Call;
+use super::{
+    Call,
+    lock::guard::LockGuard,
+    transaction::{Transact, Transaction},
+};
 use crate::{
     api::backend::Backend,
     model::{
-        error::{Error, ErrorKind, Result},
+        error::{Error, ErrorKind, Result, shown},
         operation::{Answer, Operation, Write, key_of, ttl_of, unexpected_answer},
-        types::{Durability, Fate, Receipt, Revision, Token},
+        types::{Durability, Fate, Previous, Receipt, Revision, Token},
     },
 };
 
@@ -25,6 +29,8 @@ pub struct Change<What> {
     backend: Backend,
     write: Result<Write>,
     deadline: Option<Duration>,
+    /// For a fenced write, a transaction that contains only its fences. It is boxed to keep a plain write small.
+    fences: Option<Box<Transaction>>,
     what: PhantomData<fn() -> What>,
 }
 
@@ -47,13 +53,43 @@ impl<What> Change<What> {
         let write = key_of(key).and_then(|key| {
             Ok(Write { key, action: action?, condition: Condition::Always, return_previous: false, durability: None })
         });
-        Self { backend, write, deadline: None, what: PhantomData }
+        Self { backend, write, deadline: None, fences: None, what: PhantomData }
     }
 
     /// Makes the write conditional on the key being at `revision`, where 0 means that the key is absent. If the
     /// condition doesn't hold, the call fails with `Conflict`.
     pub fn if_revision(self, revision: Revision) -> Self {
         self.with(|write| write.condition = Condition::RevisionIs(revision))
+    }
+
+    /// Makes the write conditional on `guard` still holding its lock. The cluster performs the check, so a client that
+    /// has lost the lock can't write. In that case the call fails with `Conflict`, and [`Error::key`] returns the
+    /// lock's name. Call this method again to require several locks.
+    ///
+    /// The write is sent as a [`Transaction`], and has the same cost and size limit. It is as cheap as a plain write if
+    /// the key and the lock have the same hash tag. All other options still apply, except that the write is always
+    /// sync: combining it with `Durability::Async` fails with `Invalid`.
+    ///
+    /// **Never put the lock's own key.** A put without a time to live makes the key permanent, which blocks every later
+    /// contender until someone deletes the key. A put that is fenced by that lock therefore fails with `Invalid`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let guard = client.lock("{report}.lock").await?;
+    /// client.put("{report}.text", "all is well").fence(&guard).await?;
+    /// client.delete("{report}.draft").fence(&guard).await?;
+    /// guard.release().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn fence(mut self, guard: &LockGuard) -> Self {
+        let overwrites_lock = |write: &Write| write.action.value().is_some() && write.key.as_bytes() == guard.name();
+        if self.write.as_ref().is_ok_and(overwrites_lock) {
+            let message = format!("the put would overwrite its own lock {}; use another key", shown(guard.name()));
+            self.write = Err(Error::not_applied(ErrorKind::Invalid, message));
+        }
+        self.fences = Some(Box::new(self.fences.unwrap_or_default().fence(guard)));
+        self
     }
 
     /// Requests the key's previous entry, which is returned in [`Receipt::previous`].
@@ -126,7 +162,10 @@ impl<What> IntoFuture for Change<What> {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { backend, write, deadline, .. } = self;
+        let Self { backend, write, deadline, fences, .. } = self;
+        if let Some(fences) = fences {
+            return Box::pin(async move { write_fenced(backend, write?, *fences, deadline).await });
+        }
         Box::pin(async move {
             let running = backend.run(operation_of(write?, backend.durability())?, deadline);
             match running.await? {
@@ -135,6 +174,47 @@ impl<What> IntoFuture for Change<What> {
             }
         })
     }
+}
+
+/// Adds `write` to a transaction that already contains its fences, and commits the transaction.
+async fn write_fenced(
+    backend: Backend,
+    write: Write,
+    mut transaction: Transaction,
+    deadline: Option<Duration>,
+) -> Result<Receipt> {
+    let Write { key, action, condition, return_previous, durability } = write;
+    if durability == Some(Durability::Async) {
+        return Err(Error::not_applied(ErrorKind::Invalid, "a fenced write can't be async; use sync"));
+    }
+
+    let key = key.as_bytes();
+    transaction = match condition {
+        Condition::Always => transaction,
+        Condition::Absent => transaction.require_absent(key),
+        Condition::RevisionIs(revision) => transaction.require(key, revision),
+    };
+    if return_previous {
+        transaction = transaction.get(key);
+    }
+    transaction = match action {
+        Action::Put(value) => transaction.put(key, value.as_bytes().clone()),
+        Action::PutWithTtl(value, ttl) => {
+            transaction.put_with_ttl(key, value.as_bytes().clone(), Duration::from_millis(ttl.millis()))
+        }
+        Action::PutKeepingTtl(value) => transaction.put_keeping_ttl(key, value.as_bytes().clone()),
+        Action::Delete => transaction.delete(key),
+        Action::Renew(_) | Action::Persist | Action::Increment(..) => unreachable!("a change is a put or a delete"),
+    };
+
+    let deadline = deadline.unwrap_or(backend.deadline());
+    let committed = Transact::new(backend, transaction).deadline(deadline).await?;
+    let previous = match committed.reads.and_then(|mut reads| reads.pop()) {
+        _ if !return_previous => Previous::NotAsked,
+        Some(entry) => entry.map_or(Previous::Absent, Previous::Entry),
+        None => Previous::Unavailable,
+    };
+    Ok(Receipt { revision: committed.revisions.first().copied(), previous, token: None, durability: Durability::Sync })
 }
 
 /// A request that waits until a write made with `Durability::Async` is known to be either durable or lost. Created by

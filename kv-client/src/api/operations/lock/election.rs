@@ -43,6 +43,10 @@ impl Election {
     /// clients, and could be the candidate's address, for example. The candidate remains the leader until its guard is
     /// released, dropped or [lost](crate::LockGuard::lost).
     ///
+    /// **Never put the election's key yourself**, even to change the published value. The leader would lose its
+    /// leadership, and a put without a time to live makes the key permanent, which blocks every later candidate until
+    /// someone deletes the key. Store data that changes under another key, with a [fence](crate::Change::fence).
+    ///
     /// # Errors
     /// Same as [`Client::lock`](crate::Client::lock).
     pub fn campaign(&self, value: impl IntoValue) -> Lock {
