@@ -41,6 +41,7 @@
 //! | a local copy of a prefix | [`Client::watched_map`] |
 //! | values of any size | [`Client::blobs`] |
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
+//! | service discovery | [`Client::register`] |
 //! | bounded-staleness reads from a client-side cache | [`ClientBuilder::near_cache`] |
 //! | cluster status, membership and users | [`admin`] |
 //!
@@ -145,6 +146,7 @@ pub use api::{
         watch::{Event, Watch, Watching},
         write::{Change, Delete, Deleting, Put, Putting, WaitDurable},
     },
+    registration::{REGISTRATION_TTL_DEFAULT, Register, Registration},
     topics,
     watched_map::{WatchMap, WatchedMap},
 };

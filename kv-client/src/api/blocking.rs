@@ -9,8 +9,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A background thread drives the connections and renews locks, even between calls. It exits once the last clone of the
-//! client and all its iterators, snapshots and guards have been dropped.
+//! A background thread drives the connections and renews locks and registrations, even between calls. It exits once the
+//! last clone of the client and all its iterators, snapshots, guards and registrations have been dropped.
 //!
 //! Each method has the same guarantees and errors as the async method of the same name.
 //!
@@ -25,6 +25,7 @@ use std::{
     pin::Pin,
     sync::{Arc, mpsc},
     thread,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -46,6 +47,7 @@ use super::{
         update::Next,
         watch::Watching,
     },
+    registration,
 };
 use crate::model::{
     error::{Error, ErrorKind, Result},
@@ -170,6 +172,13 @@ impl Client {
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Result<LockGuard> {
         Ok(LockGuard { guard: self.run(|client| client.lock(name))?, runtime: self.runtime.clone() })
     }
+
+    /// Writes a key that exists for as long as the returned handle is alive, and expires `ttl` after the process dies.
+    /// See [`AsyncClient::register`].
+    pub fn register(&self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) -> Result<Registration> {
+        let registration = self.run(|client| client.register(key, value).ttl(ttl))?;
+        Ok(Registration { registration, runtime: self.runtime.clone() })
+    }
 }
 
 /// A blocking iterator over an async stream. It dereferences to the stream, which gives access to methods such as
@@ -287,7 +296,7 @@ impl Deref for Txn {
 }
 
 /// A guard for a held lock. It dereferences to the [async guard](guard::LockGuard), which provides the fencing token
-/// and can fence transactions.
+/// and can fence transactions and single writes: `client.run(|client| client.put(key, value).fence(&guard))`.
 ///
 /// Dropping the guard releases the lock in the background. If the client shuts down right afterwards, call
 /// [`Client::close`] first.
@@ -310,6 +319,30 @@ impl Deref for LockGuard {
 
     fn deref(&self) -> &Self::Target {
         &self.guard
+    }
+}
+
+/// A handle that keeps a key alive, with the same guarantees as the [async handle](registration::Registration).
+///
+/// Dropping the handle deletes the key in the background. If the client shuts down right afterwards, call
+/// [`Client::close`] first.
+#[derive(Debug)]
+#[must_use = "the key is deleted when the registration is dropped"]
+pub struct Registration {
+    registration: registration::Registration,
+    runtime: Runtime,
+}
+
+impl Registration {
+    /// Returns the registered key.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        self.registration.key()
+    }
+
+    /// Stops the renewals and blocks until the key is deleted. See [`registration::Registration::end`].
+    pub fn end(self) -> Result<()> {
+        self.runtime.handle.block_on(self.registration.end())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tracks the background tasks that release dropped locks and claimed jobs, so that
+//! Tracks the background tasks that release dropped locks, registrations and claimed jobs, so that
 //! [`Client::close`](crate::Client::close) can wait for them.
 
 use std::{

@@ -22,6 +22,7 @@ mod fences;
 mod forged_topics;
 mod idle_subscribers;
 mod newcomer;
+mod registrations;
 mod routing;
 mod snapshots;
 mod zones;

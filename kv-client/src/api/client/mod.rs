@@ -308,6 +308,8 @@ impl Client {
     /// background. This covers all clones of the client. Call it before the program exits, or the program's next run
     /// has to wait for those locks and messages to time out.
     ///
+    /// This method also waits until the keys of dropped [registrations](Client::register) are deleted.
+    ///
     /// Guards and consumers that are still alive keep their locks and messages. The client remains usable, and its
     /// connections are closed when its last clone is dropped.
     ///

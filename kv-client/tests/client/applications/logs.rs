@@ -40,6 +40,11 @@ async fn handles_show_no_values() {
     let guard = lock.await.unwrap();
     assert_no_secrets(&guard);
 
+    let register = client.register("service", "hidden");
+    assert_no_secrets(&register);
+    assert_no_secrets(&register.await.unwrap());
+    assert_no_secrets(&client.put("a", "hidden").fence(&guard));
+
     assert_no_secrets(&kv);
     assert_no_secrets(&client);
     assert_no_secrets(&client.put("a", "hidden"));

@@ -29,6 +29,7 @@ fn threads_share_a_client_of_a_real_cluster() -> kv_client::Result<()> {
     assert_eq!(client.run(|client| client.put("n/sum", "1").if_absent()).unwrap_err().kind(), ErrorKind::Conflict);
     let guard = client.lock("lock")?;
     client.transact(Transaction::new().fence(&guard).put("fenced", "1"))?;
+    client.run(|client| client.put("fenced", "1").fence(&guard))?;
     guard.release()?;
     assert_eq!(client.get("lock")?, None);
 
@@ -71,5 +72,20 @@ fn a_snapshot_outlives_its_client() -> kv_client::Result<()> {
 
     snapshot.close()?;
     assert_eq!(snapshot.get("a/1").unwrap_err().kind(), ErrorKind::HistoryLost);
+    Ok(())
+}
+
+#[test]
+fn a_registration_is_renewed_after_its_client_is_dropped() -> kv_client::Result<()> {
+    let kv = MemoryKv::new();
+    let registration = Client::new(kv.client())?.register("service", "address", Duration::from_millis(300))?;
+
+    let other = Client::new(kv.client())?;
+    let changes = other.watch(Keys::key(registration.key()))?;
+    other.delete("service")?;
+    assert!(changes.map(Result::unwrap).any(|event| matches!(event, Event::Put(_))));
+
+    registration.end()?;
+    assert_eq!(other.get("service")?, None);
     Ok(())
 }
