@@ -75,6 +75,7 @@ def put(
     keep_ttl: bool,
     if_absent: bool,
     if_revision: int | None,
+    fence: Guard | None,
     return_previous: bool,
     durability: Durability | None,
     timeout: Time | None,
@@ -83,6 +84,7 @@ def delete(
     client: Client,
     key: Data,
     if_revision: int | None,
+    fence: Guard | None,
     return_previous: bool,
     durability: Durability | None,
     timeout: Time | None,
@@ -166,6 +168,16 @@ class Guard:
     def is_lost(self) -> bool: ...
     def wait_lost(self, time: Time | None) -> Call[bool]: ...
     def release(self) -> Call[None]: ...
+
+# registrations.rs
+
+def register(client: Client, key: Data, value: Data, ttl: Time | None, timeout: Time | None) -> Call[Registration]: ...
+
+@final
+class Registration:
+    @property
+    def is_active(self) -> bool: ...
+    def end(self) -> Call[None] | None: ...
 
 # topics.rs
 

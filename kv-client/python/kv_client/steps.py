@@ -31,7 +31,11 @@ class Writes(ABC):
         return self._add(Step.increment(key, by))
 
     def fence(self, guard: _sync.Guard | aio.Guard) -> Self:
-        """Requires that `guard` still holds its lock. The store checks this, so a former holder cannot write."""
+        """Requires that `guard` still holds its lock. The store checks this, so a former holder cannot write.
+
+        Never put the lock's own key. The holder would lose the lock, and a put without a `ttl` makes the key permanent,
+        which blocks every later contender until someone deletes the key.
+        """
         return self._add(Step.fence(_native_of(guard)))
 
     def publish(self, topic: _sync.Topic | aio.Topic | str, value: Data, *, key: Data | None = None) -> Self:

@@ -12,6 +12,7 @@ use crate::{
     },
     client::Client,
     errors::{Error, Result},
+    locks::Guard,
     results::{Entry, entry, key_entry},
     waiter::Call,
 };
@@ -67,6 +68,7 @@ pub(crate) fn put(
     keep_ttl: bool,
     if_absent: bool,
     if_revision: Option<Unsigned>,
+    fence: Option<&Guard>,
     return_previous: bool,
     durability: Option<Durability>,
     timeout: Option<Time>,
@@ -80,7 +82,7 @@ pub(crate) fn put(
         .when(keep_ttl, |put| put.keep_ttl())
         .with(condition(if_absent, if_revision)?, Change::if_revision)
         .when(return_previous, Change::return_previous);
-    Ok(write(client, bytes, put, durability, timeout))
+    Ok(write(client, bytes, fenced(put, fence)?, durability, timeout))
 }
 
 #[pyfunction]
@@ -88,6 +90,7 @@ pub(crate) fn delete(
     client: &Client,
     key: Key,
     if_revision: Option<Unsigned>,
+    fence: Option<&Guard>,
     return_previous: bool,
     durability: Option<Durability>,
     timeout: Option<Time>,
@@ -97,7 +100,7 @@ pub(crate) fn delete(
         .delete(&key.0)
         .with(if_revision.map(Unsigned::revision), Change::if_revision)
         .when(return_previous, Change::return_previous);
-    Ok(write(client, key.0.len(), delete, durability, timeout))
+    Ok(write(client, key.0.len(), fenced(delete, fence)?, durability, timeout))
 }
 
 /// Sets a new TTL on a key. If `ttl` is `None`, the key's TTL is removed and the key never expires.
@@ -220,6 +223,13 @@ async fn write_all<What>(mut writes: impl Iterator<Item = Change<What>>) -> Resu
             Err(error.with_unknown_outcome("; other keys may have been written"))
         }
         Some(error) => Err(error),
+    }
+}
+
+fn fenced<What>(change: Change<What>, fence: Option<&Guard>) -> Result<Change<What>> {
+    match fence {
+        Some(guard) => guard.fence(|guard| change.fence(guard)),
+        None => Ok(change),
     }
 }
 

@@ -32,12 +32,13 @@ mod stream;
 
 mod client;
 mod deliveries;
+mod locks;
 
 mod blobs;
 mod consumers;
 mod keys;
-mod locks;
 mod ranges;
+mod registrations;
 mod testing;
 mod topics;
 
@@ -57,6 +58,7 @@ mod _native {
         keys::{delete, delete_many, get, get_many, increment, put, put_many, renew, ttl, wait_durable},
         locks::{Guard, lock, observe},
         ranges::{WatchedMap, count, delete_prefix, scan, watch, watched_map},
+        registrations::{Registration, register},
         snapshots::{Snapshot, snapshot},
         stream::Stream,
         testing::MemoryKv,

@@ -68,8 +68,8 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Passes the lock guard to `add`, which uses it to fence a transaction. Fails with `Conflict` if the lock was
-    /// already released.
+    /// Passes the lock guard to `add`, which uses it to fence a write or a transaction. Fails with `Conflict` if the
+    /// lock was already released.
     pub(crate) fn fence<R>(&self, add: impl FnOnce(&LockGuard) -> R) -> Result<R> {
         let added = self.guard.get()?.peek(|guard| add(guard));
         added.ok_or_else(|| self.conflict("is released, so it fences no transaction; nothing was written"))

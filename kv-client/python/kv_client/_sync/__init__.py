@@ -5,6 +5,7 @@ from kv_client._sync.blobs import Bucket, Download, Upload
 from kv_client._sync.client import Client
 from kv_client._sync.consumers import Consumer, Delivery, Group
 from kv_client._sync.locks import Election, Guard, Lock
+from kv_client._sync.registrations import Registration
 from kv_client._sync.snapshots import Snapshot
 from kv_client._sync.streams import Stream, Subscriber, Watch, WatchedMap
 from kv_client._sync.topics import Topic
@@ -22,6 +23,7 @@ __all__ = [
     "Guard",
     "Job",
     "Lock",
+    "Registration",
     "Snapshot",
     "Stream",
     "Subscriber",

@@ -13,7 +13,8 @@ from kv_client import _native
 from kv_client._blocking import run
 from kv_client._exit import is_failure, is_generator_closed
 from kv_client._sync.blobs import Bucket
-from kv_client._sync.locks import Election, Lock
+from kv_client._sync.locks import Election, Guard, Lock
+from kv_client._sync.registrations import Registration
 from kv_client._sync.snapshots import Snapshot
 from kv_client._sync.streams import Stream, Watch, WatchedMap
 from kv_client._sync.topics import Topic
@@ -34,7 +35,7 @@ from kv_client.arguments import (
 from kv_client.errors import Invalid
 from kv_client.events import event_of
 from kv_client.results import Committed, Entry, KeyEntry, Receipt, Totals, committed_of, entry_of
-from kv_client.steps import Transaction
+from kv_client.steps import Transaction, _native_of
 
 T = TypeVar("T")
 K = TypeVar("K", bound=Data)
@@ -114,7 +115,7 @@ class Client:
         return self
 
     def close(self) -> None:
-        """Closes the client and its streams, and releases its locks, snapshots and unsettled deliveries.
+        """Closes the client and its streams, and releases its locks, registrations, snapshots and unsettled deliveries.
 
         This also happens automatically when the program exits.
 
@@ -190,9 +191,23 @@ class Client:
         key: Data,
         value: Data,
         *,
+        fence: Guard,
+        durability: Literal["sync"] | None = ...,
+        if_absent: bool = ...,
+        if_revision: Condition = ...,
+        **options: Unpack[PutOptions],
+    ) -> Receipt[int]: ...
+
+    @overload
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
         durability: Durability | None = ...,
         if_absent: bool = ...,
         if_revision: Condition = ...,
+        fence: Guard | None = ...,
         **options: Unpack[PutOptions],
     ) -> Receipt[int | None]: ...
 
@@ -205,6 +220,7 @@ class Client:
         keep_ttl: bool = False,
         if_absent: bool = False,
         if_revision: Condition = ANY_REVISION,
+        fence: Guard | None = None,
         return_previous: bool = False,
         durability: Durability | None = None,
         timeout: Time | None = None,
@@ -217,6 +233,9 @@ class Client:
         `if_revision=None` writes unconditionally and emits a warning, because `None` may have come from an async
         write's receipt, or from `Conflict.current` for a missing key. Pass 0 to require that the key doesn't exist, or
         `ANY_REVISION` to write unconditionally.
+
+        With `fence`, the put raises `Conflict` unless that guard still holds its lock. A fenced put is always sync. It
+        raises `Invalid` with `durability="async"`, or if `key` is the lock's own key.
         """
         call = _native.put(
             self._native,
@@ -226,6 +245,7 @@ class Client:
             keep_ttl=keep_ttl,
             if_absent=if_absent,
             if_revision=native_condition(if_revision),
+            fence=None if fence is None else _native_of(fence),
             return_previous=return_previous,
             durability=durability,
             timeout=timeout,
@@ -237,15 +257,17 @@ class Client:
         key: Data,
         *,
         if_revision: Condition = ANY_REVISION,
+        fence: Guard | None = None,
         return_previous: bool = False,
         durability: Durability | None = None,
         timeout: Time | None = None,
     ) -> Receipt[int | None]:
-        """Deletes a key. If the key didn't exist, the receipt's revision is 0."""
+        """Deletes a key. If the key didn't exist, the receipt's revision is 0. The options are as for `put`."""
         call = _native.delete(
             self._native,
             key,
             if_revision=native_condition(if_revision),
+            fence=None if fence is None else _native_of(fence),
             return_previous=return_previous,
             durability=durability,
             timeout=timeout,
@@ -460,6 +482,14 @@ class Client:
     def election(self, name: Data) -> Election:
         """Returns a handle to the leader election with the given name."""
         return Election(self._native, name)
+
+    def register(self, key: Data, value: Data, *, ttl: Time | None = None, timeout: Time | None = None) -> Registration:
+        """Returns a registration: a key that exists for as long as this process is alive, for service discovery.
+
+        Start the registration with a `with` block or `Registration.start`. If the process dies, the key expires after
+        `ttl`, which defaults to 15 s. `timeout` applies to the first write of the key.
+        """
+        return Registration(self._native, key, value, ttl, timeout)
 
     # Topics and blobs
 

@@ -4,6 +4,7 @@ from kv_client.aio.blobs import Bucket, Download, Upload
 from kv_client.aio.client import Client
 from kv_client.aio.consumers import Consumer, Delivery, Group
 from kv_client.aio.locks import Election, Guard, Lock
+from kv_client.aio.registrations import Registration
 from kv_client.aio.snapshots import Snapshot
 from kv_client.aio.streams import Stream, Subscriber, Watch, WatchedMap
 from kv_client.aio.topics import Topic
@@ -21,6 +22,7 @@ __all__ = [
     "Guard",
     "Job",
     "Lock",
+    "Registration",
     "Snapshot",
     "Stream",
     "Subscriber",

@@ -20,8 +20,8 @@ from kv_client.results import Entry, entry_of
 class Guard:
     """An acquired lock. A background thread renews it, even while Python code holds the GIL.
 
-    The lock alone is only advisory: its holder may be paused for so long that someone else acquires the lock. Use
-    `Transaction.fence` to make the store reject writes from such a former holder.
+    The lock alone is only advisory: its holder may be paused for so long that someone else acquires the lock. Pass
+    `fence=guard` to `put` or `delete`, or use `Transaction.fence`, to make the store reject a former holder's writes.
 
     If both the guard and its `Lock` are garbage collected, the lock is released and a warning is emitted.
     """
@@ -268,6 +268,9 @@ class Election:
         """Returns the lock that a candidate must acquire to become the leader.
 
         `value` is visible to observers while this candidate leads. It could be the candidate's address, for example.
+
+        Never put the election's key yourself, even to change the value. The leader would lose its leadership, and a put
+        without a `ttl` makes the key permanent, which blocks every later candidate until someone deletes the key.
         """
         return Lock(self._client, self._name, ttl, wait, value)
 

@@ -102,6 +102,32 @@ def test_a_lock_excludes_others_and_fences_writes(kv, name):
     assert kv.get(f"{name}/a").value == b"2"
 
 
+def test_a_put_and_a_delete_take_a_fence(kv, name):
+    key = f"{name}/a"
+    guard = kv.lock(name).acquire()
+    assert kv.put(key, "1", fence=guard, ttl=600, if_absent=True).revision == kv.get(key).revision
+    assert kv.ttl(key).ttl is not None
+    assert kv.delete(key, fence=guard, return_previous=True).previous.value == b"1"
+    with pytest.raises(Invalid, match="async"):
+        kv.put(key, "2", fence=guard, durability="async")
+    with pytest.raises(Invalid, match="own lock"):
+        kv.put(name, "2", fence=guard)
+    with pytest.raises(TypeError):
+        kv.put(key, "2", fence=kv.lock(name).acquire(blocking=False))
+
+    kv.delete(name)
+    kv.put(key, "of the successor")
+    with pytest.raises(Conflict, match="no longer held"):
+        kv.put(key, "2", fence=guard)
+    with pytest.raises(Conflict, match="no longer held"):
+        kv.delete(key, fence=guard)
+    with pytest.raises(Conflict, match="lost"):
+        guard.release()
+    with pytest.raises(Conflict, match="released"):
+        kv.delete(key, fence=guard)
+    assert kv.get(key).value == b"of the successor"
+
+
 def test_a_lost_lock_is_told_at_the_end_of_its_block(kv, name):
     with pytest.raises(Conflict, match="lost"), kv.lock(name) as guard:
         kv.delete(name)
