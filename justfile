@@ -48,12 +48,12 @@ sim-long:
 sim-century:
     cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
-# Measures kv beside etcd and Valkey for 25 minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
+# Compares kv with etcd, NATS and Valkey (25 minutes with `--rounds 3`), and rewrites docs/benchmarks.md. `--render` only rewrites.
 [positional-arguments]
 benchmarks *args:
     tests/bench/scripts/benchmarks "$@"
 
-# The same load on kv, etcd and Valkey (`etcd` and `valkey-server` in PATH), without changing the manual.
+# The same load on kv, etcd, NATS and Valkey (`etcd`, `nats-server` and `valkey-server` in PATH), without changing the manual.
 # `just peers --bounds` measures scans, watches, transactions and expiry beside etcd instead, and `--members 1,2` one host by its members.
 [positional-arguments]
 peers *args:

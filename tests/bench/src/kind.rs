@@ -25,13 +25,15 @@ pub enum Kind {
     KvLease,
     /// etcd, accessed through unary gRPC calls to any member.
     Etcd,
+    /// A NATS JetStream key-value bucket with three replicas and `sync_interval: always`.
+    Nats,
     /// Valkey with `appendfsync always` on all three nodes. Each put waits for one replica with `WAITAOF`.
     Valkey,
 }
 
 impl Kind {
     /// All systems, in the order in which they are benchmarked.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Kv,
         Self::KvUnary,
         Self::KvBaseline,
@@ -39,6 +41,7 @@ impl Kind {
         Self::KvGathered,
         Self::KvLease,
         Self::Etcd,
+        Self::Nats,
         Self::Valkey,
     ];
 
@@ -52,13 +55,14 @@ impl Kind {
             Self::KvGathered => "kv, gathered leaders",
             Self::KvLease => "kv, read leases",
             Self::Etcd => "etcd",
+            Self::Nats => "NATS",
             Self::Valkey => "Valkey",
         }
     }
 
-    /// Checks whether this system is a configuration of kv, as opposed to etcd or Valkey.
+    /// Checks whether this system is a configuration of kv, as opposed to another store.
     pub fn is_kv(self) -> bool {
-        !matches!(self, Self::Etcd | Self::Valkey)
+        !matches!(self, Self::Etcd | Self::Nats | Self::Valkey)
     }
 
     /// Returns the kind of cluster to start for benchmarking this system. This is `self`, except that `KvUnary` runs on

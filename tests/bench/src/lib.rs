@@ -4,6 +4,7 @@
 //! This library starts no processes and needs no client for another store, so every `cargo test` run can check that
 //! docs/benchmarks.md matches the saved results.
 
+pub mod contention;
 pub mod fault;
 pub mod kind;
 pub mod manual;

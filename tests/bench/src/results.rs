@@ -98,6 +98,8 @@ pub struct Setup {
     pub baseline: Option<String>,
     /// The first line of `etcd --version`.
     pub etcd: Option<String>,
+    /// The first line of `nats-server --version`.
+    pub nats: Option<String>,
     /// The first line of `valkey-server --version`.
     pub redis: Option<String>,
 }

@@ -1,6 +1,6 @@
 //! The workloads of the steady-state benchmark, and the data sets that they run on.
 
-use crate::kind::Kind::{self, Etcd, Kv, Kv2Gib, KvBaseline, KvGathered, KvLease, KvUnary, Valkey};
+use crate::kind::Kind::{self, Etcd, Kv, Kv2Gib, KvBaseline, KvGathered, KvLease, KvUnary, Nats, Valkey};
 
 /// A set of keys that is loaded once into a new cluster, and the workloads that then run on it.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub const OVERWRITE: Workload = Workload {
     per_second: None,
     secs: 7,
     warm_up_rounds: 1,
-    systems: &[Kv, KvUnary, KvBaseline, Kv2Gib, Etcd, Valkey],
+    systems: &[Kv, KvUnary, KvBaseline, Kv2Gib, Etcd, Nats, Valkey],
 };
 
 /// Overwrites keys at a fixed rate that every system can sustain on two cores.
@@ -88,7 +88,7 @@ pub(crate) const YCSB_A: Workload = Workload {
     is_zipf: true,
     secs: 2,
     warm_up_rounds: 0,
-    systems: &[Kv, KvBaseline, Kv2Gib, Etcd, Valkey],
+    systems: &[Kv, KvBaseline, Kv2Gib, Etcd, Nats, Valkey],
     ..OVERWRITE
 };
 pub(crate) const YCSB_C: Workload =
@@ -96,7 +96,7 @@ pub(crate) const YCSB_C: Workload =
 
 pub(crate) const LONE_PUT: Workload = Workload {
     name: "lone-put",
-    label: "puts of one caller",
+    label: "puts, one caller",
     callers: 1,
     secs: 1,
     warm_up_rounds: 0,
@@ -104,7 +104,7 @@ pub(crate) const LONE_PUT: Workload = Workload {
     ..OVERWRITE
 };
 pub(crate) const LONE_GET: Workload =
-    Workload { name: "lone-get", label: "gets of one caller", put_percent: 0, ..LONE_PUT };
+    Workload { name: "lone-get", label: "gets, one caller", put_percent: 0, ..LONE_PUT };
 
 pub(crate) const LARGE_PUT: Workload = Workload {
     name: "put-64k",

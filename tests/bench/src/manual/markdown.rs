@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use crate::results::{ERRORS, PER_SECOND, Results, Setup, number, quantile};
 
 /// Placeholder for a value that was not measured.
-const MISSING: &str = "–";
+pub(super) const MISSING: &str = "–";
 
-/// Renders a Markdown list of the machines and server versions that produced the results, and the number of failed
-/// operations.
+/// Renders a Markdown list of the machines and server versions that produced the results, the number of rounds, and
+/// the number of failed puts and gets.
 pub(super) fn setup(results: &Results) -> String {
     let item = |label: &str, of: fn(&Setup) -> Option<String>| {
         let distinct: BTreeSet<_> = results.setups.iter().filter_map(of).collect();
@@ -19,6 +19,9 @@ pub(super) fn setup(results: &Results) -> String {
         }
     };
     let errors = results.series.iter().filter(|series| series.figure == ERRORS).flat_map(|series| &series.runs);
+    let rates = results.series.iter().filter(|series| series.figure == PER_SECOND);
+    let rounds: BTreeSet<_> = rates.map(|series| series.runs.len()).collect();
+    let rounds: Vec<_> = rounds.iter().map(usize::to_string).collect();
 
     [
         item("Machine", |setup| Some(setup.machine.clone())),
@@ -26,28 +29,31 @@ pub(super) fn setup(results: &Results) -> String {
         item("kv", |setup| setup.kv.clone()),
         item("Baseline", |setup| setup.baseline.clone()),
         item("etcd", |setup| version(setup.etcd.as_deref()?)),
+        item("NATS", |setup| version(setup.nats.as_deref()?)),
         item("Valkey", |setup| version(setup.redis.as_deref()?)),
-        format!("- Failed operations: {}.\n", errors.map(|count| *count as u64).sum::<u64>()),
+        format!("- Rounds per load: {}.\n", rounds.join(" or ")),
+        format!("- Failed puts and gets: {}.\n", errors.map(|count| *count as u64).sum::<u64>()),
     ]
     .concat()
 }
 
-/// Returns the names of kv, etcd and Valkey, each followed by the versions that were benchmarked.
-pub(super) fn versioned_names(results: &Results) -> [String; 3] {
+/// Returns the names of kv, etcd, NATS and Valkey, each followed by the versions that were benchmarked.
+pub(super) fn versioned_names(results: &Results) -> [String; 4] {
     let name = |name: &str, of: fn(&Setup) -> Option<&str>| {
         let versions: BTreeSet<_> = results.setups.iter().filter_map(of).filter_map(version).collect();
-        format!("{name} {}", Vec::from_iter(versions).join(", "))
+        format!("{name} {}", Vec::from_iter(versions).join(", ")).trim_end().to_owned()
     };
     [
         name("kv", |setup| setup.kv.as_deref()),
         name("etcd", |setup| setup.etcd.as_deref()),
+        name("NATS", |setup| setup.nats.as_deref()),
         name("Valkey", |setup| setup.redis.as_deref()),
     ]
 }
 
 /// Extracts the version number from a server's `--version` output.
 fn version(line: &str) -> Option<String> {
-    let mut words = line.split(' ').map(|word| word.trim_start_matches("v="));
+    let mut words = line.split(' ').map(|word| word.trim_start_matches(['v', '=']));
     words.find(|word| word.starts_with(|first: char| first.is_ascii_digit())).map(str::to_owned)
 }
 
@@ -69,7 +75,7 @@ pub fn median_with_range(runs: &[f64]) -> String {
 
 /// Formats a value with two significant digits if it is below 100, and three otherwise. Further digits would be lost in
 /// the variance between runs.
-pub(super) fn rounded(value: f64) -> String {
+pub(crate) fn rounded(value: f64) -> String {
     if value == 0.0 {
         return "0".to_owned();
     }
@@ -95,6 +101,12 @@ mod tests {
     fn figures_are_rounded() {
         let values = [0.0734, 0.504, 4.66, 42.4, 508.4, 51_353.0];
         assert_eq!(values.map(rounded), ["0.073", "0.50", "4.7", "42", "508", "51,400"]);
+    }
+
+    #[test]
+    fn versions_are_extracted() {
+        let lines = ["etcd Version: 3.5.30", "nats-server: v2.15.1", "Valkey server v=9.1.0 sha=30d80890:0"];
+        assert_eq!(lines.map(|line| version(line).unwrap()), ["3.5.30", "2.15.1", "9.1.0"]);
     }
 
     #[test]

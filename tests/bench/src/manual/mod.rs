@@ -3,6 +3,7 @@
 //! `just benchmarks` runs the benchmarks and saves their output to [`RESULTS`]. That file is this module's only source
 //! of data, so `peers --render` can reformat a table without rerunning the benchmarks.
 
+mod contention;
 mod markdown;
 mod steady;
 
@@ -12,9 +13,10 @@ use kv_judge::records::page::with_parts;
 
 use crate::{plots, results::Results};
 pub use markdown::median_with_range;
+pub(crate) use markdown::rounded;
 
-/// Path of the raw results of the put, get and failover benchmarks. Like all paths in this module, it is relative to
-/// the repository root.
+/// Path of the raw results of the put, get, transaction and failover benchmarks. Like all paths in this module, it
+/// is relative to the repository root.
 pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
 /// The Markdown pages that contain generated tables. Each table sits between the markers `<!-- measured: NAME -->` and
 /// `<!-- end -->`.

@@ -1,8 +1,12 @@
 //! Renders the tables for the steady-state and failover benchmarks. A value that is missing from the results is shown
 //! as a dash.
 
-use super::markdown::{head, line, loss, median_with_range, setup, versioned_names};
+use super::{
+    contention,
+    markdown::{MISSING, head, line, loss, median_with_range, rounded, setup, versioned_names},
+};
 use crate::{
+    contention::{MANY_ACCOUNTS, MANY_CALLERS, SALE},
     fault::{self, Fault, P99_AFTER, P99_BEFORE},
     kind::Kind,
     results::{
@@ -19,15 +23,19 @@ use crate::{
 /// A table column: its heading in the manual, and the name of its metric in the results.
 type Column = (&'static str, &'static str);
 
-const COMPARED: [Kind; 5] = [Kind::Kv, Kind::Kv2Gib, Kind::KvUnary, Kind::Etcd, Kind::Valkey];
+const COMPARED: [Kind; 6] = [Kind::Kv, Kind::Kv2Gib, Kind::KvUnary, Kind::Etcd, Kind::Nats, Kind::Valkey];
 const TUNED: [Kind; 3] = [Kind::Kv, Kind::KvGathered, Kind::KvLease];
 
-const SPEED: [Column; 4] =
-    [("per second", PER_SECOND), ("servers' CPU µs", CPU), ("its mean", MEAN_CPU), ("client's CPU µs", CLIENT_CPU)];
+const SPEED: [Column; 4] = [
+    ("per second", PER_SECOND),
+    ("server CPU µs", CPU),
+    ("mean server CPU µs", MEAN_CPU),
+    ("client CPU µs", CLIENT_CPU),
+];
 const LATENCY: [Column; 4] = [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("longest ms", LONGEST)];
 const BRIEF: [Column; 3] = [("per second", PER_SECOND), ("p99 ms", P99), ("mean CPU µs", MEAN_CPU)];
 const COUNTS: [Column; 4] = [
-    ("log syncs", SYNCS),
+    ("WAL syncs", SYNCS),
     ("file reads", FILE_READS),
     ("bytes from the device", DEVICE_BYTES),
     ("checkpoint bytes per put", CHECKPOINT_BYTES),
@@ -38,7 +46,7 @@ const WINDOWS: [Column; 5] = [
     ("window s", SECONDS),
     ("busy afterwards, s", BUSY_AFTER),
     ("operations", OPERATIONS),
-    ("base merges", MAJOR_COMPACTIONS),
+    ("major compactions", MAJOR_COMPACTIONS),
 ];
 
 /// Renders the generated section with the given name as Markdown.
@@ -54,6 +62,8 @@ pub(super) fn render_section(name: &str, results: &Results) -> Result<String, St
         "latency" => table(results, &[LOW_RATE, HIGH_RATE, LONE_PUT, LONE_GET], &COMPARED, &LATENCY),
         "values" => table(results, &[LARGE_PUT, SMALL_PUT, SMALL_GET], &COMPARED, &BRIEF),
         "leaders" => table(results, &[SMALL_PUT, SMALL_GET], &TUNED, &BRIEF),
+        "transactions" => contention::compared(results),
+        "hot-keys" => contention::hot_keys(results),
         "failover" => failover(results),
 
         "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),
@@ -64,37 +74,20 @@ pub(super) fn render_section(name: &str, results: &Results) -> Result<String, St
     })
 }
 
-/// Renders the summary table for the README. kv-client batches its requests but the etcd client does not, so for a fair
-/// comparison some rows also show kv with unbatched calls.
+/// Renders the summary table for the README. It shows only medians; the manual has their ranges.
 fn headline(results: &Results) -> String {
-    let single = "the same, kv by single calls";
-    let [kv, etcd, valkey] = versioned_names(results);
-    let mut text = head(&["", &kv, &etcd, &valkey]);
-    for (label, workload, kv, figure) in [
-        ("synced overwrites per second", OVERWRITE, Kind::Kv, PER_SECOND),
-        (single, OVERWRITE, Kind::KvUnary, PER_SECOND),
-        ("mean CPU per overwrite, µs", OVERWRITE, Kind::Kv, MEAN_CPU),
-        (single, OVERWRITE, Kind::KvUnary, MEAN_CPU),
-        ("2,000 overwrites a second, p50 ms", LOW_RATE, Kind::Kv, P50),
-        ("the same, p99 ms", LOW_RATE, Kind::Kv, P99),
-        ("half puts and half gets (YCSB A) per second", YCSB_A, Kind::Kv, PER_SECOND),
-        ("gets (YCSB C) per second; Valkey's are not linearizable", YCSB_C, Kind::Kv, PER_SECOND),
-        (single, YCSB_C, Kind::KvUnary, PER_SECOND),
+    let [kv, etcd, nats, valkey] = versioned_names(results);
+    let mut text = head(&["", &kv, &etcd, &nats, &valkey]);
+    for (label, workload, figure) in [
+        ("synced overwrites per second", OVERWRITE.name, PER_SECOND),
+        ("gets per second (YCSB C)", YCSB_C.name, PER_SECOND),
+        ("transfers per second among 100,000 accounts", &MANY_ACCOUNTS.result_name(MANY_CALLERS), PER_SECOND),
+        ("transactions per second on one hot key", &SALE.result_name(MANY_CALLERS), PER_SECOND),
+        ("longest put when a leader is killed, ms", Series::OPERATIONS, &Fault::Kill.metric_name(fault::LONGEST)),
     ] {
-        let of = |kind| cell(results, &workload, kind, figure);
-        // The previous row already shows the other stores' values.
-        let [etcd, valkey] =
-            if kv == Kind::KvUnary { [String::new(), String::new()] } else { [Kind::Etcd, Kind::Valkey].map(of) };
-        text += &line(&[label, &of(kv), &etcd, &valkey]);
-    }
-
-    for (label, fault) in [
-        ("longest put when a leader is killed under full load, ms", Fault::Kill),
-        ("longest put when a leader's node freezes, ms", Fault::Freeze),
-    ] {
-        let [kv, etcd] =
-            [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &fault.metric_name(fault::LONGEST)));
-        text += &line(&[label, &kv, &etcd, "not measured"]);
+        let cells = [Kind::Kv, Kind::Etcd, Kind::Nats, Kind::Valkey]
+            .map(|kind| results.median(workload, kind, figure).map_or(MISSING.to_owned(), rounded));
+        text += &line(&[label, &cells.join(" | ")]);
     }
     text
 }
@@ -114,7 +107,7 @@ fn table(results: &Results, workloads: &[Workload], kinds: &[Kind], columns: &[C
 }
 
 fn failover(results: &Results) -> String {
-    let mut text = head(&["", "kv", "etcd"]);
+    let mut text = head(&["", "runs", "kv", "etcd"]);
     for figure in [
         Fault::Kill.metric_name(P99_BEFORE),
         Fault::Kill.metric_name(fault::LONGEST),
@@ -123,17 +116,18 @@ fn failover(results: &Results) -> String {
         Fault::SlowDisk.metric_name(P99_AFTER),
     ] {
         let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &figure));
-        text += &line(&[&figure, &kv, &etcd]);
+        let runs = results.runs(Series::OPERATIONS, Kind::Kv, &figure).unwrap_or_default().len();
+        text += &line(&[&figure, &runs.to_string(), &kv, &etcd]);
     }
     text
 }
 
-/// Renders a table of the metrics on which etcd or Valkey beats kv, when kv runs with default settings and kv-client.
+/// Renders a table of the metrics on which another store beats kv, when kv runs with default settings and kv-client.
 fn losses(results: &Results) -> String {
     let mut text =
-        head(&["load", "peer", "per second", "p50 ms", "p99 ms", "p99.9 ms", "mean CPU µs", "client's CPU µs"]);
+        head(&["load", "peer", "per second", "p50 ms", "p99 ms", "p99.9 ms", "mean CPU µs", "client CPU µs"]);
     for workload in workload::all() {
-        for peer in [Kind::Etcd, Kind::Valkey] {
+        for peer in [Kind::Etcd, Kind::Nats, Kind::Valkey] {
             let of = |kind, figure| results.median(workload.name, kind, figure);
             let lost = [PER_SECOND, P50, P99, P999, MEAN_CPU, CLIENT_CPU]
                 .map(|figure| loss(figure, of(Kind::Kv, figure)?, of(peer, figure)?));

@@ -19,8 +19,8 @@ const AXIS: f64 = 28.0;
 
 const PANELS: [(&str, &Workload, &str); 3] = [
     ("Overwrites per second", &OVERWRITE, RATE_TIMELINE),
-    ("Their p99, in ms", &OVERWRITE, P99_TIMELINE),
-    ("The p99 at 2,000 overwrites a second, in ms", &LOW_RATE, P99_TIMELINE),
+    ("p99 latency of these overwrites, ms", &OVERWRITE, P99_TIMELINE),
+    ("p99 latency at 2,000 overwrites a second, ms", &LOW_RATE, P99_TIMELINE),
 ];
 
 /// Draws the plot of overwrite throughput and p99 latency over time.

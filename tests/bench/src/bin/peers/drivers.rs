@@ -1,6 +1,8 @@
 //! Client drivers for the benchmarked systems. Each uses the system's native protocol and the client library that its
 //! users would use.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kv_client::load::{Kv, Target};
 use redis::aio::MultiplexedConnection;
@@ -17,6 +19,8 @@ pub(crate) enum Driver {
     KvUnary(kv_proto::v1::kv_client::KvClient<Channel>),
     /// Unary gRPC calls over a connection to a single etcd member.
     Etcd(KvClient<Channel>),
+    /// A key-value bucket, accessed with the `async-nats` crate over a connection to a single NATS server.
+    Nats(Arc<async_nats::jetstream::kv::Store>),
     /// Connections to the Valkey master, made with the `redis` crate.
     Redis {
         /// A dedicated connection for this task's puts, because `WAITAOF` blocks the whole connection.
@@ -43,6 +47,7 @@ impl Target for Driver {
                 let answer = client.clone().put(request).await;
                 answer.map(|_| ()).map_err(|status| format!("{:?}", status.code()))
             }
+            Self::Nats(bucket) => bucket.put(key, value.clone()).await.map(drop).map_err(|error| error.to_string()),
             Self::Redis { writer, is_alone, .. } => {
                 let put = redis_put(writer.clone(), *is_alone, key, value).await;
                 put.map_err(|error| error.category().to_owned())
@@ -64,6 +69,7 @@ impl Target for Driver {
                 let answer = client.clone().range(request).await.map_err(|status| format!("{:?}", status.code()))?;
                 Ok(!answer.into_inner().kvs.is_empty())
             }
+            Self::Nats(bucket) => Ok(bucket.get(key).await.map_err(|error| error.to_string())?.is_some()),
             Self::Redis { reader, .. } => {
                 let value: Result<Option<Vec<u8>>, _> =
                     redis::cmd("GET").arg(key).query_async(&mut reader.clone()).await;

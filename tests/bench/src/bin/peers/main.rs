@@ -1,10 +1,11 @@
-//! The `peers` benchmark: runs the same workloads against local kv, etcd and Valkey clusters, one at a time.
+//! The `peers` benchmark: runs the same workloads against local kv, etcd, NATS and Valkey clusters, one at a time.
 //!
-//! By default it measures steady-state puts and gets, and failover (see [`steady`]). Command-line options select the
-//! other benchmarks: [`bounds`], [`members`], [`layouts`] and [`topics`].
+//! By default it measures steady-state puts and gets, transactions and failover (see [`steady`]). Command-line
+//! options select the other benchmarks: [`bounds`], [`members`], [`layouts`] and [`topics`].
 //!
 //! *Caveats*: the load generator and the servers share one machine. Valkey can lose acknowledged writes, as its
-//! documentation states, and is not linearizable in any configuration.
+//! documentation states, and is not linearizable in any configuration. NATS may serve a get from a replica that is
+//! behind.
 
 mod bounds;
 mod drivers;

@@ -112,6 +112,7 @@ pub(crate) fn setup(args: &Args, kinds: &[Kind], directory: &Path) -> Result<Set
         kv: version(|kind| kind.is_kv() && kind != Kind::KvBaseline)?,
         baseline: version(|kind| kind == Kind::KvBaseline)?,
         etcd: version(|kind| kind == Kind::Etcd)?,
+        nats: version(|kind| kind == Kind::Nats)?,
         redis: version(|kind| kind == Kind::Valkey)?,
         machine: machine(directory)?,
         disk: disk_syncs(directory)?,

@@ -3,14 +3,23 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Parser, ValueEnum, builder::PossibleValuesParser, value_parser};
-use kv_bench::{kind::Kind, workload};
+use kv_bench::{
+    contention::{self, Callers, Load},
+    kind::Kind,
+    workload,
+};
 
+/// The `--loads` value that selects all put and get workloads.
+const STEADY: &str = "steady";
+/// The `--loads` value that selects the transaction workloads.
+const TRANSACTIONS: &str = "transactions";
 /// The `--loads` value that selects the leader failover benchmarks.
 pub(crate) const FAILOVER: &str = "failover";
 /// The systems that the failover benchmarks run against.
 pub(crate) const FAILOVER_SYSTEMS: [Kind; 2] = [Kind::Kv, Kind::Etcd];
 
-/// Runs the same workloads against kv, etcd and Valkey. By default, measures steady-state performance and failover.
+/// Runs the same workloads against kv, etcd, NATS and Valkey. By default, measures steady-state performance,
+/// transactions and failover.
 #[derive(Debug, Parser)]
 #[command(name = "peers", version, args_override_self = true)]
 #[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics"]))]
@@ -53,18 +62,22 @@ pub(crate) struct Args {
     pub(crate) bounds: Bounds,
 }
 
-/// Options for the default benchmark, which measures steady-state performance and failover.
+/// Options for the default benchmark, which measures steady-state performance, transactions and failover.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "The steady state and failover")]
+#[command(next_help_heading = "Steady state, transactions and failover")]
 #[group(conflicts_with_all = ["other", "repeat", "secs", "keys"])]
 pub(crate) struct Steady {
     /// Comma-separated list of systems to benchmark. Defaults to all systems
     #[arg(long, value_delimiter = ',', value_enum)]
     systems: Vec<Kind>,
-    /// Comma-separated list of workloads to run. Defaults to all workloads
-    #[arg(long, value_delimiter = ',')]
-    #[arg(value_parser = PossibleValuesParser::new(workload::all().map(|workload| workload.name).chain([FAILOVER])))]
+    /// Comma-separated list of workloads to run. "steady" selects all put and get workloads, and "transactions" the
+    /// transaction workloads that the manual shows. Defaults to steady,transactions,failover
+    #[arg(long, value_delimiter = ',', value_parser = load_names())]
     loads: Vec<String>,
+    /// Levels of concurrency for the transaction workloads, each COUNT or COUNT/CLIENTS, for example 1,256,1000/16.
+    /// Defaults to those that the manual shows
+    #[arg(long, value_delimiter = ',')]
+    callers: Vec<Callers>,
     /// Path to a second kv-server binary to compare against, reported as the system kv-baseline
     #[arg(long, value_name = "SERVER")]
     pub(crate) baseline: Option<PathBuf>,
@@ -74,7 +87,7 @@ pub(crate) struct Steady {
     /// Number of measured rounds per workload. Also caps the number of runs for each fault in the failover benchmark
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
     pub(crate) rounds: u8,
-    /// Scales the number of keys in each data set by this factor
+    /// Scales the number of keys in each data set by this factor. Does not affect the transaction workloads
     #[arg(long, default_value_t = 1.0, value_parser = factor)]
     pub(crate) key_factor: f64,
     /// Scales the length of each measurement window by this factor. Does not affect the failover benchmark
@@ -88,7 +101,25 @@ pub(crate) struct Steady {
 impl Steady {
     /// Checks whether the workload with the given name was selected to run.
     pub(crate) fn has(&self, load: &str) -> bool {
-        self.loads.is_empty() || self.loads.iter().any(|name| name == load)
+        let is_steady = workload::all().any(|workload| workload.name == load);
+        self.loads.is_empty() || self.loads.iter().any(|name| name == load || (name == STEADY && is_steady))
+    }
+
+    /// Returns the levels of concurrency at which to run a transaction workload on the system `kind`. The list is empty
+    /// if the workload should not run there.
+    pub(crate) fn callers(&self, load: &Load, kind: Kind) -> Vec<Callers> {
+        let is_named = self.loads.iter().any(|name| name == load.name);
+        let published = load.published_callers(kind);
+        let is_selected = is_named || (self.has(TRANSACTIONS) && !published.is_empty());
+        if !is_selected || !contention::SYSTEMS.contains(&kind) {
+            Vec::new()
+        } else if !self.callers.is_empty() {
+            self.callers.clone()
+        } else if published.is_empty() {
+            contention::COMPARED_CALLERS.to_vec()
+        } else {
+            published
+        }
     }
 
     /// Returns the systems to benchmark.
@@ -99,7 +130,10 @@ impl Steady {
     pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
         let has_load = |kind: &Kind| {
             let fails_over = self.has(FAILOVER) && FAILOVER_SYSTEMS.contains(kind);
-            fails_over || workload::all().any(|workload| self.has(workload.name) && workload.systems.contains(kind))
+            let transacts = contention::LOADS.iter().any(|load| !self.callers(load, *kind).is_empty());
+            fails_over
+                || transacts
+                || workload::all().any(|workload| self.has(workload.name) && workload.systems.contains(kind))
         };
         if let Some(idle) = self.systems.iter().find(|kind| !has_load(kind)) {
             return Err(format!("{} gets none of these loads: leave it out of --systems", idle.name()));
@@ -126,6 +160,12 @@ impl Steady {
     pub(crate) fn server_flags(&self) -> Vec<&str> {
         self.flags.iter().flat_map(|flags| flags.split_whitespace()).collect()
     }
+}
+
+fn load_names() -> PossibleValuesParser {
+    let steady = workload::all().map(|workload| workload.name);
+    let transactions = contention::LOADS.map(|load| load.name);
+    PossibleValuesParser::new([STEADY, TRANSACTIONS, FAILOVER].into_iter().chain(steady).chain(transactions))
 }
 
 fn factor(text: &str) -> Result<f64, &'static str> {
@@ -174,6 +214,21 @@ pub(crate) enum Part {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_published_transaction_workloads_run_unless_named() {
+        let counts = |line: &str, name: &str, kind| {
+            let load = contention::LOADS.into_iter().find(|load| load.name == name).unwrap();
+            let callers = Args::parse_from(line.split(' ')).steady.callers(&load, kind);
+            Vec::from_iter(callers.iter().map(|callers| callers.count))
+        };
+        assert_eq!(counts("peers", "update", Kind::Kv), [1, 1_000, 1_000]);
+        assert_eq!(counts("peers --loads transactions --callers 7", "sale", Kind::Etcd), [7]);
+        assert_eq!(counts("peers --loads update", "update", Kind::Etcd), [1, 16, 1_000]);
+        assert!(counts("peers", "update", Kind::Etcd).is_empty());
+        assert!(counts("peers --loads steady", "sale", Kind::Kv).is_empty());
+        assert!(counts("peers --loads sale", "sale", Kind::Nats).is_empty());
+    }
 
     #[test]
     fn parts_are_optional_and_other_options_are_refused() {

@@ -1,5 +1,6 @@
 //! `peers --bounds`: compares the cost of scans, watches, transactions and expiry in kv and etcd, and reports whether
-//! kv meets each performance bound. The steady-state benchmark uses the same cluster setup to measure [`failover`].
+//! kv meets each performance bound. The steady-state benchmark uses the same cluster setup to measure [`failover`], and
+//! [`transactions`] under contention.
 //!
 //! Each run starts a new three-node cluster, and only one cluster runs at a time, alternating between kv and etcd. Both
 //! get the same 16-byte keys and 100-byte values. All writes are durable on a quorum, and all reads are linearizable.
@@ -33,6 +34,7 @@ use crate::{
 };
 use cluster::Cluster;
 use table::Table;
+pub(crate) use transactions::contention::{Contender, Figures};
 
 /// Size of each value, in bytes.
 const VALUE_BYTES: usize = 100;

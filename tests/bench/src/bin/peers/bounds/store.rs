@@ -25,6 +25,14 @@ pub(super) enum Store {
     Etcd(Channel),
 }
 
+/// One write of a transaction.
+pub(super) struct Write<'a> {
+    pub(super) key: &'a str,
+    /// The revision that the key must have for the transaction to commit, or `None` for an unconditional write.
+    pub(super) revision: Option<u64>,
+    pub(super) value: Bytes,
+}
+
 impl Store {
     /// Durably writes a key, and returns its new revision.
     pub(super) async fn put(&self, key: &str, value: Bytes) -> Result<u64, String> {
@@ -88,11 +96,22 @@ impl Store {
     /// Atomically sets all `keys` to `value`, provided that each key is still at its given revision. Returns the new
     /// revisions, or `None` on a conflict.
     pub(super) async fn transact(&self, keys: &[(String, u64)], value: &Bytes) -> Result<Option<Vec<u64>>, String> {
+        let writes = keys.iter().map(|(key, revision)| Write { key, revision: Some(*revision), value: value.clone() });
+        self.commit(writes.collect()).await
+    }
+
+    /// Atomically applies all `writes`, provided that their conditions hold. Returns the new revisions, or `None` on a
+    /// conflict.
+    pub(super) async fn commit(&self, writes: Vec<Write<'_>>) -> Result<Option<Vec<u64>>, String> {
         match self {
             Self::Kv(client) => {
-                let transaction = keys.iter().fold(Transaction::new(), |transaction, (key, revision)| {
-                    transaction.require(key, Revision(*revision)).put(key, value.clone())
-                });
+                let mut transaction = Transaction::new();
+                for Write { key, revision, value } in writes {
+                    if let Some(revision) = revision {
+                        transaction = transaction.require(key, Revision(revision));
+                    }
+                    transaction = transaction.put(key, value);
+                }
                 match client.transact(transaction).await {
                     Ok(committed) => Ok(Some(committed.revisions.iter().map(|revision| revision.0).collect())),
                     Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
@@ -101,16 +120,19 @@ impl Store {
             }
             Self::Etcd(channel) => {
                 let mut request = TxnRequest::default();
-                for (key, revision) in keys {
+                let count = writes.len();
+                for Write { key, revision, value } in writes {
                     let key = bytes(key);
-                    let target = compare::Target::Mod.into();
-                    request.compare.push(Compare { target, key: key.clone(), mod_revision: Some(*revision as i64) });
-                    let put = PutRequest { key, value: value.clone(), lease: 0 };
+                    if let Some(revision) = revision {
+                        let target = compare::Target::Mod.into();
+                        request.compare.push(Compare { target, key: key.clone(), mod_revision: Some(revision as i64) });
+                    }
+                    let put = PutRequest { key, value, lease: 0 };
                     request.success.push(RequestOp { request_put: Some(put) });
                 }
                 let answer = KvClient::new(channel.clone()).txn(request).await.map_err(text)?.into_inner();
                 let revision = revision(answer.header)?;
-                Ok(answer.succeeded.then(|| vec![revision; keys.len()]))
+                Ok(answer.succeeded.then(|| vec![revision; count]))
             }
         }
     }

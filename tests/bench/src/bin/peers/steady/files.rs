@@ -50,11 +50,13 @@ impl Listing {
         unfinished.any(|name| is_numbered(name, "base-") || is_numbered(name, "delta-"))
     }
 
-    /// Reads kv's checkpoint files and etcd's database into the page cache. Some virtual machines evict idle pages even
-    /// when memory is free, so without this the benchmark would favour whichever system rewrote its files most
-    /// recently.
+    /// Reads kv's checkpoint files, etcd's database and NATS's message blocks into the page cache. Some virtual
+    /// machines evict idle pages even when memory is free, so without this the benchmark would favour whichever system
+    /// rewrote its files most recently.
     pub(super) fn read_data(&self) -> io::Result<()> {
-        let is_data = |name| is_numbered(name, "base-") || is_numbered(name, "delta-") || name == "db";
+        let is_data = |name: &str| {
+            is_numbered(name, "base-") || is_numbered(name, "delta-") || name == "db" || name.ends_with(".blk")
+        };
         for path in self.paths.iter().filter(|path| is_data(name(path))) {
             io::copy(&mut BufReader::with_capacity(256 << 10, File::open(path)?), &mut io::sink())?;
         }

@@ -51,7 +51,7 @@ async fn write_with_retries(driver: &Driver, batch: &[(String, Bytes)]) -> Resul
 
 async fn write(driver: &Driver, batch: &[(String, Bytes)]) -> Result<(), String> {
     match driver {
-        Driver::Kv(_) | Driver::KvUnary(_) => {
+        Driver::Kv(_) | Driver::KvUnary(_) | Driver::Nats(_) => {
             try_join_all(batch.iter().map(|(key, value)| driver.put(key, value))).await.map(drop)
         }
         Driver::Etcd(client) => {

@@ -1,4 +1,4 @@
-//! The steady-state benchmark: puts and gets on preloaded clusters, followed by failover.
+//! The steady-state benchmark: puts and gets on preloaded clusters, followed by transactions and failover.
 //!
 //! For each data set, every system gets one cluster, which is loaded once. A workload runs in *rounds*, and every
 //! system takes one *turn* per round, so that any drift in the machine's speed affects all systems equally. Results are
@@ -14,6 +14,7 @@ mod store;
 use std::{collections::BTreeMap, fs::File, io::Write, path::Path, time::Instant};
 
 use kv_bench::{
+    contention::{self, Load},
     fault::Fault,
     kind::Kind,
     manual::median_with_range,
@@ -23,7 +24,8 @@ use kv_bench::{
 use kv_client::load::{Choice, Keys, Pace, Plan};
 
 use crate::{
-    bounds, measure,
+    bounds::{self, Contender, Figures},
+    measure,
     options::{Args, FAILOVER, FAILOVER_SYSTEMS},
     systems,
 };
@@ -78,6 +80,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     for set in &DATA_SETS {
         run.measure_set(set).await?;
     }
+    run.measure_transactions().await?;
     if options.has(FAILOVER) {
         run.measure_failover().await?;
     }
@@ -172,6 +175,67 @@ impl Run<'_> {
             self.fail(format!("{name}: operations have failed: {:?}", turn.failures));
         }
         Ok(turn)
+    }
+
+    /// Runs the selected transaction workloads, on one new cluster per system.
+    async fn measure_transactions(&mut self) -> Result<(), String> {
+        let mut contenders = Vec::new();
+        for &kind in self.kinds {
+            if contention::LOADS.iter().any(|load| !self.args.steady.callers(load, kind).is_empty()) {
+                match Contender::start(kind, self.args, self.data).await {
+                    Ok(contender) => contenders.push((kind, contender)),
+                    Err(error) => self.fail(format!("starting {}: {error}", kind.name())),
+                }
+            }
+        }
+
+        for load in contention::LOADS {
+            for (kind, rounds) in self.run_transaction_rounds(load, &mut contenders).await {
+                for (level, callers) in self.args.steady.callers(&load, kind).into_iter().enumerate() {
+                    let name = load.result_name(callers);
+                    let values = |figure| rounds.iter().map(move |runs| runs[level][figure]);
+                    let series =
+                        rounds[0][level].keys().map(|figure| Series::new(&name, kind, figure, values(*figure)));
+                    self.report(&name, kind, series.collect())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs all rounds of a transaction workload. For each system that completed every round, returns the metrics by
+    /// round and then by level of concurrency. A cluster that fails is removed from `contenders`.
+    async fn run_transaction_rounds(
+        &mut self,
+        load: Load,
+        contenders: &mut Vec<(Kind, Contender)>,
+    ) -> BTreeMap<Kind, Vec<Vec<Figures>>> {
+        let options = &self.args.steady;
+        let mut rounds = BTreeMap::<_, Vec<_>>::new();
+        for round in 1..=options.rounds {
+            for (kind, mut contender) in std::mem::take(contenders) {
+                let levels = options.callers(&load, kind);
+                if !levels.is_empty() {
+                    let name = format!("{} {round}/{} on {}", load.name, options.rounds, kind.name());
+                    self.say(&format!("  {name}"));
+                    match contender.take_turn(load, &levels, options.time_factor).await {
+                        Ok(runs) => rounds.entry(kind).or_default().push(runs),
+                        Err(error) => {
+                            self.fail(format!("{name}: {error}"));
+                            rounds.remove(&kind);
+                            continue;
+                        }
+                    }
+                }
+                contenders.push((kind, contender));
+            }
+
+            // Start each round with a different system.
+            if !contenders.is_empty() {
+                contenders.rotate_left(1);
+            }
+        }
+        rounds
     }
 
     async fn measure_failover(&mut self) -> Result<(), String> {

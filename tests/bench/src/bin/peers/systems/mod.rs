@@ -3,6 +3,7 @@
 
 mod etcd;
 mod kv;
+mod nats;
 mod redis;
 
 use std::{
@@ -35,14 +36,14 @@ const SERVES_WAIT: Duration = Duration::from_secs(30);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(150);
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 
-/// A running kv, etcd or Valkey cluster.
+/// A running kv, etcd, NATS or Valkey cluster.
 pub(crate) struct System {
-    /// The system that the cluster runs (kv, etcd or Valkey), and its configuration.
+    /// The system that the cluster runs, and its configuration.
     pub(crate) kind: Kind,
     version: String,
     /// The addresses that clients connect to: one per initial node, or only the master's for Valkey.
     pub(crate) addresses: Vec<String>,
-    /// The address at which each node serves `/metrics`. Empty for Valkey.
+    /// The address at which each node serves `/metrics`. Empty for NATS and Valkey.
     pub(crate) metrics: Vec<SocketAddr>,
     processes: Vec<Process>,
     /// The data directory of the first node.
@@ -69,6 +70,7 @@ impl System {
                 kv::start(kind, NODES, 0, server, settings, &place).await?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
+            Kind::Nats => nats::start(kind, &place).await?,
             Kind::Valkey => redis::start(kind, &place)?,
         };
         let system = system.serving().await?;
@@ -122,13 +124,17 @@ impl System {
     /// Resumes the suspended processes, and waits until every node accepts a put and kv's leaders are in place.
     ///
     /// # Errors
-    /// Fails if the cluster does not become ready in time.
+    /// Fails if a server has exited, or if the cluster does not become ready in time.
     pub(crate) async fn resume(&mut self) -> Result<(), String> {
         self.processes.iter_mut().for_each(|process| process.signal(Signal::CONT));
 
         // Connections between the nodes may have timed out, and messages sent before they are re-established can be
         // lost.
         sleep(RECONNECT_PAUSE).await;
+        if let Some(status) = self.processes.iter_mut().find_map(Process::exit_status) {
+            return Err(format!("a server has exited ({status})"));
+        }
+
         let to_each_node = if self.kind.is_kv() { Kind::KvUnary } else { self.kind };
         for driver in self.drivers(to_each_node, 1).await?.iter().take(NODES) {
             let probe = async || {
@@ -168,6 +174,7 @@ impl System {
             }
             Kind::KvUnary => kv::unary_drivers(self).await,
             Kind::Etcd => etcd::drivers(&self.addresses).await,
+            Kind::Nats => nats::drivers(&self.addresses).await,
             Kind::Valkey => redis::drivers(self, callers as usize).await,
         }
     }
@@ -213,6 +220,7 @@ pub(crate) fn data(given: Option<PathBuf>) -> Result<Data, String> {
 pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
     let server = match kind {
         Kind::Etcd => return version("etcd", etcd::PACKAGE),
+        Kind::Nats => return version("nats-server", nats::PACKAGE),
         Kind::Valkey => return version("valkey-server", redis::PACKAGE),
         Kind::KvBaseline => &args.steady.baseline,
         _ => &args.server,

@@ -4,6 +4,12 @@
 //! checks the revision of each of its keys and overwrites them all.
 //!
 //! Afterwards, a single client measures the latency of puts and of two-key transactions that span two shards.
+//!
+//! The [`contention`] module measures transactions that read their keys first and can conflict.
+
+mod calls;
+pub(super) mod contention;
+mod ledger;
 
 use std::time::{Duration, Instant};
 
