@@ -24,6 +24,9 @@ use crate::{
 
 /// How long a workload runs before its measurement window, to open sessions and fill the queues.
 const RAMP: Duration = Duration::from_millis(300);
+/// Length of the unmeasured run that precedes each turn of NATS, in seconds. NATS evicts its cached message blocks on a
+/// timer, which expires while it is suspended. Reloading them is a cost of this method, and not of the workload.
+const NATS_WARM_UP_SECS: u32 = 3;
 /// Sampling period for idle detection. A cluster is idle if its servers use less than [`IDLE_CPU`] during one period.
 const IDLE_SPAN: Duration = Duration::from_millis(200);
 const IDLE_CPU: Duration = Duration::from_millis(40);
@@ -74,6 +77,10 @@ impl Store {
         compacts_history: bool,
     ) -> Result<Turn, String> {
         self.system.resume().await?;
+        if kind == Kind::Nats {
+            self.load(kind, &Plan { seed: !plan.seed, ..plan.clone() }, NATS_WARM_UP_SECS).await?;
+        }
+
         let counters = Counters::of(&self.system.metrics)?;
         let usage = Usage::of(&self.system.processes())?;
         let files = Listing::of(&self.system.first_directory);
