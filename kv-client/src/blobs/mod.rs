@@ -52,7 +52,10 @@ pub use self::{
 use crate::{
     api::{
         client::Client,
-        operations::{retry_budget::RetryBudget, transaction::Transaction},
+        operations::{
+            retry_budget::{CONFLICT_BACKOFF_MAX, RetryBudget},
+            transaction::Transaction,
+        },
     },
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
@@ -228,7 +231,7 @@ impl Bucket {
             }
 
             budget.record_write(began);
-            let backoff = budget.backoff(conflicts);
+            let backoff = budget.backoff(conflicts, CONFLICT_BACKOFF_MAX);
             if !budget.has_time_after(backoff) {
                 let message = format!("other writers changed the blob {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message));

@@ -6,15 +6,22 @@ A new transaction that has to wait in a queue runs its function twice, so these 
 import asyncio
 import contextlib
 import threading
+import time
 
 import pytest
 from support import PATIENCE
+
+
+def run_slowly():
+    """Puts the transaction into the queue of the slowest calls. Otherwise its queue would depend on the machine."""
+    time.sleep(0.08)
 
 
 def runs_to_add_one(kv, key):
     runs = []
 
     def add_one(txn):
+        run_slowly()
         runs.append(txn.get(key).number())
         txn.put(key, str(runs[-1] + 1))
 
@@ -32,6 +39,7 @@ def turn_held(kv, key):
         runs.append(txn.get(key).number())
         txn.put(key, str(runs[-1] + 1))
         if len(runs) == 1:
+            run_slowly()
             kv.increment(key, 0)
         else:
             has_turn.set()
@@ -59,6 +67,7 @@ def test_a_transaction_does_not_queue_on_a_key_that_it_only_reads(kv, name):
     runs = []
 
     def copy(txn):
+        run_slowly()
         runs.append(txn.get(name))
         txn.put(f"{name}/copy", runs[-1].value)
 
@@ -69,8 +78,8 @@ def test_a_transaction_does_not_queue_on_a_key_that_it_only_reads(kv, name):
 
 def test_counters_and_blind_writes_leave_the_queue_alone(kv, name):
     with turn_held(kv, name):
-        kv.transaction(lambda txn: txn.increment(name))
-        kv.transaction(lambda txn: txn.put(name, "7"))
+        kv.transaction(lambda txn: (run_slowly(), txn.increment(name)))
+        kv.transaction(lambda txn: (run_slowly(), txn.put(name, "7")))
         # If either had waited, it would have evicted the holder, and the queue would be gone.
         assert runs_to_add_one(kv, name) == 2
 
@@ -90,6 +99,7 @@ def test_a_cancelled_transaction_leaves_the_queue(kv_memory):
         async def add_one(txn):
             runs.append(await txn.get("a"))
             txn.put("a", "1")
+            run_slowly()
             if len(runs) == 1:
                 await kv.put("a", "0")
             elif len(runs) == 2:
@@ -119,7 +129,9 @@ async def flash_sale(kv, stock, buyers):
         runs += 1
         if runs == buyers:
             everyone_has_read.set()
-        await everyone_has_read.wait()
+        if runs <= buyers:
+            await everyone_has_read.wait()
+            await asyncio.sleep(0.08)  # As in `run_slowly`.
 
         if left > 0:
             txn.put("stock", str(left - 1))

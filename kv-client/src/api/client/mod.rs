@@ -137,6 +137,7 @@ impl Client {
     /// The closure receives the current entry, or `None` if the key doesn't exist, and returns the new value. If
     /// another writer changes the key in the meantime, the update is retried with the new entry until the deadline, so
     /// no concurrent change is lost. The closure may therefore run several times and should have no side effects.
+    /// Conflicting calls of one client take turns, as described for [`Client::transaction`].
     ///
     /// The closure can return any value that [`Client::put`] accepts, or a [`Next`], which can also delete the key or
     /// leave it unchanged. For a closure that can fail, use [`Client::try_update`]. If the closure panics, nothing is

@@ -14,8 +14,16 @@ const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 /// Number of losses after which the backoff stops growing. Its upper bound is then the time of 256 writes.
 pub(crate) const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 
-/// Maximum backoff. A call with a short timeout backs off for at most a fifth of that timeout.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Maximum backoff of a single call after a conflict. It is short because a call that races a steady writer needs many
+/// attempts.
+pub(crate) const CONFLICT_BACKOFF_MAX: Duration = Duration::from_millis(50);
+
+/// Maximum backoff of a single call after an abort. A retry takes locks, and so can abort other transactions in turn.
+pub(crate) const ABORT_BACKOFF_MAX: Duration = Duration::from_millis(250);
+
+/// Maximum backoff of a call that has other calls queued behind it. It is long so that the client that holds a hot key
+/// can work through its own queue undisturbed.
+pub(crate) const QUEUE_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The smallest factor to which a backoff shrinks as its call runs out of time. Without this limit, the clients of an
 /// overloaded key would all stop backing off.
@@ -66,16 +74,16 @@ impl RetryBudget {
     }
 
     /// Returns a random backoff for a call that has lost to other writers `losses` times. The upper bound is the time
-    /// of four writes after the first loss, and doubles with each further loss. Without the randomness, the losers
-    /// would collide again.
+    /// of four writes after the first loss, and doubles with each further loss, up to `max` or a fifth of the
+    /// call's timeout. Without the randomness, the losers would collide again.
     ///
     /// The backoff shrinks in proportion to the time that the call has left. Plain exponential backoff favors the
     /// client that won last, which would keep a hot key while the calls of other clients time out.
-    pub(crate) fn backoff(&self, losses: u32) -> Duration {
+    pub(crate) fn backoff(&self, losses: u32, max: Duration) -> Duration {
         let bound = 2 * self.write_time() * (1 << losses.min(BACKOFF_DOUBLINGS_MAX));
         let time_left = self.last_attempt_at().saturating_duration_since(Instant::now());
         let scale = time_left.div_duration_f64(self.total - self.reserve()).max(BACKOFF_SCALE_MIN);
-        bound.min(BACKOFF_MAX).min(self.total / 5).mul_f64(scale * fastrand::f64())
+        bound.min(max).min(self.total / 5).mul_f64(scale * fastrand::f64())
     }
 
     /// Returns the time from which no further attempt may start.
@@ -125,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_call_without_any_time_has_no_backoff() {
-        assert_eq!(RetryBudget::within(Duration::ZERO).backoff(1), Duration::ZERO);
+        assert_eq!(RetryBudget::within(Duration::ZERO).backoff(1, HOUR), Duration::ZERO);
     }
 
     #[tokio::test]

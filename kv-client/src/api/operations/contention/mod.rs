@@ -22,8 +22,8 @@ use std::{slice, time::Duration};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use self::queues::{KeyQueues, Ticket};
-use super::retry_budget::RetryBudget;
+use self::queues::{KeyQueues, Speed, Ticket};
+use super::retry_budget::{ABORT_BACKOFF_MAX, CONFLICT_BACKOFF_MAX, QUEUE_BACKOFF_MAX, RetryBudget};
 use crate::{
     api::backend::DEADLINE_DEFAULT,
     model::error::{Error, ErrorKind, Result},
@@ -59,6 +59,8 @@ pub(crate) struct Contender<'a> {
     queues: Option<&'a KeyQueues>,
     /// Created when the call first joins a queue.
     ticket: Option<Ticket<'a>>,
+    /// Set when the first attempt is ready to write.
+    speed: Option<Speed>,
     attempt_began: Instant,
     conflicts: u32,
     aborts: u32,
@@ -73,6 +75,7 @@ impl<'a> Contender<'a> {
             budget: RetryBudget::within(timeout),
             queues: IN_CLOSURE.try_with(|()| ()).is_err().then_some(queues),
             ticket: None,
+            speed: None,
             attempt_began: Instant::now(),
             conflicts: 0,
             aborts: 0,
@@ -87,11 +90,12 @@ impl<'a> Contender<'a> {
 
     /// Checks whether the call must wait for other calls before it writes `keys`. Joins the keys' queues if any exists.
     pub(crate) fn before_write(&mut self, keys: &[Bytes]) -> Option<Delay> {
+        let speed = *self.speed.get_or_insert_with(|| Speed::of(self.attempt_began.elapsed()));
         let joined = self.ticket.as_ref().map_or(&[][..], Ticket::keys);
         if joined == keys {
             return None;
         }
-        let keys = if self.queues?.has_any(keys) { keys } else { &[] };
+        let keys = if self.queues?.has_any(speed, keys) { keys } else { &[] };
         self.join(keys).then_some(Delay::Queue)
     }
 
@@ -106,29 +110,32 @@ impl<'a> Contender<'a> {
     /// that another writer changed, if known.
     pub(crate) fn after_conflict(&mut self, keys: &[Bytes], changed: Option<&[u8]>) -> Delay {
         self.conflicts += 1;
-        let Some(changed) = changed else { return self.after_loss(keys, keys) };
-        match keys.iter().find(|key| *key == changed) {
-            Some(changed) => self.after_loss(keys, slice::from_ref(changed)),
+        match changed.map(|changed| keys.iter().find(|key| *key == changed)) {
+            None => self.after_loss(keys, keys, CONFLICT_BACKOFF_MAX),
+            Some(Some(changed)) => self.after_loss(keys, slice::from_ref(changed), CONFLICT_BACKOFF_MAX),
             // The attempt only read that key. Taking turns at its other keys would just hold up their writers.
-            None => self.after_loss(&[], &[]),
+            Some(None) => self.after_loss(&[], &[], CONFLICT_BACKOFF_MAX),
         }
     }
 
     /// Handles a commit that the cluster aborted, usually because another transaction had locked one of `keys`.
     pub(crate) fn after_abort(&mut self, keys: &[Bytes]) -> Delay {
         self.aborts += 1;
-        self.after_loss(keys, keys)
+        self.after_loss(keys, keys, ABORT_BACKOFF_MAX)
     }
 
     /// Joins the queues of `keys`. If no call is ahead, returns a backoff, which applies to the whole queues of
-    /// `contended`, a subset of `keys`.
-    fn after_loss(&mut self, keys: &[Bytes], contended: &[Bytes]) -> Delay {
+    /// `contended`, a subset of `keys`. If the call is alone, the backoff is at most `backoff_max`.
+    fn after_loss(&mut self, keys: &[Bytes], contended: &[Bytes], backoff_max: Duration) -> Delay {
         if self.join(keys) {
             return Delay::Queue;
         }
 
-        let queue_losses = self.ticket.as_ref().map_or(0, |ticket| ticket.record_loss(contended));
-        let backoff = self.budget.backoff(queue_losses.max(self.conflicts + self.aborts));
+        let losses = self.conflicts + self.aborts;
+        let backoff = match self.ticket.as_ref().and_then(|ticket| ticket.record_loss(contended)) {
+            Some(queue_losses) => self.budget.backoff(losses.max(queue_losses), QUEUE_BACKOFF_MAX),
+            None => self.budget.backoff(losses, backoff_max),
+        };
         if let Some(ticket) = &self.ticket {
             ticket.keep_turn_until(contended, Instant::now() + backoff);
         }
@@ -137,7 +144,7 @@ impl<'a> Contender<'a> {
 
     /// Joins the queues of `keys` and leaves all others. Returns whether the call has to wait.
     fn join(&mut self, keys: &[Bytes]) -> bool {
-        let Some(queues) = self.queues else { return false };
+        let (Some(queues), Some(speed)) = (self.queues, self.speed) else { return false };
         if keys.is_empty() && self.ticket.is_none() {
             return false;
         }
@@ -145,7 +152,7 @@ impl<'a> Contender<'a> {
         // Calls go in order of arrival, except that a short deadline moves a call forward. Ordering by deadline alone
         // would let a stream of calls with short deadlines starve one with a long deadline.
         let priority = self.budget.began() + self.budget.total().min(DEADLINE_DEFAULT) / 2;
-        self.ticket.get_or_insert_with(|| Ticket::new(queues, priority)).join(keys)
+        self.ticket.get_or_insert_with(|| Ticket::new(queues, speed, priority)).join(keys)
     }
 
     /// Waits until the next attempt may start.

@@ -10,6 +10,9 @@
 //!
 //! The next write resets the number to one.
 //!
+//! A key has a separate queue for each [`Speed`], so that quick calls don't wait behind much slower ones. The calls at
+//! the front of these queues compete with each other like the calls of different clients.
+//!
 //! All queues order their calls by the same [`Priority`], so calls with several keys can't wait for each other in a
 //! cycle. A queue exists only while a call is in it. Memory is therefore bounded by the application's calls in flight,
 //! each of which is in at most 128 queues, the limit on the keys of a transaction.
@@ -17,7 +20,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -31,22 +34,45 @@ use tokio::{
 
 use crate::{api::operations::retry_budget::BACKOFF_DOUBLINGS_MAX, model::poison::lock};
 
-/// The queues of a client and its clones, by key.
+/// Classifies a call by how long its first attempt took to read its keys and run its closure.
+#[derive(Clone, Copy)]
+pub(super) enum Speed {
+    Quick,
+    Medium,
+    Slow,
+}
+
+impl Speed {
+    pub(super) fn of(duration: Duration) -> Self {
+        match duration.as_millis() {
+            ..10 => Self::Quick,
+            10..80 => Self::Medium,
+            80.. => Self::Slow,
+        }
+    }
+}
+
+/// The queues of a client and its clones.
 #[derive(Default)]
 pub(crate) struct KeyQueues {
-    queues: Mutex<HashMap<Bytes, Queue>>,
+    /// The queues by key, with one map for each [`Speed`].
+    queues: [Mutex<HashMap<Bytes, Queue>>; 3],
     next_call: AtomicU64,
 }
 
 impl KeyQueues {
-    pub(super) fn has_any(&self, keys: &[Bytes]) -> bool {
-        let queues = lock(&self.queues);
+    fn lock(&self, speed: Speed) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
+        lock(&self.queues[speed as usize])
+    }
+
+    pub(super) fn has_any(&self, speed: Speed, keys: &[Bytes]) -> bool {
+        let queues = self.lock(speed);
         keys.iter().any(|key| queues.contains_key(key))
     }
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        lock(&self.queues).len()
+        self.queues.iter().map(|queues| lock(queues).len()).sum()
     }
 }
 
@@ -117,6 +143,7 @@ impl Queue {
 /// One call's places in the queues of its keys. Dropping the ticket leaves all queues.
 pub(super) struct Ticket<'a> {
     queues: &'a KeyQueues,
+    speed: Speed,
     priority: Priority,
     keys: Vec<Bytes>,
     wake: Arc<Notify>,
@@ -124,9 +151,9 @@ pub(super) struct Ticket<'a> {
 
 impl<'a> Ticket<'a> {
     /// Creates a ticket that is in no queue yet. Tickets with an earlier `priority` go first.
-    pub(super) fn new(queues: &'a KeyQueues, priority: Instant) -> Self {
+    pub(super) fn new(queues: &'a KeyQueues, speed: Speed, priority: Instant) -> Self {
         let priority = Priority { time: priority, call: queues.next_call.fetch_add(1, Ordering::Relaxed) };
-        Self { queues, priority, keys: Vec::new(), wake: Arc::default() }
+        Self { queues, speed, priority, keys: Vec::new(), wake: Arc::default() }
     }
 
     pub(super) fn keys(&self) -> &[Bytes] {
@@ -139,7 +166,7 @@ impl<'a> Ticket<'a> {
         self.leave(|key| !keys.contains(key), false);
         self.keys = keys.to_vec();
 
-        let mut queues = lock(&self.queues.queues);
+        let mut queues = self.queues.lock(self.speed);
         let mut is_blocked = false;
         for key in keys {
             let queue = queues.entry(key.clone()).or_insert_with(Queue::new);
@@ -157,7 +184,7 @@ impl<'a> Ticket<'a> {
     }
 
     fn leave(&mut self, is_left: impl Fn(&Bytes) -> bool, has_written: bool) {
-        let mut queues = lock(&self.queues.queues);
+        let mut queues = self.queues.lock(self.speed);
         for key in self.keys.extract_if(.., |key| is_left(key)) {
             let Some(queue) = queues.get_mut(&key) else { continue };
             queue.remove(self.priority, has_written);
@@ -168,13 +195,15 @@ impl<'a> Ticket<'a> {
     }
 
     /// Records in the queues of `keys` that this call, although admitted, has lost to another writer. Returns the
-    /// highest number of losses among those queues.
-    pub(super) fn record_loss(&self, keys: &[Bytes]) -> u32 {
-        let mut losses = 0;
+    /// highest number of losses among those queues that also contain other calls, if there are any.
+    pub(super) fn record_loss(&self, keys: &[Bytes]) -> Option<u32> {
+        let mut losses = None;
         self.for_each_queue(keys, |queue| {
             queue.losses = (queue.losses + 1).min(BACKOFF_DOUBLINGS_MAX);
             queue.limit = 1;
-            losses = losses.max(queue.losses);
+            if queue.calls.len() > 1 {
+                losses = losses.max(Some(queue.losses));
+            }
         });
         losses
     }
@@ -185,7 +214,7 @@ impl<'a> Ticket<'a> {
     }
 
     fn for_each_queue(&self, keys: &[Bytes], mut update: impl FnMut(&mut Queue)) {
-        let mut queues = lock(&self.queues.queues);
+        let mut queues = self.queues.lock(self.speed);
         for key in keys {
             if let Some(queue) = queues.get_mut(key) {
                 update(queue);

@@ -21,10 +21,10 @@ fn adder(client: &Client, key: &'static str, work: Duration, runs: &Arc<Runs>) -
 
 /// Starts a transaction on `key` and polls it until it has had a conflict and is at the front of the key's queue.
 async fn front_of_queue(kv: &DistantKv, client: &Client, key: &'static str) -> BoxFuture<'static, Result<()>> {
-    let mut call = adder(client, key, millis(10), &Arc::default()).into_future();
+    let mut call = adder(client, key, millis(6), &Arc::default()).into_future();
     timeout(millis(5), &mut call).await.unwrap_err();
     kv.local_client().increment(key, 0).await.unwrap();
-    timeout(millis(12), &mut call).await.unwrap_err();
+    timeout(millis(6), &mut call).await.unwrap_err();
     assert_eq!(queue_count(client), 1);
     call
 }
@@ -154,18 +154,46 @@ async fn calls_that_are_not_polled_delay_the_others_only_briefly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_closure_does_not_hold_up_a_fast_one() {
-    let kv = DistantKv::new(ROUND_TRIP, 1);
-    let client = kv.client();
-    let slow = tokio::spawn(adder(&client, "a", millis(1_000), &Arc::default()).into_future());
-    sleep(millis(10)).await;
-    client.increment("a", 1).await.unwrap();
-    sleep(millis(1_050)).await;
-    assert_eq!(queue_count(&client), 1);
+async fn quick_calls_do_not_wait_behind_slow_ones() {
+    // In the first case, the slow call can never win against the rival, and stays at the front of its queue.
+    for (slow_calls, work, has_rival) in [(1, 50, true), (80, 60, false), (8, 300, false)] {
+        let kv = DistantKv::new(ROUND_TRIP, 1);
+        let client = kv.client();
+        let slow = join_all((0..slow_calls).map(|_| adder(&client, "a", millis(work), &Arc::default()).into_future()));
+        let rival = async {
+            for _ in 0..if has_rival { 100 } else { 0 } {
+                sleep(millis(20)).await;
+                kv.local_client().increment("a", 1).await.unwrap();
+            }
+        };
+        let quick = async {
+            sleep(millis(500)).await;
+            succeed_together((0..3).map(|_| adder(&client, "a", Duration::ZERO, &Arc::default()))).await
+        };
 
-    let took = succeed_together([adder(&client, "a", Duration::ZERO, &Arc::default())].into_iter()).await;
-    assert!(took <= millis(110), "{took:?}");
-    slow.await.unwrap().unwrap();
+        let (_, (), took) = tokio::join!(slow, rival, quick);
+        assert!(took < millis(50), "{took:?} behind {slow_calls} calls of {work} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_with_nobody_behind_it_retries_often() {
+    for writes in [false, true] {
+        let kv = DistantKv::new(millis(20), 1);
+        let rival = kv.local_client();
+        let runs = Runs::default();
+        let loser = kv.client().transaction(async |txn| {
+            runs.add();
+            txn.get("a").await?;
+            txn.get("b").await?;
+            if writes {
+                txn.put("a", "0");
+            }
+            rival.increment("a", 1).await
+        });
+        assert_eq!(loser.await.unwrap_err().kind(), ErrorKind::Timeout);
+        assert!(runs.count() > 45, "{} runs", runs.count());
+    }
 }
 
 #[tokio::test(start_paused = true)]
