@@ -30,6 +30,7 @@
 //! # Beyond get and put
 //! | feature | see |
 //! |---|---|
+//! | keys built from user input and integers | [`KeyPath`] |
 //! | ordered range scans | [`Client::scan`] |
 //! | parallel operations on a range | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
 //! | point-in-time reads of a range | [`Client::snapshot`] |
@@ -155,6 +156,7 @@ pub use kv_core::totals::Totals;
 pub use kv_core::types::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub use model::{
     error::{Error, ErrorKind, Outcome, Result},
+    key_path::{KeyPart, KeyPath},
     keys::{KeyOrKeys, Keys},
     partition::Partition,
     types::{

@@ -80,6 +80,9 @@ from kv_client.errors import (
     WrongCluster,
 )
 from kv_client.events import Event
+
+# Not in `__all__`, so that `from kv_client import *` doesn't replace an application's own `KeyPath`.
+from kv_client.key_path import KeyPath as KeyPath
 from kv_client.results import (
     Blob,
     Collected,

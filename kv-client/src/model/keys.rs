@@ -130,8 +130,8 @@ impl From<RangeFull> for Keys {
     }
 }
 
-/// A type that [`Client::watch`](crate::Client::watch) accepts as its argument: [`Keys`], a range, or a string, which
-/// selects exactly one key.
+/// A type that [`Client::watch`](crate::Client::watch) accepts as its argument: [`Keys`], a range, or a single key,
+/// given as a string or a [`KeyPath`](crate::KeyPath).
 ///
 /// Strings deliberately don't convert into [`Keys`], because `scan("user/")` would then compile but find nothing.
 #[diagnostic::on_unimplemented(note = "name the keys with `Keys::key(..)`, `Keys::prefix(..)` or a range")]

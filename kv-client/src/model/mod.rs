@@ -2,6 +2,7 @@
 //! This module performs no IO.
 
 pub(crate) mod error;
+pub(crate) mod key_path;
 pub(crate) mod keys;
 pub(crate) mod operation;
 pub(crate) mod partition;

@@ -21,6 +21,8 @@ mod fake;
 mod fences;
 mod forged_topics;
 mod idle_subscribers;
+#[cfg(feature = "cli")]
+mod key_paths;
 mod newcomer;
 mod registrations;
 mod routing;
