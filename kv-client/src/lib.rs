@@ -44,6 +44,7 @@
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
 //! | service discovery | [`Client::register`] |
 //! | bounded-staleness reads from a client-side cache | [`ClientBuilder::near_cache`] |
+//! | health checks | [`Client::ready`] |
 //! | cluster status, membership and users | [`admin`] |
 //!
 //! # Guarantees
@@ -137,6 +138,7 @@ pub use api::{
             election::{Election, Leaders},
             guard::LockGuard,
         },
+        ready::ReadyCheck,
         scan::{Entries, Scan},
         snapshot::{OpenSnapshot, Snapshot},
         transaction::{

@@ -7,7 +7,8 @@
 `kv_client.aio` provides the same classes for asyncio, and `kv_client.testing` provides stores to use in tests.
 
 Warnings from background work are logged to the `kv_client` logger: immediately if a call is in progress, and otherwise
-during the next call. The client buffers the most recent 256 warnings until then.
+during the next call. The client buffers the most recent 256 warnings until then. If that logger is enabled for `DEBUG`
+when a client is created, it also receives failed calls and attempts, and changes of leaders and connections.
 
 A forked child process can keep using a client, although Python 3.12 and later warn about forking a multi-threaded
 process. A watched map reloads its data the first time the child reads it. That read blocks, and fails during an outage.

@@ -11,7 +11,7 @@ import gevent
 from gevent.event import AsyncResult
 
 from kv_client import _native
-from kv_client._report import log_warnings
+from kv_client._report import log_records
 from kv_client._waiter import Waiter
 from kv_client.errors import Invalid
 
@@ -20,7 +20,7 @@ class _Dispatcher:
     def __init__(self) -> None:
         self.hub = gevent.get_hub()
         # Log from a separate greenlet, because a `logging` handler may block and the hub must not.
-        self.waiter = Waiter(blocks=False, log=functools.partial(gevent.spawn, log_warnings))
+        self.waiter = Waiter(blocks=False, log=functools.partial(gevent.spawn, log_records))
         self.results: dict[int, AsyncResult] = {}
         self._reader: Any = None
 

@@ -6,13 +6,20 @@ import logging
 import sys
 import warnings
 
+from kv_client import _native
+
 logger = logging.getLogger("kv_client")
 
 
-def log_warnings(messages: list[str]) -> None:
-    """Logs warnings from the Rust client."""
-    for message in messages:
-        logger.warning("%s", message)
+def log_records(records: list[tuple[bool, str]]) -> None:
+    """Logs warnings and debug events from the Rust client."""
+    for is_warning, message in records:
+        logger.log(logging.WARNING if is_warning else logging.DEBUG, "%s", message)
+
+
+def apply_log_level() -> None:
+    """Makes the Rust client report debug events if the `kv_client` logger accepts them, and skip them otherwise."""
+    _native.enable_debug_log(logger.isEnabledFor(logging.DEBUG))
 
 
 def warn(message: str) -> None:

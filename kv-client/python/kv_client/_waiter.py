@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kv_client import _exit, _native
-from kv_client._report import log_warnings
+from kv_client._report import log_records
 
 
 class Waiter:
@@ -18,7 +18,7 @@ class Waiter:
     switch to other greenlets.
     """
 
-    def __init__(self, *, blocks: bool, log: Callable[[list[str]], object] = log_warnings) -> None:
+    def __init__(self, *, blocks: bool, log: Callable[[list[tuple[bool, str]]], object] = log_records) -> None:
         _exit.prepare(os.getpid())
         self._log = log
         self.calls, descriptor = _native.Waiter.open()
@@ -28,7 +28,7 @@ class Waiter:
     def take(self) -> list[tuple[int, bool, Any]]:
         """Returns the completed calls.
 
-        Waits, subject to the socket's blocking mode and timeout, until a call completes or there is a warning to log.
+        Waits, subject to the socket's blocking mode and timeout, until a call completes or there is something to log.
         """
         # Peek first. A greenlet that was waiting during a fork also resumes in the child, where it must not consume the
         # parent's wake-up byte.
@@ -36,8 +36,8 @@ class Waiter:
         if not self.calls.is_inherited:
             self.socket.recv(64)
 
-        if warnings := _native.take_warnings():
-            self._log(warnings)
+        if records := _native.take_log():
+            self._log(records)
         return self.calls.take()
 
     def run(self, call: _native.Call[Any]) -> tuple[bool, Any]:

@@ -125,6 +125,12 @@ impl Client {
         }))
     }
 
+    /// Returns a call that checks whether the shards that can hold keys with `prefix` have a quorum.
+    fn ready(&self, prefix: Key, timeout: Option<Time>) -> Result<Call> {
+        let check = self.get()?.ready().prefix(prefix.0).with(timeout, |check, timeout| check.deadline(timeout.0));
+        Ok(Call::done(async { Ok(check.await?) }))
+    }
+
     /// Closes the client, so that further operations are rejected. Returns a `Call` that releases the locks and message
     /// deliveries that the client holds. Returns `None` if the client has no connection in this process, and so holds
     /// nothing.

@@ -67,7 +67,7 @@ mod _native {
             subscribe, topics,
         },
         transactions::{Interactive, Step, transact},
-        waiter::{Call, Waiter, sleep, take_warnings},
+        waiter::{Call, Waiter, enable_debug_log, sleep, take_log},
         worker::{Attempt, Worker, work},
     };
 

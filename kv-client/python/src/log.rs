@@ -1,10 +1,14 @@
-//! A buffer for the client's warnings, which holds them until a Python thread forwards them to `logging`.
+//! A buffer for the client's warnings and debug events, which holds them until a Python thread forwards them to
+//! `logging`.
 
 use std::{
     cell::OnceCell,
     collections::VecDeque,
     fmt::Debug,
-    sync::{Mutex, Weak},
+    sync::{
+        Mutex, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use tracing::{
@@ -19,6 +23,21 @@ use crate::poison::locked;
 /// Maximum number of buffered warnings. When the buffer is full, the oldest warning is dropped, and the number of
 /// dropped warnings is reported to Python.
 const WARNINGS_MAX: usize = 256;
+/// Maximum number of buffered debug events. When their buffer is full, the oldest event is dropped.
+const DEBUG_EVENTS_MAX: usize = 1_024;
+
+/// Whether debug events are collected.
+static IS_DEBUG_ENABLED: AtomicBool = AtomicBool::new(false);
+
+/// Turns the collection of debug events on or off for the whole process.
+pub(crate) fn enable_debug(is_enabled: bool) {
+    if IS_DEBUG_ENABLED.swap(is_enabled, Ordering::Relaxed) != is_enabled {
+        tracing::callsite::rebuild_interest_cache();
+    }
+}
+
+/// A log line for Python: whether it is a warning rather than a debug event, and its text.
+pub(crate) type Record = (bool, String);
 
 thread_local! {
     /// The warning log of the runtime on this thread. Each runtime has its own, because a forked child may inherit its
@@ -41,6 +60,8 @@ pub(crate) struct Log {
 struct PendingWarnings {
     warnings: VecDeque<String>,
     dropped: u64,
+    /// Debug events have their own buffer, so that they never displace a warning.
+    debug_events: VecDeque<String>,
 }
 
 impl Log {
@@ -62,37 +83,51 @@ impl Log {
         listeners.push(listener);
     }
 
-    pub(crate) fn take(&self) -> Vec<String> {
-        let PendingWarnings { mut warnings, dropped: missed } = std::mem::take(&mut *locked(&self.unread));
+    pub(crate) fn take(&self) -> Vec<Record> {
+        let PendingWarnings { mut warnings, dropped: missed, debug_events } =
+            std::mem::take(&mut *locked(&self.unread));
         if missed > 0 {
             warnings.push_front(format!("{missed} earlier client warnings were dropped"));
         }
-        warnings.into()
+        let debug_events = debug_events.into_iter().map(|line| (false, line));
+        debug_events.chain(warnings.into_iter().map(|line| (true, line))).collect()
     }
 
-    fn add(&self, warning: String) {
+    fn add(&self, level: Level, line: String) {
         let mut unread = locked(&self.unread);
-        if unread.warnings.len() == WARNINGS_MAX {
-            unread.warnings.pop_front();
-            unread.dropped += 1;
+        if level > Level::WARN {
+            if unread.debug_events.len() == DEBUG_EVENTS_MAX {
+                unread.debug_events.pop_front();
+            }
+            unread.debug_events.push_back(line);
+        } else {
+            if unread.warnings.len() == WARNINGS_MAX {
+                unread.warnings.pop_front();
+                unread.dropped += 1;
+            }
+            unread.warnings.push_back(line);
         }
-        unread.warnings.push_back(warning);
         drop(unread);
 
         locked(&self.listeners).iter().filter_map(Weak::upgrade).for_each(|listener| listener.wake());
     }
 }
 
-/// A `tracing` subscriber that collects warnings and errors from kv's crates and ignores spans.
+/// A `tracing` subscriber that collects the events of kv's crates and ignores the content of spans.
 struct Collector;
+
+fn max_level() -> Level {
+    if IS_DEBUG_ENABLED.load(Ordering::Relaxed) { Level::DEBUG } else { Level::WARN }
+}
 
 impl Subscriber for Collector {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= Level::WARN && metadata.target().starts_with("kv_")
+        // Spans must be enabled too, because the client only logs the attempts of calls that have one.
+        *metadata.level() <= max_level() && metadata.target().starts_with("kv_")
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::WARN)
+        Some(max_level().into())
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -100,7 +135,7 @@ impl Subscriber for Collector {
         event.record(&mut line);
 
         if let Some(log) = LOG.with(|log| log.get().copied()) {
-            log.add(line.0.join("; "));
+            log.add(*event.metadata().level(), line.0.join("; "));
         }
     }
 
@@ -117,7 +152,7 @@ impl Subscriber for Collector {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// The formatted parts of a warning: its message, followed by its other fields.
+/// The formatted parts of an event: its message, followed by its other fields.
 #[derive(Default)]
 struct Line(Vec<String>);
 

@@ -58,9 +58,15 @@ pub(crate) fn sleep(time: Time) -> Call {
     })
 }
 
-/// Returns the warnings that the client logged since this function was last called.
+/// Turns the collection of the client's debug events on or off.
 #[pyfunction]
-pub(crate) fn take_warnings() -> Vec<String> {
+pub(crate) fn enable_debug_log(is_enabled: bool) {
+    crate::log::enable_debug(is_enabled);
+}
+
+/// Returns the warnings and debug events that the client logged since this function was last called.
+#[pyfunction]
+pub(crate) fn take_log() -> Vec<crate::log::Record> {
     Runtime::running().map(|runtime| runtime.log.take()).unwrap_or_default()
 }
 

@@ -16,7 +16,7 @@ use tokio::{
     runtime::{self, Handle},
     time::{Instant, timeout_at},
 };
-use tracing::{Instrument, Span};
+use tracing::Instrument;
 
 use super::{
     near_cache::{self, NearCaches},
@@ -32,6 +32,7 @@ use crate::{
         types::{Consistency, Durability},
     },
     net::{
+        call::trace::{span, traced},
         claim::Claim,
         cluster::Cluster,
         convert, dial, snapshot,
@@ -319,7 +320,14 @@ impl Backend {
         }
 
         // Without the box, every call's future would be as large as this one, and would be copied several times.
-        Either::Right(Box::pin(self.run_in_store(operation, deadline).instrument(span)))
+        let call: BoxFuture<'_, _> = if span.is_disabled() {
+            Box::pin(self.run_in_store(operation, deadline))
+        } else {
+            let name = operation.name();
+            let outcome = operation.outcome_if_cancelled();
+            Box::pin(traced(span, name, outcome, self.run_in_store(operation, deadline)))
+        };
+        Either::Right(call)
     }
 
     async fn run_in_store(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
@@ -350,9 +358,8 @@ impl Backend {
         let view = match &self.shared.store {
             Store::Local(store) => store.snapshot(&range)?,
             _ => {
-                snapshot::open(self.cluster(deadline).await?, range.clone(), deadline)
-                    .instrument(span(|| "snapshot"))
-                    .await?
+                let open = snapshot::open(self.cluster(deadline).await?, range.clone(), deadline);
+                traced(span(|| "snapshot"), "snapshot", Outcome::NotApplied, open).await?
             }
         };
         let settings = Settings { deadline: self.deadline(), ..Settings::default() };
@@ -375,9 +382,8 @@ impl Backend {
             Store::Cluster(lazy) => {
                 let deadline = self.call_deadline(deadline);
                 let connected = self.connected(lazy, deadline).await?;
-                follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline)
-                    .instrument(span(|| "watch"))
-                    .await
+                let start = follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline);
+                traced(span(|| "watch"), "watch", Outcome::NotApplied, start).await
             }
             Store::Local(store) => store.subscribe(watch),
             Store::Relayed(_) => {
@@ -447,16 +453,10 @@ impl Backend {
         let backend = self.clone();
         let lazy = lazy.clone();
         let outcome = operation.outcome_if_cancelled();
-        let run = Box::pin(async move {
+        let run = async move {
             let connected = backend.connected(&lazy, deadline).await?;
             connected.near_caches.run(&connected.cluster, operation, &backend.claims, deadline).await
-        });
-        SpawnedFuture::spawn(&Handle::current(), outcome, run)
+        };
+        SpawnedFuture::spawn(&Handle::current(), outcome, Box::pin(run.in_current_span()))
     }
-}
-
-/// Creates the tracing span that covers a request and all its retries. The span doesn't record the key, because keys
-/// may be secrets such as session ids.
-fn span(operation: impl FnOnce() -> &'static str) -> Span {
-    tracing::debug_span!(target: "kv_client", "kv", operation = operation())
 }

@@ -100,6 +100,12 @@ impl Client {
         self.run(AsyncClient::close)
     }
 
+    /// Checks that every shard that stores keys has a quorum. See [`AsyncClient::ready`]. A user who may read only some
+    /// keys must name a prefix, as in `client.run(|client| client.ready().prefix("shop/"))`.
+    pub fn ready(&self) -> Result<()> {
+        self.run(AsyncClient::ready)
+    }
+
     /// Reads a key, returning `None` if it doesn't exist. See [`AsyncClient::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         self.run(|client| client.get(key))

@@ -24,6 +24,7 @@ mod idle_subscribers;
 #[cfg(feature = "cli")]
 mod key_paths;
 mod newcomer;
+mod observing;
 mod registrations;
 mod routing;
 mod snapshots;

@@ -12,6 +12,7 @@ from typing import Literal, NoReturn, Self, TypeVar, Unpack, overload
 from kv_client import _native
 from kv_client._blocking import run
 from kv_client._exit import is_failure, is_generator_closed
+from kv_client._report import apply_log_level
 from kv_client._sync.blobs import Bucket
 from kv_client._sync.locks import Election, Guard, Lock
 from kv_client._sync.registrations import Registration
@@ -86,6 +87,7 @@ class Client:
         if not isinstance(tls, Tls | None):
             raise TypeError(f"tls must be a kv_client.Tls, not {type(tls).__name__}")
 
+        apply_log_level()
         caches: list[tuple[Data, int]] = list(dict(near_cache or {}).items())
         files = None if tls is None else tls._files()
         self._native = _native.Client(
@@ -101,6 +103,7 @@ class Client:
 
     @classmethod
     def _of(cls, native: _native.Client, addresses: str) -> Self:
+        apply_log_level()
         client = cls.__new__(cls)
         client._native = native
         client._addresses = addresses
@@ -113,6 +116,17 @@ class Client:
         """
         run(self._native.connect(timeout))
         return self
+
+    def ready(self, prefix: Data = b"", *, timeout: Time | None = None) -> None:
+        """Checks that every shard that stores keys has a quorum. Use it for an application's health check.
+
+        Sends one small linearizable read to each shard, and writes nothing. If a shard has no quorum, raises
+        `Unavailable` or `Timeout` with a message that names the shard.
+
+        A user who may read only some keys must pass one of their prefixes. If the prefix contains a hash tag, only the
+        tag's shard is checked.
+        """
+        run(self._native.ready(prefix, timeout))
 
     def close(self) -> None:
         """Closes the client and its streams, and releases its locks, registrations, snapshots and unsettled deliveries.

@@ -16,6 +16,7 @@ use super::{
     operations::{
         expiry::{GetTtl, Increment, Renew},
         get::{Get, GetMany},
+        ready::ReadyCheck,
         update::{Next, Update},
         write::{Delete, Put, WaitDurable},
     },
@@ -328,6 +329,27 @@ impl Client {
     /// the client's deadline.
     pub async fn close(&self) -> Result<()> {
         self.backend.releases().finish(self.backend.call_deadline(None)).await
+    }
+
+    /// Checks that every shard that stores keys has a leader with a quorum. Use it for an application's health check.
+    ///
+    /// The check sends one small linearizable read to each shard, and writes nothing. Like any call it retries until
+    /// its deadline, so a leader election only delays it. It doesn't detect that writes would fail, as on a full disk.
+    ///
+    /// A user who may read only some keys must pass one of their prefixes to [`ReadyCheck::prefix`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// client.ready().prefix("shop/").deadline(std::time::Duration::from_secs(2)).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails with `Unavailable` or `Timeout` if a shard has no quorum, and names the shard in the message. Other errors
+    /// are the same as for [`Client::scan`].
+    pub fn ready(&self) -> ReadyCheck {
+        ReadyCheck::new(self.backend.clone())
     }
 
     /// Returns the cluster's id, which can be passed to [`ClientBuilder::cluster`](crate::ClientBuilder::cluster).

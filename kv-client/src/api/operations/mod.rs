@@ -6,6 +6,7 @@ pub(crate) mod contention;
 pub(crate) mod expiry;
 pub(crate) mod get;
 pub(crate) mod lock;
+pub(crate) mod ready;
 pub(crate) mod retry_budget;
 pub(crate) mod scan;
 pub(crate) mod snapshot;

@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// Maximum number of in-flight page requests per scan. Further requests are sent as responses arrive.
-const CONCURRENT_REQUESTS_MAX: usize = 64;
+pub(super) const CONCURRENT_REQUESTS_MAX: usize = 64;
 
 /// A range scan request, created by [`Client::scan`](crate::Client::scan).
 #[derive(Clone, Debug)]

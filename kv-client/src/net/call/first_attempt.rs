@@ -19,7 +19,7 @@ use kv_core::{router::Decision, types::Time};
 use kv_proto::v1;
 use tokio::{runtime::Handle, time::Instant};
 
-use super::{PlannedAttempt, retries::Call};
+use super::{PlannedAttempt, retries::Call, trace::Trace};
 use crate::{
     model::{
         error::Result,
@@ -43,10 +43,10 @@ impl Cluster {
     /// Returns the last attempt's error. Its outcome is `Unknown` if any attempt may have been applied.
     pub(crate) fn run(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> CallFuture {
         let now = Instant::now();
-        self.start(operation, claims, now, deadline.saturating_duration_since(now))
+        self.start(operation, claims, now, deadline.saturating_duration_since(now), Trace::start())
     }
 
-    /// Runs an operation like [`Self::run`], with a deadline of `time` from now.
+    /// Runs an operation like [`Self::run`], with a deadline of `time` from now, and without tracing its attempts.
     #[inline]
     pub(crate) fn run_within(
         self: &Arc<Self>,
@@ -54,7 +54,7 @@ impl Cluster {
         claims: &[Arc<Claim>],
         time: Duration,
     ) -> CallFuture {
-        self.start(operation, claims, Instant::now(), time)
+        self.start(operation, claims, Instant::now(), time, None)
     }
 
     fn start(
@@ -63,6 +63,7 @@ impl Cluster {
         claims: &[Arc<Claim>],
         now: Instant,
         time: Duration,
+        trace: Option<Box<Trace>>,
     ) -> CallFuture {
         let deadline = now + time;
         let began = self.routing.time(now);
@@ -71,13 +72,16 @@ impl Cluster {
         // `Call` is large, so store it in its final location first to avoid moving it.
         let attempt = Arc::new(FirstAttempt { runtime: Handle::current(), state: Mutex::default() });
         let mut state = lock(&attempt.state);
-        let call = state.call.insert(Call::new(self, operation, deadline, end));
+        let call = state.call.insert(Call::new(self, operation, deadline, end, trace));
         let target = if claims.is_empty() { call.first_target(began) } else { None };
         let Some((sending, link)) = target else {
             attempt.continue_in_task(state, claims);
             return CallFuture { attempt, ticket: None, is_done: false };
         };
 
+        if let Some(trace) = &mut call.execution.trace {
+            trace.record_attempt(&sending);
+        }
         let timeout = call.execution.begin_wait(&sending, Duration::ZERO, now);
         let pending = call.execution.pending(&sending, call.message(), deadline);
         state.stage = Stage::Sent(sending);

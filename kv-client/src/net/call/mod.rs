@@ -9,6 +9,7 @@ mod fenced;
 mod first_attempt;
 mod retries;
 mod snapshot;
+pub(crate) mod trace;
 
 pub(crate) use admin::AdminOperation;
 
@@ -22,6 +23,7 @@ use kv_core::{
 use kv_proto::v1;
 use tokio::time::Instant;
 
+use self::trace::Trace;
 use super::{
     cluster::{Cluster, Lane},
     link::{CONGESTED_RETRY_MS, LinkError, LinkResult, PendingOp, ResponseTimeout, StreamOrdinal},
@@ -99,15 +101,24 @@ struct Execution {
     /// restored cluster, in which the operation's fencing tokens could be invalid. The tokens must be revalidated
     /// before such a stream is used.
     streams_max: StreamOrdinal,
+    /// Tracks the attempts for tracing, or `None` if debug events are disabled.
+    trace: Option<Box<Trace>>,
 }
 
 impl Execution {
     fn new(cluster: &Arc<Cluster>, kind: OperationKind, destination: Destination, deadline: Instant) -> Self {
-        Self::with_attempt(cluster, kind, Attempt::new(kind, destination, cluster.routing.time(deadline)), deadline)
+        let attempt = Attempt::new(kind, destination, cluster.routing.time(deadline));
+        Self::with_attempt(cluster, kind, attempt, deadline, Trace::start())
     }
 
     #[inline]
-    fn with_attempt(cluster: &Arc<Cluster>, kind: OperationKind, attempt: Attempt, deadline: Instant) -> Self {
+    fn with_attempt(
+        cluster: &Arc<Cluster>,
+        kind: OperationKind,
+        attempt: Attempt,
+        deadline: Instant,
+        trace: Option<Box<Trace>>,
+    ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             kind,
@@ -121,6 +132,7 @@ impl Execution {
             current_entry: None,
             was_stream_denied: false,
             streams_max: StreamOrdinal::ANY,
+            trace,
         }
     }
 
@@ -143,7 +155,11 @@ impl Execution {
             match decision {
                 Decision::Send { node, shard, epoch, answer_micros_max } => {
                     let response_timeout = Duration::from_micros(answer_micros_max);
-                    return Ok(Next::Send(PlannedAttempt { node, shard, epoch, response_timeout }));
+                    let planned = PlannedAttempt { node, shard, epoch, response_timeout };
+                    if let Some(trace) = &mut self.trace {
+                        trace.record_attempt(&planned);
+                    }
+                    return Ok(Next::Send(planned));
                 }
                 Decision::Wait { micros } => {
                     map_changed.as_mut().enable();
@@ -160,6 +176,9 @@ impl Execution {
 
     /// Reports the result of the last attempt to the router, and returns the router's decision on the next step.
     fn decide(&mut self) -> Decision {
+        if let (Some(trace), Some(failure)) = (&self.trace, &self.last) {
+            trace.record_failure(failure);
+        }
         self.decide_at(self.cluster.routing.time(Instant::now()))
     }
 
@@ -325,6 +344,11 @@ impl Execution {
 
     fn record_success_at(&mut self, now: Time) {
         self.attempt.succeeded(&mut self.cluster.routing.router(), now);
+        if let Some(trace) = &self.trace
+            && self.kind != OperationKind::ReadAnywhere
+        {
+            trace.record_leader(&self.cluster.routing);
+        }
     }
 
     fn outcome(&self) -> Outcome {

@@ -17,8 +17,12 @@ use tokio::{
     task::yield_now,
     time::{Instant, timeout_at},
 };
+use tracing::Instrument;
 
-use super::{Execution, Next, RESPONSE_TIMEOUT_MIN};
+use super::{
+    Execution, Next, RESPONSE_TIMEOUT_MIN,
+    trace::{Trace, span},
+};
 use crate::{
     model::{
         error::{ErrorKind, Result},
@@ -49,10 +53,16 @@ impl Call {
     /// Creates a call for `operation`. `deadline` and `end` are the same deadline, expressed on Tokio's clock and on
     /// the request router's clock respectively.
     #[inline]
-    pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, deadline: Instant, end: Time) -> Self {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        operation: Operation,
+        deadline: Instant,
+        end: Time,
+        trace: Option<Box<Trace>>,
+    ) -> Self {
         let (kind, destination) = route(&operation);
         let attempt = Attempt::new(kind, destination, end);
-        Self { execution: Execution::with_attempt(cluster, kind, attempt, deadline), operation, stamped: None }
+        Self { execution: Execution::with_attempt(cluster, kind, attempt, deadline, trace), operation, stamped: None }
     }
 
     /// Spawns a task that makes all remaining attempts.
@@ -201,7 +211,10 @@ impl Cluster {
                 // Other callers may wait for this same session, so the first caller's short deadline must not cut the
                 // attempt short.
                 let deadline = execution.deadline.max(Instant::now() + RESPONSE_TIMEOUT_MIN);
-                let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
+                let open = |last_error| {
+                    async move { cluster.open_session(shard, deadline, &last_error).await }
+                        .instrument(span(|| "open_session"))
+                };
                 Opening::begin(deadline, open)
             });
 

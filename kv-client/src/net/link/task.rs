@@ -70,11 +70,14 @@ impl Task {
         for stream in 1.. {
             self.shared.wait_for_demand().await;
             let reason = match timeout(self.connect_timeout, self.open(stream)).await {
-                Ok(Ok(open)) => self.read(open).await,
+                Ok(Ok(open)) => {
+                    tracing::debug!(node = %self.node, address = self.address, "connected to a node");
+                    self.read(open).await
+                }
                 Ok(Err(reason)) => reason,
                 Err(_) => explain_timeout(&self.address, self.connect_timeout).await,
             };
-            tracing::debug!(node = %self.node, address = self.address, reason, "no stream");
+            tracing::debug!(node = %self.node, address = self.address, reason, "a connection failed or closed");
             self.shared.fail_broken(&format!("{}: {reason}", self.address));
         }
     }

@@ -1,7 +1,7 @@
 //! The client's routing state: the router, the node addresses, and the clock that drives the router.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -11,7 +11,7 @@ use std::{
 use kv_core::{
     router::Router,
     shard_map::MapChanges,
-    types::{ClusterId, MapVersion, NodeId, Time},
+    types::{ClusterId, MapVersion, NodeId, ShardId, Time},
 };
 use kv_proto::{convert::map_from_wire, v1};
 use tokio::{sync::Notify, time::Instant};
@@ -44,6 +44,8 @@ pub(crate) struct Routing {
     /// When the client last received a message on a request stream from any node, in microseconds since this routing
     /// state was created.
     last_contact: AtomicU64,
+    /// The leader that served the last traced call to each shard. Only used to log leader changes.
+    traced_leaders: Mutex<BTreeMap<ShardId, NodeId>>,
     /// Notified when a newer shard map is installed.
     pub(crate) map_changed: Notify,
     /// Notified to request a refresh of the shard map.
@@ -64,6 +66,7 @@ impl Routing {
             gaps: AtomicU64::new(0),
             epoch: Instant::now(),
             last_contact: AtomicU64::new(0),
+            traced_leaders: Mutex::default(),
             map_changed: Notify::new(),
             map_wanted: Notify::new(),
         }
@@ -90,6 +93,11 @@ impl Routing {
     /// results, which all use this timestamp so that the clock is only read once.
     pub(crate) fn last_contact(&self) -> Time {
         Time(self.last_contact.load(Ordering::Relaxed))
+    }
+
+    /// Records that `leader` served a traced call to `shard`, and returns the leader that served the previous one.
+    pub(crate) fn replace_traced_leader(&self, shard: ShardId, leader: NodeId) -> Option<NodeId> {
+        lock(&self.traced_leaders).insert(shard, leader)
     }
 
     /// Records that `node` responded at `address`.
