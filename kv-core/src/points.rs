@@ -279,6 +279,8 @@ points! {
     SectionCorrupt: "a read found that a checkpoint file had changed on disk since it was written",
     DeltasCompacted: "many unconfirmed delta files were compacted into one",
     SimilarDeltasCompacted: "confirmed delta files were compacted into one, without rewriting the base file",
+    UnneededTombstoneDropped: "a compaction of deltas dropped a tombstone because no older file had the key",
+    ShadowingTombstoneKept: "a compaction of deltas looked up a deleted key, found it and kept its tombstone",
     CompactionPreempted: "a compaction was aborted because one of its input files was confirmed or pinned",
     MajorCompactionDone: "a major compaction merged a base file and its deltas into a new base file",
     CompactionForAFullDisk: "a major compaction was scheduled early because the disk was full",

@@ -16,7 +16,8 @@
 //! - If the files or the tree are missing, corrupt or wrong, the worker falls back to an older checkpoint, rebuilds the
 //!   tree, or reports `LoadFailed`. It never returns a wrong state.
 //!
-//! Invariant: the tree is a cache that can be rebuilt from the files. Nothing durable depends on it.
+//! Invariant: the tree is a cache that can be rebuilt from the files. Nothing durable depends on it
+//! unchecked: its answers are covered by the digest comparison, or by an [index check](tasks::compaction#tombstones).
 //!
 //! The replica decides when to take checkpoints and how far to truncate its Raft log, and compares digests with the
 //! other replicas. If the disk is full, checkpoints, compactions and transfers from peers are aborted and can be

@@ -32,6 +32,9 @@ pub(crate) struct ReplicaFiles {
     /// Whether [large values](super::hash_cache::is_large_value) make up most of the bytes written by the newest
     /// checkpoint.
     pub(crate) has_large_values: bool,
+    /// Whether a compaction has dropped a tombstone because a lookup found no older record, and the in-memory indexes
+    /// that answered the lookup have not been verified since.
+    pub(crate) needs_index_check: bool,
 }
 
 impl ReplicaFiles {

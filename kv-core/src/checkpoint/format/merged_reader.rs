@@ -19,6 +19,16 @@ use crate::{
     storage::{disk::FileSource, file_tree::IndexPlan},
 };
 
+/// The newest record of one key in the files that a [`MergedReader`] reads.
+pub(crate) struct MergedRecord {
+    pub(crate) key: Bytes,
+    /// The key's newest value, or `None` for a tombstone.
+    pub(crate) value: Option<Bytes>,
+    /// Whether the newest record is a tombstone and the oldest is a value. The key may then have been both created and
+    /// deleted within these files.
+    pub(crate) may_be_short_lived: bool,
+}
+
 /// A merging iterator over several checkpoint files, which are given oldest first.
 pub(crate) struct MergedReader {
     readers: Vec<FileReader>,
@@ -92,10 +102,7 @@ impl MergedReader {
         budget: &mut StepBudget,
         live: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, CorruptFile> {
-        let mut records = Vec::new();
-        let is_end = self.read_batch_with_tombstones(files, budget, &mut records)?;
-        live.extend(records.into_iter().filter_map(|(key, value)| Some((key, value?))));
-        Ok(is_end)
+        self.visit_batch(files, budget, |record| live.extend(record.value.map(|value| (record.key, value))))
     }
 
     /// Appends the next batch of records to `records`, stopping when the work budget `budget` is used up. A deleted key
@@ -106,20 +113,32 @@ impl MergedReader {
         budget: &mut StepBudget,
         records: &mut Vec<(Bytes, Option<Bytes>)>,
     ) -> Result<bool, CorruptFile> {
+        self.visit_batch(files, budget, |record| records.push((record.key, record.value)))
+    }
+
+    /// Calls `visit` with each record of the next batch, including tombstones, until the work budget `budget` is used
+    /// up. Returns `true` once all files have been read and verified.
+    pub(crate) fn visit_batch(
+        &mut self,
+        files: &mut dyn FileSource,
+        budget: &mut StepBudget,
+        mut visit: impl FnMut(MergedRecord),
+    ) -> Result<bool, CorruptFile> {
         while !budget.is_full() {
-            let Some((key, value)) = self.next(files)? else { return Ok(true) };
+            let Some(record) = self.next(files)? else { return Ok(true) };
+            let MergedRecord { key, value, .. } = &record;
 
             // Dropped records count towards the budget, so that a long run of them doesn't prolong the step.
-            budget.count(&key, value.as_deref());
-            if self.footer().is_some_and(|footer| footer.header.is_dropped(&key)) {
+            budget.count(key, value.as_deref());
+            if self.footer().is_some_and(|footer| footer.header.is_dropped(key)) {
                 continue;
             }
 
-            if let Some(value) = &value {
-                self.sum.add(&key, value);
-                self.size.add(&key, value.len());
+            if let Some(value) = value {
+                self.sum.add(key, value);
+                self.size.add(key, value.len());
             }
-            records.push((key, value));
+            visit(record);
         }
         Ok(false)
     }
@@ -129,20 +148,26 @@ impl MergedReader {
         self.sum.digest(header)
     }
 
-    /// Returns the next key with its newest value, which is `None` for a tombstone.
-    fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, CorruptFile> {
+    /// Returns the newest record of the next key.
+    fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<MergedRecord>, CorruptFile> {
         let Some(newest) = self.order.pop() else { return Ok(None) };
 
-        // The newest record shadows records with the same key in older files, so advance those readers too.
+        // The newest record shadows records with the same key in older files, so advance those readers too. They
+        // are visited from newest to oldest.
+        let mut is_oldest_a_value = false;
         while let Some(older) = self.order.last().copied().filter(|older| self.key(*older) == self.key(newest)) {
             self.order.pop();
-            self.readers[older].advance(files)?;
+            is_oldest_a_value = matches!(self.readers[older].advance(files)?, Some((_, Some(_))));
             self.insert_in_order(older);
         }
 
         let record = self.readers[newest].advance(files)?;
         self.insert_in_order(newest);
-        Ok(record)
+        Ok(record.map(|(key, value)| MergedRecord {
+            may_be_short_lived: value.is_none() && is_oldest_a_value,
+            key,
+            value,
+        }))
     }
 
     fn key(&self, number: usize) -> Option<&[u8]> {

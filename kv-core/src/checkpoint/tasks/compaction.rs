@@ -12,24 +12,46 @@
 //!
 //! Checkpoints written during a compaction don't have to wait for it, because the output holds the same state as the
 //! newest input.
+//!
+//! # Tombstones
+//!
+//! A base has no tombstones. A delta needs a tombstone only if the key exists in the state that the delta is based on.
+//! Any other tombstone would only slow down scans until the next major compaction. Omitting it is invisible to readers,
+//! because a delta is only ever applied to exactly that state. A compaction of deltas decides by the key's oldest
+//! record among its inputs:
+//!
+//! - If that is a value, the key is looked up in the files below the inputs. The tombstone is dropped if it is absent.
+//! - If that is a tombstone, it is kept without a lookup, so a mass delete costs no extra reads. A checkpoint writes a
+//!   tombstone only for an existing key. Older releases and split copies can write unneeded ones, which stay until the
+//!   next major compaction.
+//!
+//! The lookups are exact rather than stopping at the Bloom filters, whose seeds differ between nodes. Replicas that
+//! compact the same inputs therefore write identical files, which transfers and backups can reuse.
+//!
+//! Invariant: no file is replaced while a dropped tombstone depends on an unchecked index. An index that was corrupted
+//! in memory can miss a key, and dropping that key's tombstone would durably resurrect it. So after a tombstone is
+//! dropped, whichever compaction of the replica finishes next verifies the checksums of the in-memory indexes before it
+//! replaces any file. That may be the compaction in the other slot, which is about to discard the very indexes that the
+//! lookups used. The check reads no files, but it covers all of the replica's indexes, so it is skipped otherwise.
 
 use std::ops::Range;
-
-use bytes::Bytes;
 
 use crate::{
     checkpoint::{
         chain::{ChainFile, names, replica_files::ReplicaFiles},
         format::{
-            FileKind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader,
+            FileKind,
+            closing::ClosingFile,
+            file_writer::FileWriter,
+            merged_reader::{MergedReader, MergedRecord},
             stored_index::StateSize,
         },
-        step::{CorruptFile, Progress, StepReport, TaskError},
+        step::{CorruptFile, Progress, StepBudget, StepReport, TaskError},
         tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
-    storage::disk::{DiskError, DiskErrorKind, FileDisk},
+    storage::disk::{DiskError, DiskErrorKind, FileDisk, StoreError},
 };
 
 pub(crate) struct CompactionTask {
@@ -43,6 +65,9 @@ pub(crate) struct CompactionTask {
     size: Option<StateSize>,
     /// The footer of the newest input file. Set once the inputs are opened.
     footer: Footer,
+    /// The records of the current batch that are not written yet, because the first of them is a tombstone that awaits
+    /// its lookup. No further batch is read until this is empty.
+    pending: Vec<MergedRecord>,
     phase: Phase,
 }
 
@@ -59,7 +84,16 @@ impl CompactionTask {
         let directory = replica_files.directory(replica);
         let inputs = replica_files.files[positions].to_vec();
         let size = inputs.last().and_then(|newest| newest.size);
-        let task = Self { replica, directory, inputs, based_on, size, footer: Footer::default(), phase: Phase::Open };
+        let task = Self {
+            replica,
+            directory,
+            inputs,
+            based_on,
+            size,
+            footer: Footer::default(),
+            pending: Vec::new(),
+            phase: Phase::Open,
+        };
         debug_assert!(
             !task.removes(replica_files.confirmed),
             "a merge never takes confirmed and unconfirmed files together"
@@ -136,6 +170,7 @@ impl CompactionTask {
     /// index.
     fn replace_inputs(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
+        cx.check_indexes_if_needed(self.replica)?;
 
         // Other threads read the inputs until the tree has the new file, but the rename may replace the newest input
         // before then. Keep the inputs open so that they stay readable.
@@ -186,18 +221,30 @@ impl CompactionTask {
     fn write_records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records(merged_reader, writer) = &mut self.phase else { return Ok(()) };
         let mut budget = cx.step_budget();
-        let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = merged_reader.read_batch_with_tombstones(cx.files.as_mut(), &mut budget, &mut records)?;
 
-        for (key, value) in &records {
+        // A step either reads one batch of records or performs one batch of lookups, so that its work stays bounded.
+        let mut is_end = false;
+        match self.based_on {
+            Some((below, _)) if !self.pending.is_empty() => {
+                drop_unneeded_tombstones(&mut self.pending, cx, self.replica, below, &mut budget)?;
+            }
+            _ => {
+                is_end =
+                    merged_reader.visit_batch(cx.files.as_mut(), &mut budget, |record| self.pending.push(record))?
+            }
+        }
+
+        let awaits_lookup = |record: &MergedRecord| record.may_be_short_lived && self.based_on.is_some();
+        let ready = self.pending.iter().position(awaits_lookup).unwrap_or(self.pending.len());
+        for MergedRecord { key, value, .. } in self.pending.drain(..ready) {
             // A base needs no tombstones, since there are no older records to shadow.
             if value.is_some() || self.based_on.is_some() {
-                writer.push(key, value.as_deref());
+                writer.push(&key, value.as_deref());
             }
         }
         writer.flush(cx.files.as_mut())?;
         budget.report(step);
-        if !is_end {
+        if !is_end || !self.pending.is_empty() {
             return Ok(());
         }
 
@@ -223,4 +270,38 @@ impl CompactionTask {
             Phase::Open => Ok(()),
         }
     }
+}
+
+/// Looks up the keys in `records` that may be short-lived in the replica's checkpoint at log index `below`. Removes the
+/// tombstones of the keys that are absent there, and clears `may_be_short_lived` for the others. If the values are
+/// large, one call handles only the first few keys.
+fn drop_unneeded_tombstones(
+    records: &mut Vec<MergedRecord>,
+    cx: &mut WorkerContext,
+    replica: ReplicaId,
+    below: LogIndex,
+    budget: &mut StepBudget,
+) -> Result<(), StoreError> {
+    let keys: Vec<_> =
+        records.iter().filter(|record| record.may_be_short_lived).map(|record| &record.key[..]).collect();
+    let existed = cx.store.existed_at(replica, below, &keys)?;
+    keys.iter().take(existed.len()).for_each(|key| budget.count(key, None));
+
+    point!(ShadowingTombstoneKept if existed.contains(&true));
+    if existed.contains(&false) {
+        point!(UnneededTombstoneDropped);
+        cx.replicas.entry(replica).and_modify(|replica_files| replica_files.needs_index_check = true);
+    }
+
+    let mut existed = existed.into_iter();
+    records.retain_mut(|record| {
+        if record.may_be_short_lived
+            && let Some(is_needed) = existed.next()
+        {
+            record.may_be_short_lived = false;
+            return is_needed;
+        }
+        true
+    });
+    Ok(())
 }

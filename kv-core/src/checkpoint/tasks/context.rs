@@ -20,7 +20,7 @@ use crate::{
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
     storage::{
-        disk::{DiskError, FileDisk},
+        disk::{DiskError, FileDisk, StoreError},
         file_tree::FileTrees,
     },
 };
@@ -131,6 +131,16 @@ impl WorkerContext {
     pub(crate) fn compaction_deferral(&self, replica_files: &ReplicaFiles, free_bytes: u64) -> CompactionDeferral {
         let is_busy = replica_files.has_large_values && self.scrubs_before_rest > 0;
         CompactionDeferral { factor: busy_deferral_factor(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
+    }
+
+    /// Verifies a replica's in-memory indexes, if a compaction has relied on them to drop a tombstone since the last
+    /// such check.
+    pub(crate) fn check_indexes_if_needed(&mut self, replica: ReplicaId) -> Result<(), StoreError> {
+        if let Some(replica_files) = self.replicas.get_mut(&replica).filter(|known| known.needs_index_check) {
+            self.store.check_indexes(replica)?;
+            replica_files.needs_index_check = false;
+        }
+        Ok(())
     }
 
     /// Returns a fresh work budget for one step.

@@ -1,7 +1,8 @@
 //! Gaps: key ranges in which a scan found only tombstones, and which later scans can skip.
 //!
-//! Only a major compaction drops tombstones, and in a shard that also holds other data, one may never be triggered.
-//! Without gaps, every read of the head of a queue would have to scan past all keys ever removed from it.
+//! A tombstone stays until a compaction includes the record that it hides. For an old key that takes a major
+//! compaction, which may never be triggered in a shard that also holds other data. Without gaps, every read of the head
+//! of a queue would have to scan past all of these tombstones.
 //!
 //! Invariant: a gap never contains a live record. Gaps are only an optimization, and are neither persisted nor covered
 //! by the digest.

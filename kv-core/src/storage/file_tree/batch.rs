@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{FileTree, OpenFile};
-use crate::storage::span::StoreError;
+use crate::{model::types::LogIndex, storage::span::StoreError};
 
 /// Memory budget of a batched lookup in bytes, covering the values found and the file sections to be read. Once the
 /// budget is used up, the remaining keys are left to the next batch. The first key's lookup always completes.
@@ -23,6 +23,18 @@ impl<F: OpenFile> FileTree<F> {
             values.append(&mut self.get_first(&keys[values.len()..])?);
         }
         Ok(values)
+    }
+
+    /// Checks whether each key had a value in the checkpoint at log index `checkpoint`, ignoring all newer files. Like
+    /// [`FileTree::get_first`], this covers only a prefix of `keys`, but at least one key.
+    ///
+    /// # Errors
+    /// Fails if no file ends at that checkpoint, or if a file can't be read or is corrupt.
+    pub fn existed_at(&self, checkpoint: LogIndex, keys: &[&[u8]]) -> Result<Vec<bool>, StoreError> {
+        let newest = self.files.iter().position(|file| file.index.state == checkpoint);
+        let newest = newest.ok_or_else(|| StoreError(format!("the tree has no file of checkpoint {checkpoint}")))?;
+        let older = Self { files: self.files[..=newest].to_vec() };
+        Ok(older.get_first(keys)?.iter().map(Option::is_some).collect())
     }
 
     /// Looks up a prefix of `keys` in one batch, and returns the values in the same order. The batch covers at least

@@ -33,7 +33,7 @@ pub use self::{
     row_cache::{Row, RowCache},
 };
 use crate::{
-    model::types::ReplicaId,
+    model::types::{LogIndex, ReplicaId},
     storage::{
         lookup::{Lookup, NotRead},
         span::{Scanned, Span, StoreError},
@@ -65,6 +65,16 @@ pub trait FileTrees: StateStore {
     /// # Errors
     /// Fails if the tree does not exist or an index is corrupt.
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError>;
+
+    /// Checks which of the first few `keys` existed in a replica's checkpoint at log index `checkpoint`, as
+    /// [`FileTree::existed_at`] does. Compactions drop the tombstones of the keys that did not, so the default
+    /// implementation conservatively reports that all keys existed.
+    ///
+    /// # Errors
+    /// Fails if the tree does not exist, has no file for that checkpoint, or can't be read.
+    fn existed_at(&self, _tree: ReplicaId, _checkpoint: LogIndex, keys: &[&[u8]]) -> Result<Vec<bool>, StoreError> {
+        Ok(vec![true; keys.len()])
+    }
 
     /// Keeps one of a replica's checkpoint files open, so that it stays readable even if the file at `path` is replaced
     /// or deleted.

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use kv_core::{
     disk::{NotRead, Replaced, Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, RowCache, SECTION_BYTES},
-    types::ReplicaId,
+    types::{LogIndex, ReplicaId},
 };
 use lru::LruCache;
 
@@ -348,6 +348,10 @@ impl FileTrees for KeyIndex {
 
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.tree(tree)?.check_indexes()
+    }
+
+    fn existed_at(&self, tree: ReplicaId, checkpoint: LogIndex, keys: &[&[u8]]) -> Result<Vec<bool>, StoreError> {
+        self.tree(tree)?.existed_at(checkpoint, keys)
     }
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {

@@ -259,6 +259,22 @@ fn checkpoint_lookups_that_miss_the_page_cache_run_on_reader_threads() {
 }
 
 #[test]
+fn a_lookup_at_a_checkpoint_ignores_newer_files() {
+    let mut bench = Fixture::new(1 << 20, 1);
+    let replica = ReplicaId(1);
+    bench.load(replica);
+    bench.write(replica, 2, 0..10);
+    bench.write(replica, 3, 10..20);
+
+    let keys = [5, 15, 25].map(key);
+    let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let existed_at = |index| bench.store.existed_at(replica, LogIndex(index), &keys);
+    assert_eq!(existed_at(2).unwrap(), [true, false, false]);
+    assert_eq!(existed_at(3).unwrap(), [true, true, false]);
+    assert!(existed_at(4).is_err(), "no file holds that checkpoint");
+}
+
+#[test]
 fn the_loop_reads_a_compressed_section_once() {
     let mut bench = Fixture { level: Level::COMPRESSION, ..Fixture::new(1 << 20, 100) };
     let replica = ReplicaId(1);

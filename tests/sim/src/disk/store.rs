@@ -17,7 +17,7 @@ use bytes::Bytes;
 use kv_core::{
     disk::{NotRead, Replaced, Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, RowCache, SECTION_BYTES},
-    types::ReplicaId,
+    types::{LogIndex, ReplicaId},
 };
 
 use super::{SimDisk, SimFileDisk, file_trees::SimOpenFile};
@@ -53,6 +53,8 @@ struct Inner {
     /// For each replica, a key that lookups fail to find until the replica's key index is rebuilt. This simulates a
     /// corrupt Bloom filter.
     hidden_keys: BTreeMap<ReplicaId, Bytes>,
+    /// Whether compactions are told that every deleted key has an older record.
+    keeps_all_tombstones: bool,
     stored: BTreeMap<FileId, Bytes>,
     /// An undo journal with the previous contents of recently written persisted indexes, oldest write first. `None` if
     /// journalling is disabled.
@@ -149,6 +151,16 @@ impl MemoryStore {
         let (key, _) = random.choice(inner.trees.get(&replica)?.range(b"", usize::MAX).ok()?)?;
         inner.hidden_keys.insert(replica, key.clone());
         Some(key)
+    }
+
+    /// Makes lookups in a replica's key index fail to find `key`, as a corrupt Bloom filter would.
+    pub fn hide_key(&self, replica: ReplicaId, key: Bytes) {
+        self.inner.borrow_mut().hidden_keys.insert(replica, key);
+    }
+
+    /// Makes compactions of deltas keep every tombstone, so that they write the same files as release 0.1.6.
+    pub fn keep_all_tombstones(&self) {
+        self.inner.borrow_mut().keeps_all_tombstones = true;
     }
 
     /// Lets the next `reads` reads succeed, and makes the following one fail.
@@ -278,6 +290,14 @@ impl FileTrees for MemoryStore {
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.check_filters(tree)?;
         self.inner.borrow().trees.get(&tree).ok_or_else(|| missing(tree))?.check_indexes()
+    }
+
+    fn existed_at(&self, tree: ReplicaId, checkpoint: LogIndex, keys: &[&[u8]]) -> Result<Vec<bool>, StoreError> {
+        if self.inner.borrow().keeps_all_tombstones {
+            return Ok(vec![true; keys.len()]);
+        }
+        let found = self.read(tree, |files| files.existed_at(checkpoint, keys))?;
+        Ok(found.into_iter().zip(keys).map(|(existed, key)| existed && !self.misses(tree, key)).collect())
     }
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
