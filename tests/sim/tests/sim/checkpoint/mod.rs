@@ -24,4 +24,5 @@ mod scrub;
 mod split_copy;
 mod starts;
 mod states;
+mod tombstones;
 mod work;

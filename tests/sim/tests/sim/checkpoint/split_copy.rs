@@ -17,13 +17,13 @@ use kv_core::{
 
 use crate::checkpoint::bench::{Bench, REPLICA, SHARD};
 
-const NEW: ReplicaId = ReplicaId(8);
+pub(super) const NEW: ReplicaId = ReplicaId(8);
 
 /// A replica of a shard that initially owns the whole hash ring, used as the parent in split tests.
 pub(super) struct Parent {
     pub(super) bench: Bench,
     pub(super) state: ShardState,
-    keys: Vec<Key>,
+    pub(super) keys: Vec<Key>,
 }
 
 pub(super) fn split(child: u64, cut: u64) -> Box<Split> {
@@ -92,7 +92,7 @@ impl Parent {
 
     /// Creates the replica of a split's child shard by copying from the parent, then loads it and checks its keys.
     /// Returns the number of records that the checkpoint worker processed.
-    fn split_copy_and_load(&mut self, split_child: &SplitChild) -> usize {
+    pub(super) fn split_copy_and_load(&mut self, split_child: &SplitChild) -> usize {
         let split_copy =
             CheckpointJob::SplitCopy { from: REPLICA, to: NEW, split_child: Box::new(split_child.clone()) };
         let load = || CheckpointJob::Load {
