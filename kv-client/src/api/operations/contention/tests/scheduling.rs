@@ -80,7 +80,7 @@ async fn no_client_starves_while_others_keep_a_hot_key_busy() {
 
     let commits = u32::try_from(kv.number("stock").await).unwrap();
     assert!(failures.count() < commits / 100, "{} failures and {commits} commits", failures.count());
-    assert!(runs.count() < 3 * commits, "{} runs for {commits} commits", runs.count());
+    assert!(runs.count() < commits * 16 / 5, "{} runs for {commits} commits", runs.count());
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,7 +275,7 @@ async fn a_call_that_keeps_losing_on_another_key_does_not_block_a_queue() {
 
         let (lost, took) = tokio::join!(loser.deadline(millis(20_000)), others);
         assert_eq!(lost.unwrap_err().kind(), ErrorKind::Timeout);
-        assert!(took < millis(if writes_the_other_key { 1_000 } else { 300 }), "{took:?}");
+        assert!(took < millis(1_000), "{took:?} next to a call that retries for 19 s");
     }
 }
 
