@@ -134,7 +134,11 @@ impl<'a> Contender<'a> {
         let losses = self.conflicts + self.aborts;
         let backoff = match self.ticket.as_ref().and_then(|ticket| ticket.record_loss(contended)) {
             Some(queue_losses) => self.budget.backoff(losses.max(queue_losses), QUEUE_BACKOFF_MAX),
-            None => self.budget.backoff(losses, backoff_max),
+            None => {
+                // Only an outside writer is in the way, so don't hold up the writers of the call's other keys.
+                self.join(contended);
+                self.budget.backoff(losses, backoff_max)
+            }
         };
         if let Some(ticket) = &self.ticket {
             ticket.keep_turn_until(contended, Instant::now() + backoff);
