@@ -184,6 +184,10 @@ impl Error {
         self.key.as_deref()
     }
 
+    pub(crate) fn into_current_entry(self) -> Option<Entry> {
+        self.current_entry.map(|entry| *entry)
+    }
+
     pub(crate) fn not_applied(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
             kind,

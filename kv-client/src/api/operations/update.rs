@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{
-    contention::Contender,
+    contention::{Contender, Delay},
     get::Get,
     write::{Change, Delete, Put},
 };
@@ -28,6 +28,9 @@ use crate::{
         types::{Consistency, Durability, Entry, Receipt, Revision},
     },
 };
+
+/// Number of conflicts that an update retries without a backoff, as long as no other call of its client wants the key.
+const IMMEDIATE_RETRIES: u32 = 2;
 
 /// The action that an update's closure returns for the key. Any value accepted by [`Client::put`](crate::Client::put)
 /// converts into `Next::Put`.
@@ -104,12 +107,19 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let Self { backend, key, mut decide, deadline, expiry } = self;
         let mut contender = Contender::new(backend.key_queues(), deadline.unwrap_or(backend.deadline()), "the key");
         let keys = slice::from_ref(&key);
+        let mut conflicts = 0;
+        let mut entry_from_conflict = None;
 
         loop {
             // Always read linearizably, regardless of the client's default. If the closure leaves the entry unchanged,
             // there is no conditional write to detect a stale read.
-            let read = Get::new(backend.clone(), &key).consistency(Consistency::Linearizable);
-            let held = read.deadline(contender.budget.time_left()).await?;
+            let held = match entry_from_conflict.take() {
+                Some(entry) => Some(entry),
+                None => {
+                    let read = Get::new(backend.clone(), &key).consistency(Consistency::Linearizable);
+                    read.deadline(contender.budget.time_left()).await?
+                }
+            };
             let value = match decide(held.as_ref())? {
                 Next::Keep => return Ok(held),
                 Next::Delete if held.is_none() => return Ok(None),
@@ -124,17 +134,28 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 continue;
             }
 
+            // After one conflict another is likely. Ask for the entry that causes it, which saves an immediate retry
+            // its read. Without contention, the old value would only waste bandwidth.
+            let returns_previous = (1..IMMEDIATE_RETRIES).contains(&conflicts);
             let began = Instant::now();
-            match write(&backend, &key, value, expiry, revision, contender.budget.time_left()).await {
+            let deadline = contender.budget.time_left();
+            let conflict = match write(&backend, &key, value, expiry, revision, returns_previous, deadline).await {
                 Ok(entry) => {
                     contender.after_write();
                     return Ok(entry);
                 }
-                Err(error) if error.kind() == ErrorKind::Conflict => contender.budget.record_write(began),
+                Err(error) if error.kind() == ErrorKind::Conflict => error,
                 Err(error) => return Err(error.into()),
-            }
+            };
+            contender.budget.record_write(began);
+            conflicts += 1;
 
-            let delay = contender.after_conflict(keys, None);
+            // After any delay the conflict's entry would be out of date, so only an immediate retry uses it.
+            let mut delay = contender.after_conflict(keys, None);
+            if conflicts <= IMMEDIATE_RETRIES && contender.is_alone() {
+                delay = Delay::Backoff(Duration::ZERO);
+                entry_from_conflict = conflict.into_current_entry();
+            }
             contender.wait(delay).await?;
         }
     }
@@ -148,10 +169,13 @@ async fn write(
     value: Option<Bytes>,
     expiry: Expiry,
     revision: Revision,
+    returns_previous: bool,
     deadline: Duration,
 ) -> Result<Option<Entry>> {
     let Some(value) = value else {
-        return write_if_revision(Delete::new(backend.clone(), key), revision, deadline).await.map(|_receipt| None);
+        return write_if_revision(Delete::new(backend.clone(), key), revision, returns_previous, deadline)
+            .await
+            .map(|_receipt| None);
     };
     let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
         (put, _) if expiry.keep_ttl && revision != Revision(0) => put.keep_ttl(),
@@ -159,7 +183,7 @@ async fn write(
         (put, None) => put,
     };
 
-    let receipt = write_if_revision(put, revision, deadline).await?;
+    let receipt = write_if_revision(put, revision, returns_previous, deadline).await?;
     let revision = receipt.revision.ok_or_else(|| {
         Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
             .with_outcome(Outcome::Unknown)
@@ -167,8 +191,14 @@ async fn write(
     Ok(Some(Entry { value, revision }))
 }
 
-async fn write_if_revision<What>(change: Change<What>, revision: Revision, deadline: Duration) -> Result<Receipt> {
-    change.if_revision(revision).durability(Durability::Sync).deadline(deadline).await
+async fn write_if_revision<What>(
+    change: Change<What>,
+    revision: Revision,
+    returns_previous: bool,
+    deadline: Duration,
+) -> Result<Receipt> {
+    let change = change.if_revision(revision).durability(Durability::Sync).deadline(deadline);
+    if returns_previous { change.return_previous().await } else { change.await }
 }
 
 impl<E> fmt::Debug for Update<'_, E> {
@@ -212,26 +242,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_retry_reads_the_key_after_its_backoff() {
-        let kv = MemoryKv::new();
-        let client = kv.client();
+    async fn a_retry_reads_the_key_after_its_backoff() {
+        let client = MemoryKv::new().client();
         let mut seen = Vec::new();
         let update = client.update("a", |old| {
             seen.push(number(old));
+            if seen.len() < 6 {
+                client.put("a", "100").into_future().now_or_never().unwrap().unwrap();
+            }
             "0"
         });
         let mut update = update.deadline(Duration::from_secs(60)).into_future();
 
-        // One write lands between the read and the write of each attempt, and another during the backoff.
-        for round in 1..=4 {
-            let other = kv.client();
-            kv.interrupt_after(1, move || drop(other.put("a", "100").into_future().now_or_never()));
+        for round in 1..=3 {
             assert!((&mut update).now_or_never().is_none(), "the update backs off");
             client.put("a", round.to_string()).await.unwrap();
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         update.await.unwrap();
-        assert_eq!(seen, [0, 1, 2, 3, 4]);
+        assert_eq!(seen, [0, 100, 100, 1, 2, 3], "two retries are immediate, and the others see the latest write");
     }
 
     #[tokio::test]

@@ -146,6 +146,11 @@ impl<'a> Contender<'a> {
         Delay::Backoff(backoff)
     }
 
+    /// Returns whether no other call is in any of this call's queues.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.ticket.as_ref().is_none_or(Ticket::is_alone)
+    }
+
     /// Joins the queues of `keys` and leaves all others. Returns whether the call has to wait.
     fn join(&mut self, keys: &[Bytes]) -> bool {
         let (Some(queues), Some(speed)) = (self.queues, self.speed) else { return false };
@@ -167,7 +172,10 @@ impl<'a> Contender<'a> {
         let may_retry = match (delay, &self.ticket) {
             (Delay::Queue, Some(ticket)) => ticket.wait(self.stall_timeout(), self.budget.last_attempt_at()).await,
             (Delay::Backoff(backoff), _) if self.budget.has_time_after(backoff) => {
-                sleep(backoff).await;
+                // Even a sleep of zero lasts until the timer's next tick.
+                if !backoff.is_zero() {
+                    sleep(backoff).await;
+                }
                 true
             }
             _ => false,

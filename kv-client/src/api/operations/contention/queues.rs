@@ -178,6 +178,12 @@ impl<'a> Ticket<'a> {
         is_blocked
     }
 
+    /// Returns whether no other call is in any of this call's queues.
+    pub(super) fn is_alone(&self) -> bool {
+        let queues = self.queues.lock(self.speed);
+        self.keys.iter().filter_map(|key| queues.get(key)).all(|queue| queue.calls.len() == 1)
+    }
+
     /// Leaves all queues after the call has written their keys.
     pub(super) fn leave_after_write(&mut self) {
         self.leave(|_| true, true);
