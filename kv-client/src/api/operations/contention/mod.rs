@@ -114,7 +114,10 @@ impl<'a> Contender<'a> {
             None => self.after_loss(keys, keys, CONFLICT_BACKOFF_MAX),
             Some(Some(changed)) => self.after_loss(keys, slice::from_ref(changed), CONFLICT_BACKOFF_MAX),
             // The attempt only read that key. Taking turns at its other keys would just hold up their writers.
-            Some(None) => self.after_loss(&[], &[], CONFLICT_BACKOFF_MAX),
+            Some(None) => {
+                self.leave_after_loss(&[]);
+                self.after_loss(&[], &[], CONFLICT_BACKOFF_MAX)
+            }
         }
     }
 
@@ -131,19 +134,24 @@ impl<'a> Contender<'a> {
             return Delay::Queue;
         }
 
-        let losses = self.conflicts + self.aborts;
         let backoff = match self.ticket.as_ref().and_then(|ticket| ticket.record_loss(contended)) {
-            Some(queue_losses) => self.budget.backoff(losses.max(queue_losses), QUEUE_BACKOFF_MAX),
+            Some(queue_losses) => self.budget.backoff(queue_losses, QUEUE_BACKOFF_MAX),
             None => {
                 // Only an outside writer is in the way, so don't hold up the writers of the call's other keys.
-                self.join(contended);
-                self.budget.backoff(losses, backoff_max)
+                self.leave_after_loss(contended);
+                self.budget.backoff(self.conflicts + self.aborts, backoff_max)
             }
         };
         if let Some(ticket) = &self.ticket {
             ticket.keep_turn_until(contended, Instant::now() + backoff);
         }
         Delay::Backoff(backoff)
+    }
+
+    fn leave_after_loss(&mut self, kept: &[Bytes]) {
+        if let Some(ticket) = &mut self.ticket {
+            ticket.leave_after_loss(kept);
+        }
     }
 
     /// Returns whether no other call is in any of this call's queues.

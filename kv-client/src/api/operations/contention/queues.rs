@@ -84,6 +84,15 @@ struct Priority {
     call: u64,
 }
 
+/// Why a call leaves a queue, which determines how many calls the queue admits next.
+#[derive(Clone, Copy)]
+enum Exit {
+    Wrote,
+    WroteNothing,
+    /// The call wanted to write the key, but had a conflict on another key.
+    LostElsewhere,
+}
+
 struct Queue {
     /// The calls in order of priority, including the admitted ones.
     calls: VecDeque<(Priority, Arc<Notify>)>,
@@ -118,17 +127,21 @@ impl Queue {
     }
 
     /// Removes a call, and admits the next ones if it had been admitted.
-    fn remove(&mut self, priority: Priority, has_written: bool) {
+    fn remove(&mut self, priority: Priority, exit: Exit) {
         let position = self.position(priority).ok();
         if let Some(position) = position {
             self.calls.remove(position);
         }
 
-        if has_written {
-            self.losses = self.losses.saturating_sub(1);
-            self.admit(1, 0);
-        } else if position.is_some_and(|position| position < self.limit) {
-            self.admit(self.limit + 1, self.limit - 1);
+        let was_admitted = position.is_some_and(|position| position < self.limit);
+        match exit {
+            Exit::Wrote => {
+                self.losses = self.losses.saturating_sub(1);
+                self.admit(1, 0);
+            }
+            Exit::WroteNothing if was_admitted => self.admit(self.limit + 1, self.limit - 1),
+            Exit::LostElsewhere if was_admitted => self.admit(self.limit, self.limit - 1),
+            Exit::WroteNothing | Exit::LostElsewhere => {}
         }
     }
 
@@ -163,7 +176,7 @@ impl<'a> Ticket<'a> {
     /// Joins the queues of `keys`, creating them if necessary, and leaves all other queues. Returns whether the call
     /// has to wait.
     pub(super) fn join(&mut self, keys: &[Bytes]) -> bool {
-        self.leave(|key| !keys.contains(key), false);
+        self.leave(|key| !keys.contains(key), Exit::WroteNothing);
         self.keys = keys.to_vec();
 
         let mut queues = self.queues.lock(self.speed);
@@ -186,14 +199,19 @@ impl<'a> Ticket<'a> {
 
     /// Leaves all queues after the call has written their keys.
     pub(super) fn leave_after_write(&mut self) {
-        self.leave(|_| true, true);
+        self.leave(|_| true, Exit::Wrote);
     }
 
-    fn leave(&mut self, is_left: impl Fn(&Bytes) -> bool, has_written: bool) {
+    /// Leaves all queues but those of `kept`, after a conflict that had nothing to do with the other keys.
+    pub(super) fn leave_after_loss(&mut self, kept: &[Bytes]) {
+        self.leave(|key| !kept.contains(key), Exit::LostElsewhere);
+    }
+
+    fn leave(&mut self, is_left: impl Fn(&Bytes) -> bool, exit: Exit) {
         let mut queues = self.queues.lock(self.speed);
         for key in self.keys.extract_if(.., |key| is_left(key)) {
             let Some(queue) = queues.get_mut(&key) else { continue };
-            queue.remove(self.priority, has_written);
+            queue.remove(self.priority, exit);
             if queue.calls.is_empty() {
                 queues.remove(&key);
             }
@@ -259,6 +277,6 @@ impl<'a> Ticket<'a> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.leave(|_| true, false);
+        self.leave(|_| true, Exit::WroteNothing);
     }
 }
