@@ -20,6 +20,8 @@ class Run:
     """A line of steps.jsonl."""
 
     step: str
+    description: str
+    """What the step checked at the time of this run. It may check more today."""
     date: str
     version: str
     commit: str
@@ -94,6 +96,7 @@ def sums(lines: str) -> dict[str, float]:
 def add(records: Path, ended: argparse.Namespace) -> None:
     run = Run(
         step=ended.step,
+        description=ended.description,
         date=datetime.datetime.now(datetime.UTC).date().isoformat(),
         version=version_in(git("show", f"{ended.commit.removesuffix(CHANGED)}:Cargo.toml")),
         commit=ended.commit,
@@ -145,14 +148,13 @@ def table(steps: list[str], runs: list[Run], version: str) -> str:
     missing = 0
     for step in steps:
         name, description = step.split(maxsplit=1)
-        check = f"`{name}`: {description}"
         match shown([run for run in runs if run.step == name], version):
             case [last, *larger]:
                 current += last.version == version
-                rows.append(f"| {check} | {cells(last, larger, version)} |")
+                rows.append(f"| `{name}`: {last.description} | {cells(last, larger, version)} |")
             case _:
                 missing += 1
-                rows.append(f"| {check} | | | **no record** |")
+                rows.append(f"| `{name}`: {description} | | | **no record** |")
 
     older = len(steps) - current - missing
     summary = f"Checks last run on version {version}: {current}. On an older one: {older}. Without a record: {missing}."
@@ -178,6 +180,7 @@ def main() -> None:
     commands.add_parser("checkout", help="print the commit of the working tree").add_argument("step")
     commands.add_parser("has-passed", parents=[run], help="exit with 0 if this run need not be repeated")
     adding = commands.add_parser("add", parents=[run], help="record a run, with the notes on standard input")
+    adding.add_argument("--description", required=True, help="what the step checks")
     adding.add_argument("--result", required=True, choices=["passed", "incomplete", "failed"])
     adding.add_argument("--counts", required=True, type=Path, help="a file with lines such as `200 seeds`")
     commands.add_parser("table", help="write the table for the steps on standard input")

@@ -82,6 +82,15 @@ def test_a_step_that_has_passed_runs_again_only_on_other_code_or_on_request(firs
     assert "+changes" in rows("alerts")[0]
 
 
+def test_a_row_describes_the_check_as_it_was_when_it_ran() -> None:
+    run(".ci/long alerts")
+    run("sed -i 's/the alert rules pass their tests/the rules and the dashboard pass/' .ci/long && .ci/long --table")
+    assert "| `alerts`: the alert rules pass their tests |" in PAGE.read_text()
+
+    run(".ci/long alerts")
+    assert "| `alerts`: the rules and the dashboard pass |" in PAGE.read_text()
+
+
 def test_a_stopped_run_goes_on_with_the_step_that_it_did_not_finish() -> None:
     program("cargo-deny", "kill -TERM $(cat target/pid); exit 1")
     run("echo $$ >target/pid && exec .ci/long alerts deny", status=143)
