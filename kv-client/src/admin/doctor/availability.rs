@@ -19,6 +19,9 @@ use crate::{
     text::shown,
 };
 
+/// The end of the problem that a replica reports if its leader doesn't have entries that the replica has committed.
+const COMMITTED_ENTRIES_DIFFER: &str = "at an index that is committed here";
+
 /// The availability checks, ordered so that causes are reported before their effects.
 pub(super) const CHECKS: &[Check] =
     &[leaders, restore, unresponsive_nodes, unready_nodes, links, corrupt_replicas, tolerance, zones, stuck];
@@ -88,9 +91,19 @@ fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
     let shards: BTreeSet<_> =
         evidence.layout.nodes.iter().flat_map(failed_replicas).map(|it| ShardId(it.shard)).collect();
     let what = format!("Corruption in {} on {nodes}: {problem}", shard_names(&Vec::from_iter(shards)));
-    let advice = "Read the node's log, check its disk and memory, and restart it. A restart does not help if all \
-                  replicas of a shard have lost their state. In that case, `kv restore` recovers its keys from a \
-                  backup.";
+
+    // In this case the replica that is out of service is probably the only intact one.
+    let has_diverged = |node: &Node| failed_replicas(node).any(|it| it.trouble.ends_with(COMMITTED_ENTRIES_DIFFER));
+    let advice = match evidence.nodes_with(|node| has_diverged(node).then_some(())) {
+        Some((nodes, ())) => format!(
+            "Another node has probably lost acknowledged writes, because it was started from an older copy or its disk \
+             ignores syncs. Stop {nodes} and copy the data directory before any restart or replacement, because it may \
+             hold the only copy of those writes."
+        ),
+        None => "Read the node's log, check its disk and memory, and restart it. A restart does not help if all \
+                 replicas of a shard have lost their state. In that case, `kv restore` recovers its keys from a backup."
+            .to_owned(),
+    };
     Some(Finding::warning("replica-damaged", what, advice))
 }
 

@@ -96,6 +96,34 @@ fn index_memory(used_mib: [u64; 3], limit_mib: u64) -> Option<Finding> {
     finding_with_id("index-memory", vitals, false)
 }
 
+/// Returns the advice for corrupt replicas, given the problem that each node reports for its replica of shard 1.
+fn corrupt_replica_advice(problems: [&str; 3]) -> String {
+    let mut answers: BTreeMap<NodeId, Answer> = BTreeMap::new();
+    for (node, problem) in (1..=3).zip(problems) {
+        let mut status = status_of(node, v1::Vitals::default(), false);
+        status.shards[1].trouble = problem.to_owned();
+        answers.insert(NodeId(node), Ok((status, SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH)));
+    }
+
+    let findings = Checkup::of(ClusterId(1), &map_of_three(), answers).findings;
+    findings.into_iter().find(|finding| finding.id == "replica-damaged").unwrap().advice
+}
+
+#[test]
+fn a_replica_whose_committed_entries_the_leader_lacks_must_be_preserved() {
+    let other = "out of service: a panic";
+    assert!(corrupt_replica_advice([other, "", ""]).contains("check its disk and memory"));
+
+    for diverged in [
+        "out of service: a leader's log differs from this one at an index that is committed here",
+        "out of service: a leader's snapshot differs from this log at an index that is committed here",
+    ] {
+        let advice = corrupt_replica_advice([other, "", diverged]);
+        assert!(advice.contains("Stop node 3 and copy"), "{advice}");
+        assert!(!advice.contains("check its disk and memory"), "{advice}");
+    }
+}
+
 #[test]
 fn a_slow_node_is_named_with_the_advice_for_its_reason() {
     for (reason, symptom, advice, other_advice) in
