@@ -105,6 +105,23 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_node_that_bootstraps_a_cluster_alone_warns_once() {
+    record();
+    let work = async {
+        let mut cluster = start(1, |config| config.listens_before_founding = true).await;
+        restart(&mut cluster, 1).await;
+        client(&cluster).await.status().await.unwrap().cluster
+    };
+
+    let id = work.instrument(tracing::info_span!("alone")).await;
+    let mut warnings = lines("alone", Level::WARN);
+    warnings.retain(|line| line.contains("--cluster-id"));
+    assert_eq!(warnings.len(), 1, "{warnings:#?}");
+    assert!(warnings[0].contains(&format!("cluster={id}")), "{warnings:#?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_holds_the_level_is_never_taken_for_an_old_build() {
     record();
     let work = async {
