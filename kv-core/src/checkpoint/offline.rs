@@ -3,9 +3,10 @@
 use crate::{
     checkpoint::{
         chain::{
-            SetContent,
+            Chain, SetContent,
             confirmed::{confirmed_name, read_confirmed, record_confirmed},
-            directory, read_set_content, set_directory, set_numbers, staging_directory, sync_names,
+            directory, read_set_content, read_set_content_without, set_directory, set_numbers, staging_directory,
+            sync_names,
         },
         format::{
             FileKind,
@@ -30,7 +31,8 @@ pub struct CheckpointVerification {
     /// The footer of the newest checkpoint whose files are all intact, if any.
     pub newest_intact: Option<Footer>,
     /// The corrupt checkpoints that the node would try on startup before the newest intact one. Each is identified by
-    /// the path of its newest file.
+    /// the path of its newest file. This includes a corrupt base whose compaction inputs still exist, because the node
+    /// would prefer the base to those inputs.
     pub corrupt: Vec<String>,
     /// Whether a checkpoint lies beyond the end of the Raft log, which means that the disk lost fsynced entries.
     pub is_log_truncated: bool,
@@ -62,8 +64,19 @@ pub fn verify_checkpoints(
 
     let mut found = Vec::new();
     let mut contents = Vec::new();
+    let mut failed = Vec::new();
     for place in &places {
-        let content = read_set_content(files, place)?;
+        // Assemble the chains as the node will once the corrupt bases are removed, so that newer deltas build on the
+        // inputs of those bases.
+        let mut content = read_set_content(files, place)?;
+        let mut excluded = Vec::new();
+        for base in bases_with_inputs(&content) {
+            if let Err(error) = verify_files(files, place, std::slice::from_ref(&base), read) {
+                failed.push((format!("{place}/{base}"), error));
+                excluded.push(base);
+                content = read_set_content_without(files, place, &excluded)?;
+            }
+        }
         found.extend(content.chains.iter().map(|chain| (chain.clone(), place)));
         contents.push((place, content));
     }
@@ -75,18 +88,18 @@ pub fn verify_checkpoints(
     let is_log_truncated = found.iter().any(|(chain, _)| chain.footer.header.index > last);
 
     let mut newest_intact = None;
-    let mut corrupt = Vec::new();
-    let mut skipped = Vec::new();
     for (chain, place) in found {
         let names = chain.names();
-        let Err(CorruptFile(reason)) = verify_files(files, place, &names, read) else {
+        let Err(error) = verify_files(files, place, &names, read) else {
             newest_intact = Some(chain.footer);
             break;
         };
         let Some(newest) = names.last() else { continue };
-        skipped.push(format!("{place}/{newest} can't be used: {reason}"));
-        corrupt.push(format!("{place}/{newest}"));
+        failed.push((format!("{place}/{newest}"), error));
     }
+    let mut skipped: Vec<_> =
+        failed.iter().map(|(path, CorruptFile(reason))| format!("{path} can't be used: {reason}")).collect();
+    let corrupt = failed.into_iter().map(|(path, _)| path).collect();
 
     let reached = newest_intact.as_ref().map(|footer| footer.header.index);
     for (place, content) in contents {
@@ -95,6 +108,15 @@ pub fn verify_checkpoints(
             .extend(content.corrupt.into_iter().map(|CorruptFile(reason)| format!("{reason} (the file is damaged)")));
     }
     Ok(CheckpointVerification { newest_intact, corrupt, is_log_truncated, skipped })
+}
+
+/// Returns the names of the bases whose state is also held by a complete chain of older files, which are the inputs of
+/// the major compaction that wrote the base. A compacted delta has no such chain, since it overwrites its newest input.
+fn bases_with_inputs(content: &SetContent) -> Vec<String> {
+    let (bases, longer): (Vec<_>, Vec<_>) = content.chains.iter().partition(|chain| chain.files.len() == 1);
+    let state = |footer: &Footer| (footer.header.index, footer.digest);
+    let has_inputs = |base: &Footer| longer.iter().any(|chain| state(&chain.footer) == state(base));
+    bases.into_iter().filter(|base| has_inputs(&base.footer)).flat_map(Chain::names).collect()
 }
 
 /// Returns an error message for each checkpoint that is unusable because one of its files is missing. Checkpoints up to

@@ -135,9 +135,18 @@ pub(crate) struct SetContent {
 
 /// Lists the files in a file set's directory and assembles them into chains. Reads only the footer of each file.
 pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
+    read_set_content_without(files, directory, &[])
+}
+
+/// Like [`read_set_content`], but treats the files named in `excluded` as if they had been removed.
+pub(crate) fn read_set_content_without(
+    files: &mut dyn FileDisk,
+    directory: &str,
+    excluded: &[String],
+) -> Result<SetContent, DiskError> {
     let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), corrupt: Vec::new() };
     let mut trailers = Vec::new();
-    for name in files.list(directory)? {
+    for name in files.list(directory)?.into_iter().filter(|name| !excluded.contains(name)) {
         let Some(meant) = parse_file_name(&name) else {
             if name.ends_with(UNFINISHED_SUFFIX) {
                 content.unfinished.push(name);

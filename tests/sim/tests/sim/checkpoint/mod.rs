@@ -19,6 +19,7 @@ mod install;
 mod large_values;
 mod levels;
 mod offers;
+mod offline;
 mod rounds;
 mod scrub;
 mod split_copy;
