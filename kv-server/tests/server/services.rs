@@ -279,7 +279,10 @@ async fn the_data_of_another_cluster_is_refused_by_the_members() {
     let mut one = start_cluster(3, 4, |_| {}).await;
     let mut other = start_cluster(3, 4, |_| {}).await;
     one.kill(3).unwrap();
-    other.kill(3).unwrap();
+    // The node also dials the addresses in its stored shard map, and would rejoin its own cluster if that still ran.
+    for node in 1..=3 {
+        other.kill(node).unwrap();
+    }
     let stranger = start(in_place_of(&one, 3, other.data(3))).await;
     let ending = timeout(TIMEOUT, stranger.ended()).await.unwrap();
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
