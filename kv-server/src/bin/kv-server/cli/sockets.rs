@@ -51,7 +51,7 @@ pub(crate) struct Sockets {
     /// [default: 1024].
     #[arg(long, env = "KV_SOCKETS_ANONYMOUS_SOCKETS", value_name = "COUNT", value_parser = count)]
     anonymous_sockets: Option<usize>,
-    /// Maximum size of a request [default: 64KiB]. Clients that authenticate with an all-permissions ticket are exempt.
+    /// Maximum size of a request [default: 64KiB]. Clients with an all-permissions ticket may always send 4 MiB.
     #[arg(long, env = "KV_SOCKETS_REQUEST_BYTES", value_name = "SIZE", value_parser = size)]
     request_bytes: Option<usize>,
     /// Maximum number of WebSockets for each user, as named in the authentication ticket [default: 16].
