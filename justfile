@@ -12,6 +12,11 @@ fix:
     cargo fmt --all
     cargo clippy --fix --allow-dirty --workspace --all-targets
 
+# Formats one crate, and runs its unit tests with incremental compilation. Further arguments go to `cargo test`.
+quick crate *args:
+    cargo fmt --package {{crate}}
+    CARGO_INCREMENTAL=1 cargo test --locked --package {{crate}} --lib {{args}}
+
 # The checks that take hours, with their records: `just long --list`, `just long seeds fuzz`.
 long *steps:
     .ci/long {{steps}}
