@@ -137,6 +137,10 @@ fn every_command_is_one_that_exists() {
                 assert!(ci.contains(&line), "{line}");
             }
             ["cargo", "playground"] => {}
+            ["just", recipe, ..] => {
+                let is_recipe = |line: &str| line.split([' ', ':']).next() == Some(recipe);
+                assert!(read("justfile").lines().any(is_recipe), "{line}");
+            }
             ["cargo", "run" | "build", ..] => {
                 let has = binaries(after("-p").unwrap());
                 assert!(after("--bin").is_none_or(|name| has.iter().any(|binary| binary == name)), "{line}");
