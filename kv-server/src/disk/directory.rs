@@ -114,8 +114,28 @@ pub struct DataDirectory {
 /// are dropped.
 #[derive(Clone, Debug)]
 pub struct DirectoryLock {
-    /// The open lock file. Closing it releases the lock.
-    pub(super) _file: Arc<File>,
+    _file: Arc<LockedFile>,
+}
+
+impl DirectoryLock {
+    /// Takes ownership of a lock file that this process has locked.
+    pub(super) fn new(file: File) -> Self {
+        Self { _file: Arc::new(LockedFile(file)) }
+    }
+}
+
+/// A locked file, which is unlocked when it is dropped.
+///
+/// Closing the file is not enough. A child process that another thread is spawning shares the open file until it calls
+/// `exec`, and would keep a node from restarting in the meantime.
+#[derive(Debug)]
+struct LockedFile(File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        // If this fails, the lock is still released when the last descriptor is closed.
+        let _unlocked = self.0.unlock();
+    }
 }
 
 /// The reason why a data directory can't be used. The message tells the operator what to do.
@@ -219,14 +239,7 @@ impl DataDirectory {
             )));
         }
 
-        Ok(Self {
-            path: path.to_owned(),
-            root,
-            guarded: None,
-            identity,
-            joiner,
-            lock: DirectoryLock { _file: Arc::new(lock) },
-        })
+        Ok(Self { path: path.to_owned(), root, guarded: None, identity, joiner, lock: DirectoryLock::new(lock) })
     }
 
     /// Returns the node's identity, or `None` if the directory was never used. A joining node has id 0 until the
@@ -602,5 +615,15 @@ mod tests {
         let failure = Failure::from(DirectoryError::Damaged("identity is damaged".to_owned()));
         assert_eq!(failure.trouble, Trouble::Damaged);
         assert!(failure.message.contains("The node can't rejoin"), "{failure}");
+    }
+
+    #[test]
+    fn a_descriptor_that_a_child_process_inherited_does_not_keep_the_directory_locked() {
+        let path = tempfile::tempdir().unwrap();
+        let file = lock(&path.path().into()).unwrap();
+        let _inherited = file.try_clone().unwrap();
+
+        drop(DirectoryLock::new(file));
+        DataDirectory::open(path.path(), NODE).unwrap();
     }
 }

@@ -6,7 +6,6 @@ mod owner;
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
     time::SystemTime,
 };
 
@@ -62,7 +61,7 @@ impl OfflineDirectory {
             return Err(not_usable(&format!("is not a node's data directory: it has no `{IDENTITY_PATH}`")));
         }
 
-        let locked = DirectoryLock { _file: Arc::new(lock(&path.into())?) };
+        let locked = DirectoryLock::new(lock(&path.into())?);
         let owner = Owner::of(path)?;
         owner.iter().try_for_each(Owner::chown_lock)?;
         for name in ["log", "checkpoints", SET_ASIDE] {
