@@ -117,14 +117,23 @@ impl Directories {
             return Err(DirectoryError::Foreign(reason));
         }
 
+        let occupied = || {
+            DirectoryError::Foreign(format!(
+                "the data directory was deleted, and another directory, file or link is at {home}; move that one away"
+            ))
+        };
+        let found = if_present(DataPath::from(&self.original_path).lstat()).map_err(failed)?;
+        if found.is_some_and(|found| !found.kind.is_dir()) {
+            return Err(occupied());
+        }
+
         // The host's additional members may already have recreated their subdirectories.
         directory::create_synced(&self.original_path)?;
         let successor = DataPath::hold(&self.original_path).map_err(failed)?;
         let names = successor.list().map_err(failed)?;
         let is_link = self.original_path.symlink_metadata().map_err(failed)?.is_symlink();
         if is_link || !names.iter().all(|name| name.as_encoded_bytes().starts_with(b"member-")) {
-            let reason = format!("the data directory was deleted, and another one is at {home}; move that one away");
-            return Err(DirectoryError::Foreign(reason));
+            return Err(occupied());
         }
 
         self.root.hold_instead(&successor).map_err(failed)?;
@@ -190,4 +199,29 @@ fn broken_link(path: &DataPath) -> io::Error {
         shown_path(path.relative())
     );
     io::Error::new(io::ErrorKind::ResourceBusy, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deleted_directory_is_recreated_once_the_dangling_link_at_its_path_is_moved_away() {
+        let parent = tempfile::tempdir().unwrap();
+        let home = parent.path().join("data");
+        let moved = parent.path().join("moved");
+        fs::create_dir(&home).unwrap();
+        let directories = Directories::new(DataPath::hold(&home).unwrap());
+
+        fs::rename(&home, &moved).unwrap();
+        std::os::unix::fs::symlink(&moved, &home).unwrap();
+        fs::remove_dir(&moved).unwrap();
+        let error = directories.relock().unwrap_err().to_string();
+        assert!(error.contains("move that one away"), "{error}");
+        assert!(home.is_symlink());
+
+        fs::remove_file(&home).unwrap();
+        directories.relock().unwrap();
+        assert!(home.join(LOCK_PATH).is_file());
+    }
 }
