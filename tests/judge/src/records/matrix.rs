@@ -125,6 +125,7 @@ pub const ROWS: &[Row] = &[
         "no duplicates",
         "L S O A",
     ),
+    row("forwarded client calls that stall and arrive late", NONE, "no", &["stall"], "", "O"),
     row(
         "pauses longer than an election; a leader that is unaware of its successor",
         &["pause", "zombie", "pause-in-turn", "pause-after-sync", "leader-unaware"],
