@@ -115,14 +115,14 @@ fn a_short_command_is_repeated_until_it_has_met_faults() {
 #[test]
 #[ignore = "slow"]
 fn each_fault_of_an_application_reaches_its_copies() {
-    // Each copy of the script exits once the history contains every fault and the script has itself observed the
-    // process faults (pause and restart).
+    // Each copy of the script exits once one of its puts has been acknowledged, the history contains every fault, and the
+    // script has itself observed the process faults (pause and restart).
     let script = r#"trap 'touch resumed' CONT
         [ -e "started-$KV_TEST_COPY" ] && touch restarted
         touch "started-$KV_TEST_COPY"
         met() { for fault; do grep -q "\"$fault\"" "$KV_TEST_DIRECTORY/run.jsonl" || return; done; }
-        until [ -e resumed ] && [ -e restarted ] && met isolate app-cut app-answers; do
-            "$KV" put "copy/$KV_TEST_COPY" "$KV_TEST_HTTP" --timeout 2s > /dev/null 2>&1
+        until [ -n "$wrote" ] && [ -e resumed ] && [ -e restarted ] && met isolate app-cut app-answers; do
+            "$KV" put "copy/$KV_TEST_COPY" "$KV_TEST_HTTP" --timeout 2s > /dev/null 2>&1 && wrote=yes
             sleep 0.3
         done"#;
     let directory = tempfile::tempdir().unwrap();
