@@ -4,8 +4,9 @@
 //! leader, and a forwarded operation is never forwarded again. [`Relay`] decides which node to try and whether to retry
 //! on another.
 //!
-//! Joins and member state changes are idempotent, so they are retried if their outcome is unknown. Replica plans,
-//! splits and user changes are not.
+//! An attempt whose outcome is unknown may still be applied later. If a retry reported success in the meantime, the
+//! late attempt could undo the operator's next change. Such an attempt is therefore retried only if a duplicate is
+//! harmless at any time: a read, an audit event, a join, or accepting the plan.
 
 use std::{
     sync::Arc,
@@ -217,8 +218,9 @@ async fn execute(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Admi
     let command = command(&operation)?;
     let (kind, is_forwarded) = match &operation {
         AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
-        AdminOperation::Policy(request) => (OperationKind::SessionWrite, request.forwarded),
-        AdminOperation::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
+        AdminOperation::Policy(request) if request.change.is_none() => (OperationKind::Read, request.forwarded),
+        AdminOperation::Policy(request) => (OperationKind::Write, request.forwarded),
+        AdminOperation::ChangeNode(request) => (OperationKind::Write, request.forwarded),
         AdminOperation::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::UserStore { command, is_forwarded, .. } => match **command {
             UserStoreCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
