@@ -37,13 +37,11 @@ import {
 } from "./params.js";
 import { type Committed, Entry, readPublished, readWatchEvent, type WatchEvent } from "./results.js";
 import { type Source, type Stream, startStream } from "./stream.js";
-import { openPrefixes, readTicket, ticketKey, ticketValue } from "./tickets.js";
+import { readTicket, ticketKey, ticketValue } from "./tickets.js";
 import { Topic } from "./topic.js";
 import type * as wire from "./wire.js";
 
 const PAGE_SIZE = 100;
-/** Maximum number of prefixes that a client logs a warning for. A backend issues tickets continuously. */
-const MOST_WARNINGS = 10;
 
 const ARGUMENTS = { key: bytes, value: bytes, by: integer, ttl: duration };
 const LIFETIME = { ttl: duration, keepTtl: flag };
@@ -104,7 +102,6 @@ function watchSource(options: WatchOptions, rules?: Rules): Source<WatchEvent> {
 /** A client for a cluster's keys, topics and tickets. All calls share one WebSocket. */
 export class Client {
   readonly #calls: Calls;
-  readonly #warned = new Set<string>();
 
   constructor(calls: Calls) {
     this.#calls = calls;
@@ -228,15 +225,6 @@ export class Client {
     const value = ticketValue(rights);
     const { ttl } = encodeOptions(options, { ttl: duration });
     check(ttl || rights.all, "ttl", 'given for a ticket, such as { ttl: "1h" }');
-
-    for (const prefix of openPrefixes(rights)) {
-      if (this.#warned.has(prefix) || this.#warned.size >= MOST_WARNINGS) continue;
-
-      this.#warned.add(prefix);
-      const given = JSON.stringify(prefix);
-      const neighbour = JSON.stringify(`${prefix}1`);
-      this.#calls.connection.log(`the prefix ${given} also covers ${neighbour}; for one key use readKeys or writeKeys`);
-    }
 
     const ticket = randomHex(32);
     await this.put(await ticketKey(ticket), value, options);

@@ -116,8 +116,8 @@ export interface Rights {
   subscribe?: readonly string[];
   publish?: readonly string[];
   /**
-   * Key prefixes that the holder may read. Here and in `write`, `profile/7` also covers `profile/71`. `write` does not
-   * imply `read`.
+   * Key prefixes that the holder may read. Here and in `write`, each must end in a separator, as in `profile/7/`.
+   * `write` does not imply `read`.
    */
   read?: readonly string[];
   write?: readonly string[];

@@ -23,6 +23,8 @@ const prefixes = listOf((value, name) => {
   const overlaps = ["topics/", "tickets/"].some((own) => own.startsWith(prefix) || prefix.startsWith(own));
   check(!overlaps, name, "a prefix that overlaps neither topics/ nor tickets/");
   check(!prefix.endsWith("*"), name, "a plain prefix, without a final *");
+  const advice = 'a prefix with a final separator, as "a/7" also covers "a/71"; for a key use readKeys or writeKeys';
+  check(!/[\p{L}\p{N}]$/u.test(prefix), name, advice);
   return prefix;
 });
 
@@ -64,9 +66,4 @@ export function ticketValue(rights: Rights): string {
   check(!(rights.all && isNarrow), "all", "the only right");
   check(toBytes(value).length <= MOST_RIGHTS_BYTES, "the rights", `at most ${MOST_RIGHTS_BYTES} bytes of JSON`);
   return value;
-}
-
-/** Returns the read and write prefixes that end in a letter or digit. These were usually meant as single keys. */
-export function openPrefixes({ read = [], write = [] }: Rights): string[] {
-  return [...read, ...write].filter((prefix) => /[\p{L}\p{N}]$/u.test(prefix));
 }

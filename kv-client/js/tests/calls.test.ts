@@ -194,6 +194,8 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
     [() => kv.get("a", { timeout: 60_001 }), /timeout/],
     [() => kv.get("a", { timeout: "5s" as never }), /a number of/],
     [() => kv.createTicket({ user: "ada", read: ["a/*"] }, { ttl: "1h" }), /plain prefix/],
+    [() => kv.createTicket({ user: "ada", read: ["a/7"] }, { ttl: "1h" }), /final separator/],
+    [() => kv.createTicket({ user: "ada", write: ["a/zoé"] }, { ttl: "1h" }), /final separator/],
     [() => kv.createTicket({ user: "ada", writeKeys: ["tickets/0"] }, { ttl: "1h" }), /outside/],
     [() => kv.createTicket({ user: "ada", all: true, readKeys: ["a"] }), /only right/],
     [async () => kv.topic("a").subscribe({} as never, (() => {}) as never), /first argument/],
@@ -201,7 +203,7 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
     [() => kv.createTicket({ user: "" }, { ttl: "1h" }), /user/],
     [() => kv.createTicket({ user: "ada", read: ["t"] }, { ttl: "1h" }), /overlaps/],
     [() => kv.createTicket({ user: "ada", publish: ["a*b"] }, { ttl: "1h" }), /publish/],
-    [() => kv.createTicket({ user: "ada", all: true, read: ["a"] }), /only right/],
+    [() => kv.createTicket({ user: "ada", all: true, read: ["a/"] }), /only right/],
   ];
 
   for (const [mistake, message] of mistakes) await assert.rejects(mistake, { name: "TypeError", message });
