@@ -1,7 +1,5 @@
-// A program that speaks what the WebSocket protocol gained in release 0.1.5, in literal frames.
+// Checks batches, tickets for single keys and heartbeats in the WebSocket protocol `kv.v1`, with literal frames.
 // transcript.ts explains the notation.
-//
-// It is never changed. What a later release adds belongs into a file of its own.
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
@@ -26,7 +24,7 @@ async function greet(ticket: string, all: boolean): Promise<Transcript> {
   return peer;
 }
 
-test("the frames of 0.1.5 spread messages, and publish batches", async () => {
+test("frames spread messages, and publish batches", async () => {
   const backend = await greet(playground.ticket, true);
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"create_topic","params":{"topic":"wide","partitions":2,"timeout":"60s"}}
@@ -53,7 +51,7 @@ test("the frames of 0.1.5 spread messages, and publish batches", async () => {
   `);
 });
 
-test("a ticket of 0.1.5 names single keys, and beats announce a long message and the ticket's end", async () => {
+test("a ticket names single keys, and beats announce a long message and the ticket's end", async () => {
   const key = "tickets/a8ae6e6ee929abea3afcfc5258c8ccd6f85273e0d4626d26c7279f3250f77c8e";
   const backend = await greet(playground.ticket, true);
   await backend.play(`

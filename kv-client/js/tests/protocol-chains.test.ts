@@ -1,7 +1,5 @@
-// A program that uses everything that the WebSocket protocol gained in release 0.1.6, in literal frames.
+// Checks chained writes in the WebSocket protocol `kv.v1`, with literal frames.
 // transcript.ts explains the notation.
-//
-// Never change it: additions of a later release belong in a file of their own.
 
 import { after, test } from "node:test";
 import { startPlayground } from "../examples/playground.js";
@@ -25,7 +23,7 @@ async function greet(): Promise<Transcript> {
   return peer;
 }
 
-test("each write method of 0.1.6 can follow the previous write", async () => {
+test("each write method can follow the previous write", async () => {
   const backend = await greet();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"put","params":{"key":"count","value":"1","timeout":"60s"}}
@@ -47,7 +45,7 @@ test("each write method of 0.1.6 can follow the previous write", async () => {
   `);
 });
 
-test("a write of 0.1.6 runs after a conflict, but not after a write that the socket server rejected", async () => {
+test("a write runs after a conflict, but not after a write that the socket server rejected", async () => {
   const backend = await greet();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"put","params":{"key":"seat","value":"a","if_revision":"7","timeout":"60s"}}

@@ -1,7 +1,5 @@
-// A program that speaks the WebSocket protocol of release 0.1.4 in literal frames: each method, parameter and field.
+// Checks the documented WebSocket protocol `kv.v1` with literal frames: each method, parameter and field.
 // transcript.ts explains the notation.
-//
-// It is never changed. What a later release adds belongs into a file of its own.
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
@@ -34,7 +32,7 @@ async function openBackend(url?: URL): Promise<Transcript> {
 // It waits for its first beat while the other tests run.
 const idle = await openBackend();
 
-test("the frames of 0.1.4 write and read keys", async () => {
+test("frames write and read keys", async () => {
   const backend = await openBackend();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"put","params":
@@ -74,7 +72,7 @@ test("the frames of 0.1.4 write and read keys", async () => {
   `);
 });
 
-test("the frames of 0.1.4 scan", async () => {
+test("frames scan", async () => {
   const backend = await openBackend();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"transact","params":
@@ -95,7 +93,7 @@ test("the frames of 0.1.4 scan", async () => {
   `);
 });
 
-test("the frames of 0.1.4 run a transaction", async () => {
+test("frames run a transaction", async () => {
   const backend = await openBackend();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"create_topic","params":{"topic":"orders","timeout":"60s"}}
@@ -118,7 +116,7 @@ test("the frames of 0.1.4 run a transaction", async () => {
   `);
 });
 
-test("the frames of 0.1.4 watch", async () => {
+test("frames watch", async () => {
   const backend = await openBackend();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"put","params":{"key":"w/a","value":"1","timeout":"60s"}}
@@ -152,7 +150,7 @@ test("the frames of 0.1.4 watch", async () => {
   `);
 });
 
-test("the frames of 0.1.4 manage topics", async () => {
+test("frames manage topics", async () => {
   const backend = await openBackend();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"create_topic","params":
@@ -182,7 +180,7 @@ test("the frames of 0.1.4 manage topics", async () => {
   `);
 });
 
-test("the frames of 0.1.4 publish and subscribe", async () => {
+test("frames publish and subscribe", async () => {
   const backend = await openBackend();
   await backend.play(`
     > {"jsonrpc":"2.0","id":1,"method":"create_topic","params":
@@ -227,7 +225,7 @@ test("the frames of 0.1.4 publish and subscribe", async () => {
   `);
 });
 
-test("the frames of 0.1.4 issue, use and revoke a ticket", async () => {
+test("frames issue, use and revoke a ticket", async () => {
   const backend = await openBackend();
   const rights = '{"user":"ada","subscribe":["room.*"],"publish":["room.7"],"read":["p/"],"write":["p/ada/"]}';
   await backend.play(`
@@ -266,7 +264,7 @@ test("the frames of 0.1.4 issue, use and revoke a ticket", async () => {
   assert.equal(await ada.closed, 1008);
 });
 
-test("mistakes get the codes of 0.1.4", async () => {
+test("mistakes get their documented codes", async () => {
   const backend = await openBackend();
   await backend.play(`
     > no JSON
@@ -288,7 +286,7 @@ test("mistakes get the codes of 0.1.4", async () => {
   assert.equal(await stranger.closed, 1009);
 });
 
-test("an overloaded server names a pause, and closes with the code of 0.1.4", async (context) => {
+test("an overloaded server names a pause, and closes with the documented code", async (context) => {
   const server = await startSocketServer(playground, "--user-sockets", "1");
   context.after(() => server.stop());
   const backend = await openBackend();
@@ -312,7 +310,7 @@ test("an overloaded server names a pause, and closes with the code of 0.1.4", as
   assert.equal(await second.closed, 1013);
 });
 
-test("a server beats, and asks its sockets to leave, as in 0.1.4", async (context) => {
+test("a server sends heartbeats, and asks its sockets to leave", async (context) => {
   const server = await startSocketServer(playground);
   context.after(() => server.stop());
   const backend = await openBackend(server.url);
