@@ -130,6 +130,9 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
     assert_eq!(connect(addresses.clone()).await.unwrap_err().kind(), ErrorKind::WrongCluster);
     let id = ours.client().await.cluster_id().await.unwrap();
     assert_eq!(connect(format!("{}?cluster={id}", other.url())).await.unwrap_err().kind(), ErrorKind::WrongCluster);
+    let expecting_ours = Client::builder().url(&other.url()).unwrap().cluster(id);
+    let refused = expecting_ours.deadline(Duration::from_secs(60)).connect().await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::WrongCluster);
     connect(format!("{addresses}?cluster={id}")).await.unwrap().put("a", "1").await.unwrap();
     assert_eq!((ours.store.lock().revision(), other.store.lock().seen.len()), (1, 0));
 }

@@ -47,6 +47,15 @@ async fn a_watch_tries_its_zone_first() {
     }
 }
 
+#[tokio::test]
+async fn the_builder_sets_the_zone_like_the_url() {
+    let cluster = cluster();
+    let builder = Client::builder().url(&cluster.url()).unwrap().zone("c");
+    let client = builder.deadline(Duration::from_secs(20)).connect().await.unwrap();
+    assert!(client.watch_prefix("a").await.is_err(), "each of these nodes refuses it");
+    assert_eq!(cluster.store.lock().watched[0].0, 3);
+}
+
 #[test]
 #[cfg(feature = "cli")]
 fn a_context_keeps_its_zone_and_kv_warns_of_one_without_nodes() {

@@ -89,3 +89,19 @@ fn a_registration_is_renewed_after_its_client_is_dropped() -> kv_client::Result<
     assert_eq!(other.get("service")?, None);
     Ok(())
 }
+
+#[test]
+fn a_client_iterates_over_an_async_stream_and_closes() -> kv_client::Result<()> {
+    let kv = MemoryKv::new();
+    let client = Client::new(kv.client())?;
+    client.put_copy("a", b"1")?;
+    assert!(client.try_transaction(|txn| txn.get("a"))?.is_some());
+
+    let entries = client.run(|client| async { client.scan(..).keys_only().stream() });
+    assert_eq!(client.iterate(entries).count(), 1);
+
+    drop(client.lock("lock")?);
+    client.close()?;
+    assert_eq!(Client::new(kv.client())?.get("lock")?, None);
+    Ok(())
+}

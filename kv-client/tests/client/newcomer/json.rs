@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kv_client::{ErrorKind, Outcome, Revision, Transaction, json::Event, testing::MemoryKv};
+use kv_client::{ErrorKind, Outcome, Revision, Transaction, json::Event, testing::MemoryKv, topics::TopicOptions};
 
 #[derive(Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -135,5 +135,21 @@ async fn try_update_writes_nothing_after_an_error() -> Result<(), super::Failed>
     client.put("bad", "[").await?;
     let error = carts.try_update("bad", take_one).await.unwrap_err().downcast::<kv_client::Error>().unwrap();
     assert_eq!((error.kind(), error.key()), (ErrorKind::Invalid, Some(&b"bad"[..])));
+    Ok(())
+}
+
+#[tokio::test]
+async fn topics_and_transactions_publish_json() -> kv_client::Result<()> {
+    let client = MemoryKv::new().client();
+    let topic = client.topic("carts");
+    topic.create(TopicOptions::default()).await?;
+
+    topic.publish_json(&cart(1))?.await?;
+    client.transact(Transaction::new().publish_json(&topic, &cart(2))?).await?;
+    client.transaction(async |txn| txn.publish_json(&topic, &cart(3))).await?;
+
+    let messages = topic.history(0, None, 10).await?;
+    let carts: kv_client::Result<Vec<Cart>> = messages.iter().map(|message| message.json()).collect();
+    assert_eq!(carts?, [cart(1), cart(2), cart(3)]);
     Ok(())
 }

@@ -7,7 +7,7 @@ mod blocking;
 mod json;
 mod watched_map;
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, ops::Bound, path::Path, process::Command};
 
 use kv_client::{Bytes, Client, ErrorKind, Event, Keys, Transaction, testing::MemoryKv};
 
@@ -117,4 +117,23 @@ async fn a_call_is_spawned_and_a_text_watches_one_key() {
         assert!(matches!(watching.unwrap().next().await, Some(Ok(Event::Put(entry))) if entry.key == "a"));
     }
     assert_eq!(client.scan(Keys::range("a".."b")).await.unwrap().len(), 2);
+}
+
+#[test]
+fn each_form_of_range_selects_its_keys() {
+    let ranges: [(Keys, &str); 9] = [
+        (Keys::default(), "abc"),
+        (Keys::all().from("b").to("c"), "b"),
+        (("a".."b").into(), "a"),
+        (("a"..="b").into(), "ab"),
+        (("b"..).into(), "bc"),
+        ((.."b").into(), "a"),
+        ((..="b").into(), "ab"),
+        ((..).into(), "abc"),
+        ((Bound::Excluded("a"), Bound::Unbounded).into(), "bc"),
+    ];
+    for (keys, expected) in ranges {
+        let selected: String = ["a", "b", "c"].into_iter().filter(|key| keys.contains(key)).collect();
+        assert_eq!(selected, expected, "{keys:?}");
+    }
 }

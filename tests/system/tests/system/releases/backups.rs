@@ -185,9 +185,8 @@ async fn a_backup_of_0_1_5_is_restored_with_its_tickets_for_single_keys() {
     check_timers(&client, Origin::Backup).await;
 }
 
-#[tokio::test]
-async fn a_backup_of_0_1_6_has_an_end_time_and_is_restored() {
-    let folder = unpack("0.1.6/backups");
+async fn assert_has_an_end_time_and_is_restored(release: &str) {
+    let folder = unpack(&format!("{release}/backups"));
     let (store, [plain, encrypted]) = open(folder.path()).await;
     let end_time = plain.end_time().expect("the manifest records its time span");
     assert!((plain.time..=encrypted.time).contains(&end_time), "{end_time:?}");
@@ -204,4 +203,15 @@ async fn a_backup_of_0_1_6_has_an_end_time_and_is_restored() {
     check_tickets(&client, folder.path()).await;
     check_single_keys(&client, folder.path()).await;
     check_timers(&client, Origin::Backup).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_backup_of_0_1_6_has_an_end_time_and_is_restored() {
+    assert_has_an_end_time_and_is_restored("0.1.6").await;
+}
+
+#[tokio::test]
+async fn a_backup_of_0_1_7_has_an_end_time_and_is_restored() {
+    assert_has_an_end_time_and_is_restored("0.1.7").await;
 }

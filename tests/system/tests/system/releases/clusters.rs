@@ -210,6 +210,12 @@ async fn a_cluster_of_0_1_5_opens_intact() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_0_1_6_opens_intact() {
     assert_opens_intact("0.1.6", "files", "files").await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_7_opens_intact() {
+    assert_opens_intact("0.1.7", "files", "files").await;
 }

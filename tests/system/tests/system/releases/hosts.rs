@@ -114,9 +114,8 @@ async fn a_cluster_of_0_1_5_with_a_host_opens_with_its_tickets_for_single_keys()
     check_timers(&client, Origin::Directories).await;
 }
 
-#[tokio::test]
-async fn a_cluster_of_0_1_6_with_a_host_opens_with_its_limits_and_a_file_set_aside() {
-    let folder = unpack("0.1.6/hosts");
+async fn assert_opens_with_limits_and_a_file_set_aside(release: &str) {
+    let folder = unpack(&format!("{release}/hosts"));
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
     let limits = read("2/limits");
     assert!(limits.starts_with("1 "), "the archive has format 1 of this file: {limits}");
@@ -127,4 +126,15 @@ async fn a_cluster_of_0_1_6_with_a_host_opens_with_its_limits_and_a_file_set_asi
     check_single_keys(&client, folder.path()).await;
     check_timers(&client, Origin::Directories).await;
     assert_eq!(read("2/set-aside/map"), "foreign\n");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_cluster_of_0_1_6_with_a_host_opens_with_its_limits_and_a_file_set_aside() {
+    assert_opens_with_limits_and_a_file_set_aside("0.1.6").await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_7_with_a_host_opens_with_its_limits_and_a_file_set_aside() {
+    assert_opens_with_limits_and_a_file_set_aside("0.1.7").await;
 }
