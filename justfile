@@ -153,9 +153,9 @@ attack *args:
     cargo build --release -p kv-server
     cargo run --release -p kv-tests --bin attack -- {{args}}
 
-# Upgrades a cluster of each release node by node, under load; `just upgrade 2077a78` one of that commit. No call may fail.
-upgrade from="" secs="120":
-    RELEASES="{{from}}" SECS={{secs}} RECORDS=target/records .ci/long --again upgrade
+# Upgrades a cluster of the last release node by node, under load. No call may fail.
+upgrade secs="120":
+    SECS={{secs}} RECORDS=target/records .ci/long --again upgrade
 
 # Every nemesis for two minutes, one after the other, added up in tests/records/chaos.jsonl; needs root and its tools.
 chaos-each secs="120" seed="1":
@@ -191,7 +191,7 @@ regenerate:
 regenerate-scripts:
     KV_REGENERATE=1 cargo test --workspace --test sim scripts::
 
-# The public API of the client and the server beside that of each release. Builds cargo-semver-checks if it is missing.
+# Lists the breaking changes to the public Rust API since the last release. Builds cargo-semver-checks if it is missing.
 compatible:
     RECORDS=target/records .ci/long --again compatible
 

@@ -134,12 +134,23 @@ def test_a_record_does_not_name_the_directory_of_prebuilt_programs(first: str) -
     assert proof["command"].startswith("tests/files/run PROGRAMS --seed 1 ")
 
 
-def test_a_pass_against_one_release_does_not_hide_a_failure_against_all() -> None:
+def test_a_pass_of_one_attack_does_not_hide_a_failure_of_all(first: str) -> None:
+    Path("target/bin/commit").write_text(first)
+    program("kv-server", "true")
+    program("attack", 'case "$*" in *"--kind all"*) exit 1 ;; esac')
+    run("PROGRAMS=target/bin .ci/long attacks", status=1)
+    run("KINDS=pings PROGRAMS=target/bin .ci/long attacks")
+    assert "**failed**" in rows("attacks")[0]
+
+
+def test_api_changes_are_advisory_but_a_broken_comparison_fails() -> None:
     program("cargo-semver-checks", "true")
-    program("cargo", 'case "$*" in *fb7aaa8*) exit 1 ;; esac')
-    run(".ci/long compatible", status=1)
-    run(".ci/long --quick compatible")
-    assert "**failed**" in rows("compatible")[0]
+    program("cargo", "echo '--- failure function_missing'; echo 'Summary semver requires new major version'; exit 1")
+    run(".ci/long compatible")
+    assert "1 findings to review | passed" in rows("compatible")[0]
+
+    program("cargo", "echo 'error: failed to build rustdoc'; exit 1")
+    run(".ci/long --again compatible", status=1)
 
 
 def test_prebuilt_programs_are_recorded_with_their_own_commit(first: str) -> None:

@@ -13,7 +13,6 @@ KINDS = ["private", "wording", "newer", "wrong result", "break"]
 @dataclasses.dataclass(frozen=True)
 class Entry:
     language: str
-    releases: list[str]
     test: str
     fails_with: str
     kind: str
@@ -25,23 +24,21 @@ class Entry:
         return outcome.test == self.test or outcome.test.startswith(f"{self.test}[")
 
 
-def parse(text: str, suites: Collection[tuple[str, str]]) -> list[Entry]:
-    """`suites` are the pairs of a version and a language that exist. No run would check an entry for another pair."""
+def parse(text: str, languages: Collection[str]) -> list[Entry]:
     entries = [
-        Entry(language, group["releases"], test, fails_with, group["kind"], group["reason"], group.get("racy", False))
+        Entry(language, test, fails_with, group["kind"], group["reason"], group.get("racy", False))
         for language, groups in tomllib.loads(text).items()
         for group in groups
         for test, fails_with in group["tests"].items()
     ]
 
     for entry in entries:
-        if not all([entry.releases, entry.fails_with, entry.reason]):
+        if not all([entry.fails_with, entry.reason]):
             raise ValueError(f"the entry for {entry.test} has an empty field")
         if entry.kind not in KINDS:
             raise ValueError(f"the entry for {entry.test} must have one of the kinds {KINDS}")
-        for version in entry.releases:
-            if (version, entry.language) not in suites:
-                raise ValueError(f"the entry for {entry.test} names {version}, which has no tests in {entry.language}")
+        if entry.language not in languages:
+            raise ValueError(f"the entry for {entry.test} is under {entry.language}, which has no tests")
     return entries
 
 

@@ -10,7 +10,6 @@ from workspace import Build
 
 @dataclasses.dataclass(frozen=True)
 class Suite:
-    version: str
     sources: Path
     """The root of the release's files."""
     build: Build

@@ -10,29 +10,28 @@ from suite import Outcome, read_junit
 
 LIST = """
 [[python]]
-releases = ["1.0.0"]
 kind = "private"
 reason = "It reads a private field."
 [python.tests]
 "a.py::test_one" = "no attribute '_jobs'"
 """
-SUITES = [("1.0.0", "python")]
+LANGUAGES = ["python"]
 PASSED = Outcome("a.py::test_two", None)
 EXCUSED = Outcome("a.py::test_one[memory]", "Consumer has no attribute '_jobs'")
 
 
 def test_a_listed_test_may_fail() -> None:
-    assert problems_of([PASSED, EXCUSED], parse(LIST, SUITES), is_complete=True) == []
+    assert problems_of([PASSED, EXCUSED], parse(LIST, LANGUAGES), is_complete=True) == []
 
 
 def test_a_racy_test_may_pass_but_not_fail_differently() -> None:
-    entries = parse(LIST.replace("kind =", "racy = true\nkind ="), SUITES)
+    entries = parse(LIST.replace("kind =", "racy = true\nkind ="), LANGUAGES)
     assert problems_of([EXCUSED, Outcome("a.py::test_one[cluster]", None)], entries, is_complete=True) == []
     assert problems_of([Outcome("a.py::test_one", "a job ran twice")], entries, is_complete=True) != []
 
 
 def test_a_partial_run_may_lack_a_listed_test() -> None:
-    assert problems_of([PASSED], parse(LIST, SUITES), is_complete=False) == []
+    assert problems_of([PASSED], parse(LIST, LANGUAGES), is_complete=False) == []
 
 
 def test_even_a_partial_run_needs_a_test() -> None:
@@ -49,16 +48,14 @@ def test_even_a_partial_run_needs_a_test() -> None:
     ],
 )
 def test_outcomes_must_agree_with_the_list(outcomes: list[Outcome], expected: str) -> None:
-    [problem] = problems_of(outcomes, parse(LIST, SUITES), is_complete=True)
+    [problem] = problems_of(outcomes, parse(LIST, LANGUAGES), is_complete=True)
     assert expected in problem
 
 
-@pytest.mark.parametrize(
-    ("right", "wrong"), [("1.0.0", "1.0.1"), ("python", "rust"), ("private", "flaky"), ("no attribute '_jobs'", "")]
-)
+@pytest.mark.parametrize(("right", "wrong"), [("python", "rust"), ("private", "flaky"), ("no attribute '_jobs'", "")])
 def test_a_wrong_entry_is_refused(right: str, wrong: str) -> None:
     with pytest.raises(ValueError, match="the entry for"):
-        parse(LIST.replace(right, wrong), SUITES)
+        parse(LIST.replace(right, wrong), LANGUAGES)
 
 
 def run_pytest(source: str, directory: Path) -> list[Outcome]:
