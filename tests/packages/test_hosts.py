@@ -153,6 +153,11 @@ def test_frequent_backups_take_the_place_of_the_timer(hosts: None) -> None:
         read = f"podman exec host1 kv backup get /var/lib/kv-backup latest | grep -q {value}"
         until("a backup has the value", partial(succeeds, read))
 
+    earlier = finished_backups()
+    on("host1", "! systemctl start kv-backup")
+    on("host1", "systemctl stop kv-backup")
+    assert finished_backups() == earlier
+
     on("host1", "systemctl stop kv-backup-frequent")
     assert unit("host1", "Result", "kv-backup-frequent") == "success"
 

@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io::{BufRead, BufReader},
+    process::Command,
     sync::mpsc,
     thread,
 };
@@ -232,4 +233,24 @@ fn a_backup_of_an_idle_cluster_takes_a_bounded_number_of_requests() {
     let per_run = |at: usize| (after[at] - before[at]) / RUNS;
     (0..methods.len()).for_each(|at| println!("{} requests per backup: {}", methods[at], per_run(at)));
     assert!(per_run(0) <= 300);
+}
+
+#[test]
+fn the_scheduled_backup_unit_fails_while_frequent_backups_are_in_use() {
+    let unit = std::fs::read_to_string("../packaging/systemd/kv-backup.service").unwrap().replace("\\\n", " ");
+    let condition = unit.lines().find_map(|line| line.strip_prefix("ExecCondition=+sh -c ")).unwrap();
+
+    // An empty state is what `systemctl` prints if it fails.
+    for (state, is_enabled, code) in [
+        ("inactive", false, 0),
+        ("failed", false, 0),
+        ("active", false, 255),
+        ("activating", false, 255),
+        ("inactive", true, 255),
+        ("", false, 255),
+    ] {
+        let systemctl = format!("systemctl() {{ case $1 in is-active) echo {state};; *) {is_enabled};; esac; }}");
+        let ended = Command::new("sh").arg("-c").arg(format!("{systemctl}; eval {condition}")).output().unwrap();
+        assert_eq!(ended.status.code(), Some(code), "{state}, {is_enabled}: {ended:?}");
+    }
 }
