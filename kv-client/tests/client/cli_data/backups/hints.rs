@@ -83,8 +83,8 @@ fn undo_up_to_the_newest_backup_says_what_it_reverts_and_what_it_misses() {
     redate(&url, &cluster.back_up_after(&["put a wrong"]), "2020-01-30T11:00");
     cluster.ok("put b wrong");
 
-    let undo = format!("undo {url} --prefix= --from {from} --yes");
-    cluster.kv(&format!("{undo} --to newest --dry-run")).fails(0, "neither counted nor undone");
+    let undo = format!("undo {url} --prefix= --from {from} --to newest --yes");
+    cluster.kv(&format!("{undo} --dry-run")).fails(0, "neither counted nor undone");
     let partial = cluster.kv(&undo);
     partial.fails(0, "everything up to the newest backup will be reverted");
     partial.fails(0, " years old");
@@ -101,9 +101,9 @@ fn the_hints_for_repeating_an_undo_spare_later_writes() {
     let from = cluster.back_up_after(&["put a good", "put b good"]);
     cluster.back_up_after(&["put a wrong", "put b wrong"]);
     let undo = format!("undo {url} --prefix=");
-    let unconfirmed = cluster.kv(&format!("{undo} --from {from}"));
+    let unconfirmed = cluster.kv(&format!("{undo} --from {from} --to newest"));
     cluster.ok("put b corrected");
-    let conflict = cluster.kv(&format!("{undo} --from {from} --yes"));
+    let conflict = cluster.kv(&format!("{undo} --from {from} --to newest --yes"));
     cluster.back_up_after(&["put c later"]);
 
     cluster.kv(&format!("{undo} {}", unconfirmed.options("confirm the above"))).fails(4, "changed again");
@@ -127,7 +127,7 @@ fn the_hints_for_keys_that_undo_leaves_out_restore_the_state_before_the_mistake(
     let from = cluster.back_up_after(&["put session good --ttl 1h", "topic create jobs", "publish jobs good"]);
     put_blob("wrong");
     cluster.back_up_after(&["put session wrong --ttl 1h", "publish jobs wrong", &revoke]);
-    let undone = cluster.kv(&format!("undo {url} --prefix= --from {from} --yes"));
+    let undone = cluster.kv(&format!("undo {url} --prefix= --from {from} --to newest --yes"));
 
     cluster.ok(&format!("{} --yes", undone.command("--key KEY").replace("KEY", "session")));
     assert_eq!(cluster.ok("get session"), "good");
@@ -183,7 +183,7 @@ fn undo_across_a_recovery_advises_a_restore_of_the_earlier_backup() {
     let leap = |manifest: &mut serde_json::Value| manifest["shards"][1]["revision"] = (1_u64 << 60).into();
     rewrite(&url, &cluster.back_up_after(&["put a wrong"]), "2020-01-30T11:00", leap);
 
-    let refused = cluster.kv(&format!("undo {url} --prefix a --from {from} --yes"));
+    let refused = cluster.kv(&format!("undo {url} --prefix a --from {from} --to newest --yes"));
     let options = refused.options("`kv restore`").replace("--prefix", "--prefix a");
     cluster.ok(&format!("restore {url} {options} --yes"));
     assert_eq!(cluster.ok("get a"), "good");

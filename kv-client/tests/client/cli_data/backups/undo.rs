@@ -58,6 +58,18 @@ fn an_undo_previews_asks_and_spares_later_writes() {
 }
 
 #[test]
+fn an_undo_needs_the_end_of_the_mistake() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let Mistake { ids: [from, _], .. } = Mistake::make(&cluster, &url, "");
+    cluster.ok("put key-3 later");
+    cluster.back_up(&url);
+
+    cluster.kv(&format!("undo {url} --prefix key- --from {from} --yes")).fails(2, "--to");
+    assert_eq!(cluster.ok("get key-3"), "later");
+}
+
+#[test]
 #[ignore = "slow"]
 fn times_choose_the_backups_around_them() {
     let cluster = Cluster::start();
@@ -99,6 +111,22 @@ fn a_dry_run_names_a_window_that_is_far_too_wide_and_keeps_its_backups() {
 }
 
 #[test]
+fn yes_does_not_confirm_a_window_that_is_wider_than_its_times() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let Mistake { ids: [from, to], content, .. } = Mistake::make(&cluster, &url, "");
+    let from = redate(&url, &from, "2020-01-30T10:00");
+    let before = cluster.content();
+
+    let undo = format!("undo {url} --prefix key- --yes");
+    let ids = format!("--from {from} --to {to}");
+    cluster.kv(&format!("{undo} --from 2020-01-30T11:00 --to {to}")).fails(2, &format!("wider window, use {ids}"));
+    assert_eq!(cluster.content(), before);
+    cluster.ok(&format!("{undo} {ids}"));
+    assert_eq!(cluster.content(), content);
+}
+
+#[test]
 fn locks_and_topics_are_left_out_and_named() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -110,7 +138,7 @@ fn locks_and_topics_are_left_out_and_named() {
     cluster.back_up(&url);
 
     let before = cluster.content();
-    let ran = cluster.kv(&format!("undo {url} --prefix= --from {from} --yes"));
+    let ran = cluster.kv(&format!("undo {url} --prefix= --from {from} --to newest --yes"));
     ran.fails(0, "left out: 1 key with a time to live");
     ran.fails(0, "of topics or blobs");
     assert_eq!(cluster.content(), before);
@@ -126,7 +154,7 @@ fn a_corrupt_pruned_or_foreign_backup_is_refused_before_any_write() {
 
     Cluster::start().kv(&format!("{undo} --yes")).fails(2, "is of another cluster");
     cluster.kv(&format!("undo {url} --prefix key- --from {to} --to {from} --yes")).fails(2, "swap them");
-    cluster.kv(&format!("undo {url} --prefix key- --from 1h --yes")).fails(2, "it may be pruned");
+    cluster.kv(&format!("undo {url} --prefix key- --from 1h --to newest --yes")).fails(2, "it may be pruned");
 
     for file in files(&url, "files") {
         let whole = std::fs::read(&file).unwrap();
@@ -161,6 +189,9 @@ fn changes_that_do_not_fit_into_memory_are_read_again() {
     cluster.ok("del --prefix key- --yes");
     cluster.back_up(&url);
 
-    assert_eq!(cluster.ok(&format!("undo {url} --prefix key- --from {from} --yes")), "OK  24 keys undone\n");
+    assert_eq!(
+        cluster.ok(&format!("undo {url} --prefix key- --from {from} --to newest --yes")),
+        "OK  24 keys undone\n"
+    );
     assert!(cluster.content() == content);
 }

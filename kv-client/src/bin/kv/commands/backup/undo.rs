@@ -25,7 +25,7 @@ use crate::{
 /// Exit code for a failed precondition. `kv undo` uses it if some of the keys that it would revert have been modified
 /// since the later of its two backups.
 const CONFLICT: u8 = 4;
-/// Minimum gap, in seconds, between a requested time and the chosen backup for `kv undo` to print a warning. With
+/// Minimum gap, in seconds, between a requested time and the chosen backup that the user must confirm. With
 /// frequent backups, the gap stays below this value.
 const EXCESS_SECS_MIN: u64 = 15;
 
@@ -44,7 +44,7 @@ pub(crate) struct UndoCommand {
     from: WindowEnd,
     /// The later backup, by id, time or age; a time or age selects the first backup after then. `newest` reverts
     /// everything up to the newest backup, including valid writes that followed the mistake
-    #[arg(long, value_name = "TIME|ID", default_value = "newest")]
+    #[arg(long, value_name = "TIME|ID")]
     to: WindowEnd,
     /// Skip keys that were modified again after the later backup, and undo the rest
     #[arg(long)]
@@ -73,7 +73,8 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
     };
     print_preview(&window, &preview, &args.url);
     explain_no_changes(&undo, &preview, &args);
-    warn_if_window_too_wide(&window, &args);
+    let widenings = widenings(&window, &args);
+    widenings.iter().for_each(|widening| eprintln!("no backup is nearer, so the window {widening}"));
     warn_if_open_ended(&window, &args);
 
     if preview.changed > 0 && !args.skip_changed {
@@ -94,6 +95,9 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
     if preview.undone > 0 {
         if !args.yes {
             confirm(preview.undone, &window)?;
+        } else if !widenings.is_empty() {
+            let flags = window_flags(&window);
+            return Err(Exit::Usage(format!("nothing was written; to undo this wider window, use {flags}")));
         }
         let state =
             format!("Some keys may have been undone. To finish, run the command again with {}.", window_flags(&window));
@@ -254,21 +258,23 @@ fn warn_if_open_ended(window: &Window, args: &UndoCommand) {
     }
 }
 
-/// Warns if a chosen backup is far from the time given by `--from` or `--to`. This is especially likely once the nearer
-/// backups have been pruned.
-fn warn_if_window_too_wide(window: &Window, args: &UndoCommand) {
+/// Describes each end of the window that is far from the time given by `--from` or `--to`. An undo of such a window
+/// would revert writes that the user didn't select.
+fn widenings(window: &Window, args: &UndoCommand) -> Vec<String> {
+    let mut widenings = Vec::new();
     let secs_between =
         |earlier: SystemTime, later: SystemTime| later.duration_since(earlier).unwrap_or_default().as_secs();
     if let WindowEnd::Time(from) = &args.from
         && let secs @ EXCESS_SECS_MIN.. = secs_between(window.earlier.time, *from.start())
     {
-        eprintln!("no backup is nearer, so the window begins {} before --from", span(secs));
+        widenings.push(format!("begins {} before --from", span(secs)));
     }
     if let WindowEnd::Time(to) = &args.to
         && let secs @ EXCESS_SECS_MIN.. = secs_between(*to.end(), window.later.time)
     {
-        eprintln!("no backup is nearer, so the window ends {} after --to", span(secs));
+        widenings.push(format!("ends {} after --to", span(secs)));
     }
+    widenings
 }
 
 fn print_changed_keys(UndoReport { changed, changed_examples, .. }: &UndoReport) {
