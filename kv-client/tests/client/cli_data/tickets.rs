@@ -49,7 +49,7 @@ fn a_ticket_that_no_socket_could_use_is_not_stored() {
 }
 
 #[test]
-fn a_ticket_names_single_keys_and_a_prefix_that_looks_like_one_brings_a_warning() {
+fn a_ticket_names_single_keys_and_a_prefix_that_looks_like_one_is_rejected() {
     let cluster = Cluster::start();
     let stored = |rights: &str| {
         let ticket = cluster.ok(&format!("ticket issue ada {rights} --ttl 1h"));
@@ -59,5 +59,6 @@ fn a_ticket_names_single_keys_and_a_prefix_that_looks_like_one_brings_a_warning(
     let rights: Rights = serde_json::from_str(&stored("--read-key r/7 --write-key w/7")).unwrap();
     assert_eq!([rights.read_keys, rights.write_keys], [["r/7"], ["w/7"]]);
     assert!(!stored("--read r/").contains("_keys"), "release 0.1.4 would refuse the ticket");
-    cluster.kv("ticket issue ada --write w/7 --ttl 1h").fails(0, r#"also covers "w/71""#);
+    cluster.kv("ticket issue ada --write w/7 --ttl 1h").fails(2, r#"also covers "w/71""#);
+    assert_eq!(cluster.ok("count tickets/"), "2\n");
 }

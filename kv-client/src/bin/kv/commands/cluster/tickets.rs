@@ -52,7 +52,7 @@ pub(crate) struct Issue {
     /// Allow publishing to this topic; a trailing * matches any suffix
     #[arg(long, value_name = "TOPIC")]
     publish: Vec<String>,
-    /// Allow reading and watching the keys with this prefix
+    /// Allow reading and watching the keys with this prefix, which must end with a separator such as /
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
     /// Allow writing the keys with this prefix; this does not grant read access
@@ -107,7 +107,7 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
         return Err(Exit::Usage(advice));
     }
 
-    warn_of_open_prefixes(&rights);
+    check_prefixes(&rights)?;
 
     let ticket = ticket::generate();
     let key = ticket::key_of(&ticket).map_err(Exit::Failure)?;
@@ -123,15 +123,17 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     }
 }
 
-/// Warns about `--read` and `--write` prefixes that end in a letter or digit. A prefix such as `profile/7` is usually
+/// Rejects `--read` and `--write` prefixes that end in a letter or digit. A prefix such as `profile/7` is usually
 /// meant as a single key, but also matches `profile/71`.
-fn warn_of_open_prefixes(rights: &Rights) {
+fn check_prefixes(rights: &Rights) -> Result<(), Exit> {
     for (flag, prefixes) in [("--read", &rights.read), ("--write", &rights.write)] {
-        for prefix in prefixes.iter().filter(|prefix| prefix.ends_with(char::is_alphanumeric)) {
+        if let Some(prefix) = prefixes.iter().find(|prefix| prefix.ends_with(char::is_alphanumeric)) {
             let neighbour = format!("{prefix}1");
-            eprintln!("kv: {flag} {prefix:?} is a prefix, and also covers {neighbour:?}; for one key use {flag}-key");
+            let advice = format!("end it with a separator such as /, or use {flag}-key for one key");
+            return Err(Exit::Usage(format!("{flag} {prefix:?} is a prefix, and also covers {neighbour:?}; {advice}")));
         }
     }
+    Ok(())
 }
 
 /// Returns the key under which a ticket is stored. `argument` is the ticket itself, or `-` to read it from standard
