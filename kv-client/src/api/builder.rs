@@ -21,6 +21,7 @@ use crate::{
         dial::{dialer::Dialer, tls::Tls},
         transport::resolve,
     },
+    text::pasted::check_path,
 };
 
 /// Maximum number of addresses that a client can be configured with. A longer list is rejected with `Invalid`.
@@ -395,6 +396,7 @@ fn parse_query(query: &str) -> Result<Query> {
         return Ok(Query { tls: None, cluster, zone });
     }
 
+    [&authorities, &certificate, &key].into_iter().flatten().try_for_each(check_path).map_err(invalid)?;
     let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no certificate authority"))?);
     let tls = match (certificate, key) {
         (Some(certificate), key) => tls.certificate(certificate.clone(), key.unwrap_or(certificate)),

@@ -3,7 +3,7 @@
 //! Text copied from a web page can contain non-breaking spaces and typographic dashes. An environment file written on
 //! Windows ends each value with a carriage return, and `docker --env-file` preserves quotes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Zero-width characters: the soft hyphen, zero-width spaces and joiners, directional marks, and the byte-order mark.
 const INVISIBLE: [char; 8] =
@@ -39,5 +39,41 @@ pub fn path(typed: PathBuf) -> PathBuf {
     match typed.to_str().map(bare) {
         Some(bare) if !bare.is_empty() && !typed.exists() => bare.into(),
         _ => typed,
+    }
+}
+
+/// Rejects a path that starts with `~` or a variable such as `$HOME`. Only a shell expands these, so the path would
+/// refer to a directory with that literal name in the working directory.
+///
+/// Expanding the path instead would hide any data that is already stored under the literal name.
+///
+/// # Errors
+/// Returns a human-readable message that says what to write instead.
+pub fn check_path(path: impl AsRef<Path>) -> Result<(), String> {
+    let typed = super::shown(bare(&path.as_ref().to_string_lossy()).as_bytes());
+    // Office programs create files with names such as `~$report.docx`.
+    let is_file_name = typed.contains('.') && !typed.contains('/');
+    if is_file_name || !typed.starts_with(['~', '$']) {
+        return Ok(());
+    }
+    Err(format!(
+        "no shell has expanded the path {typed}; write an absolute path. If an earlier run stored files under this \
+         literal name in its working directory, move them to the new path first, or write ./{typed}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_leading_tilde_or_variable_is_rejected_in_a_path() {
+        for path in ["~", "~/kv", "~ada", "~ada.king/kv", "$HOME", "$HOME/.kv", "${HOME}/kv", "$STATE/kv", "\"~/kv\"\r"]
+        {
+            assert!(check_path(path).is_err(), "{path}");
+        }
+        for path in ["", "-", "kv", "./~/kv", "/~/kv", "/srv/$HOME", "kv~", "~$report.docx", "$1.class"] {
+            assert_eq!(check_path(path), Ok(()));
+        }
     }
 }

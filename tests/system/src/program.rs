@@ -8,8 +8,11 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory, Parser};
-use kv_client::console::help::{COLUMNS_MAX, Groups, Layout};
+use clap::{CommandFactory, FromArgMatches, Parser, error::ErrorKind};
+use kv_client::console::{
+    check_paths,
+    help::{COLUMNS_MAX, Groups, Layout},
+};
 
 use crate::{chaos, check};
 
@@ -69,7 +72,12 @@ pub fn main(subcommand: Option<&str>) -> ExitCode {
     let words = ["kv-test"].into_iter().chain(subcommand).map(Into::into);
     let words: Vec<_> = words.chain(env::args_os().skip(1)).collect();
 
-    let written = match Program::try_parse_from(&words) {
+    let parsed = Program::command().try_get_matches_from(&words).and_then(|matches| {
+        check_paths(&matches).map_err(|cause| Program::command().error(ErrorKind::ValueValidation, cause))?;
+        Program::from_arg_matches(&matches)
+    });
+
+    let written = match parsed {
         Ok(Program::Check(arguments)) => return check::main(&arguments),
         Ok(Program::Chaos(options)) => return chaos::main(&options),
         Ok(Program::Completion { shell }) => {

@@ -46,7 +46,7 @@ use std::{
     time::Duration,
 };
 
-use kv_client::text::shown;
+use kv_client::text::{pasted::check_path, shown};
 use object_store::{ObjectStore, local::LocalFileSystem, path::Path};
 use reqwest::Url;
 
@@ -214,13 +214,18 @@ fn parse(text: &str) -> Result<Address> {
     };
     // A URL with a missing slash must not be mistaken for a directory.
     if !text.is_empty() && !text.split('/').next().is_some_and(|first| first.contains(':')) {
-        return Ok(Address::Directory(text.into()));
+        return check_path(text).map(|()| Address::Directory(text.into())).map_err(Error::Invalid);
     }
 
     let url = Url::parse(text).ok().filter(|url| url.username().is_empty() && url.password().is_none());
     let url = url.filter(|url| url.query().is_none() && url.port().is_none()).ok_or_else(wrong)?;
     match (url.scheme(), url.has_host()) {
-        ("file", _) => url.to_file_path().map(Address::Directory).map_err(|()| wrong()),
+        // The URL parser would turn the relative path in `file:name` into `/name`.
+        ("file", _) if text.split_once(':').is_some_and(|(_, path)| path.starts_with('/')) => {
+            let path = url.to_file_path().map_err(|()| wrong())?;
+            check_path(path.strip_prefix("/").unwrap_or(&path)).map_err(Error::Invalid)?;
+            Ok(Address::Directory(path))
+        }
         ("s3", true) => Ok(Address::Cloud(Vendor::S3, url)),
         ("gs", true) => Ok(Address::Cloud(Vendor::Google, url)),
         ("az", true) => Ok(Address::Cloud(Vendor::Azure, url)),

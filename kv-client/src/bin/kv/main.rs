@@ -27,15 +27,17 @@ mod options;
 mod output;
 mod signals;
 
+use std::ffi::OsString;
+
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use kv_client::text::arguments_have_controls;
+use kv_client::{Keys, console::check_paths, text::arguments_have_controls};
 
 use args::{Args, Command};
 use commands::{
     bench,
     cluster::{config, doctor, maintenance, nodes, shards, status, tickets, users},
     context,
-    data::{blob, count, export, import, keys, lock, scan, txn, watch},
+    data::{blob, count, export, import, internal_keys, keys, lock, scan, txn, watch},
     topics::{consume, manage, publish, subscribe},
 };
 use output::{Output, exit::Exit};
@@ -70,9 +72,20 @@ fn main() -> std::process::ExitCode {
 }
 
 async fn run(matches: &ArgMatches) -> Result<(), Exit> {
+    check_paths(matches).map_err(Exit::Usage)?;
+    args::dashed_values::check_dash(matches, &Vec::from_iter(std::env::args_os())).map_err(Exit::Usage)?;
+
     let mut args = Args::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     if !matches!(args.command, Command::Context(_) | Command::Completion { .. } | Command::Man { .. }) {
         context::resolve(&mut args.common, matches)?;
+    }
+
+    if let Some(("del" | "export", command)) = matches.subcommand()
+        && let Some(prefix) = command.get_one::<OsString>("prefix").map(|prefix| prefix.as_encoded_bytes())
+        && prefix.ends_with(b"*")
+        && args.common.connect().await?.count(Keys::prefix(prefix)).await?.keys == 0
+    {
+        return Err(Exit::Usage("no key has this prefix, in which * is not a wildcard; remove the *".to_owned()));
     }
 
     let output = Output::new(args.common.output);
@@ -88,7 +101,9 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             None => {
                 let prefix = del.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes());
                 scan::check_delete(prefix, del.yes)?;
-                scan::delete(args.common.connect().await?, prefix.unwrap_or_default(), del.yes, &output).await
+                let client = args.common.connect().await?;
+                internal_keys::check_prefix(&client, prefix.unwrap_or_default()).await?;
+                scan::delete(client, prefix.unwrap_or_default(), del.yes, &output).await
             }
         },
         Command::Scan(wanted) => scan::scan(args.common.connect().await?, wanted, &output).await,
@@ -107,7 +122,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Subscribe(wanted) => subscribe::run(args.common.connect().await?, wanted, &output).await,
         Command::Consume(wanted) => consume::run(args.common.connect().await?, wanted, &output).await,
 
-        Command::Export(wanted) => export::run(args.common.connect().await?, wanted, &output).await,
+        Command::Export(wanted) => export::export(&args.common, wanted).await,
         Command::Import(wanted) => {
             let source = import::open(&wanted)?;
             import::run(args.common.connect().await?, wanted, source, &output).await

@@ -50,6 +50,7 @@ impl Pem {
         if name.contains("-----BEGIN") || name.contains("LS0tLS1CRUdJT") {
             return Err("a certificate or a key is given as text; give the name of its file".to_owned());
         }
+        text::pasted::check_path(path)?;
         match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
             Ok(length) if length as u64 > FILE_BYTES_MAX => {
                 Err(format!("{name} is larger than {FILE_BYTES_MAX} bytes"))

@@ -7,16 +7,29 @@ pub mod statement;
 pub mod topics;
 pub mod words;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
+
+use clap::ArgMatches;
 
 pub use crate::text::{millis, shown, ttl};
 use crate::{
     api::operations::watch::Event,
     model::types::{KeyEntry, Revision},
+    text::pasted::check_path,
 };
 
 /// Maximum width of the key column, in characters. A longer key only shifts the rest of its own row.
 const KEY_COLUMN_MAX: usize = 48;
+
+/// Checks every path among a command's arguments and environment variables with [`check_path`].
+///
+/// # Errors
+/// Returns the message for the first path that no shell has expanded.
+pub fn check_paths(matches: &ArgMatches) -> Result<(), String> {
+    let paths = matches.ids().filter_map(|id| matches.try_get_many::<PathBuf>(id.as_str()).ok()?);
+    paths.flatten().try_for_each(check_path)?;
+    matches.subcommand().map_or(Ok(()), |(_, inner)| check_paths(inner))
+}
 
 /// Formats a key count, such as "1 key" or "3 keys".
 #[must_use]

@@ -3,7 +3,10 @@
 use std::{
     fs,
     io::Write,
-    os::unix::fs::{MetadataExt, PermissionsExt, chown},
+    os::unix::{
+        fs::{MetadataExt, PermissionsExt, chown},
+        process::CommandExt,
+    },
     path::Path,
     process::{Command, Stdio},
 };
@@ -52,7 +55,7 @@ fn files_and_pipes_go_in_and_out() {
     cluster.kv("blob ls {b}").fails(2, "no name of a bucket");
     cluster.kv(&format!("blob put b/x {source}.none")).fails(2, "can't be read");
     let pieces = cluster.ok("scan blobs/b/c/ --keys-only");
-    cluster.ok(&format!("del {}", pieces.lines().find(|key| key.ends_with("/2")).unwrap()));
+    cluster.delete_unchecked(pieces.lines().find(|key| key.ends_with("/2")).unwrap());
     cluster.kv(&format!("blob get b/dir/x {copy}")).fails(1, "damaged");
     assert!(fs::read(&copy).unwrap() == bytes);
 
@@ -73,7 +76,7 @@ fn a_killed_put_leaves_the_old_blob() {
     assert_eq!(cluster.ok("blob get b/x"), "old");
     until(|| {
         // Expire the upload's lease immediately instead of waiting for it.
-        cluster.ok("del --prefix blobs/b/t/ --yes");
+        cluster.delete_unchecked("blobs/b/t/");
         cluster.ok("blob gc b --grace 0") == "1\n"
     });
     assert_eq!(cluster.ok("scan blobs/ --keys-only"), before);
@@ -87,8 +90,8 @@ fn a_blob_that_a_restore_brings_back_from_the_garbage_survives_the_collector() {
     let manifest = cluster.kv("get blobs/b/o/x").bytes;
     cluster.run(&words("blob put b/x -"), b"new").ok();
     // Simulate a restore by release 0.1.2, which writes keys individually.
-    cluster.run(&words("put blobs/b/o/x -"), &manifest).ok();
-    cluster.ok("del --prefix blobs/b/t/ --yes");
+    cluster.runtime.block_on(async { cluster.nodes.client().await?.put("blobs/b/o/x", manifest).await }).unwrap();
+    cluster.delete_unchecked("blobs/b/t/");
     assert_eq!([cluster.ok("blob gc b"), cluster.ok("blob gc b --deep --grace 0")], ["0\n", "1\n"]);
     assert_eq!((cluster.ok("blob get b/x"), cluster.ok("scan blobs/ --keys-only")), ("old".to_owned(), before));
 }
@@ -107,6 +110,34 @@ fn a_replaced_file_keeps_its_mode_and_owner() {
         cluster.ok(&format!("blob get b/x {}", path.display()));
         assert_eq!(mode_and_owner(&path), before);
         assert_eq!(fs::read(&path).unwrap(), b"new");
+    }
+}
+
+#[test]
+fn another_users_file_is_only_replaced_if_it_is_writable() {
+    let cluster = Cluster::start();
+    cluster.run(&words("blob put b/x -"), b"new").ok();
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
+    let path = directory.path().join("copy");
+    fs::write(&path, "old").unwrap();
+    // Only root can act as two users.
+    if chown(&path, Some(1234), Some(1234)).is_err() {
+        return;
+    }
+    // The other user may have no access to the build directory.
+    let kv = directory.path().join("kv");
+    assert!(Command::new("install").arg(env!("CARGO_BIN_EXE_kv")).arg(&kv).status().unwrap().success());
+
+    for (mode, code, content) in [(0o644, 1, "old"), (0o666, 0, "new")] {
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+        let before = mode_and_owner(&path);
+        let mut get = Command::new(&kv);
+        get.env_clear().env("KV_ENDPOINTS", cluster.nodes.url()).env("KV_TIMEOUT", "60s").uid(4321).gid(4321);
+        let ended = get.args(["blob", "get", "b/x"]).arg(&path).output().unwrap();
+        assert_eq!(ended.status.code(), Some(code), "{ended:?}");
+        assert_eq!(fs::read_to_string(&path).unwrap(), content);
+        assert_eq!(mode_and_owner(&path), before);
     }
 }
 
@@ -162,19 +193,16 @@ fn files_that_are_put_into_a_folder_keep_their_names() {
 }
 
 #[test]
-fn a_blob_whose_name_ends_with_a_slash_can_still_be_used() {
+fn a_blob_whose_name_ends_with_a_slash_can_be_read_and_removed_but_not_overwritten() {
     let cluster = Cluster::start();
     let file = cluster.nodes.directory().join("cat");
     fs::write(&file, "file").unwrap();
 
-    let piped = cluster.run(&words("blob put b/photos/ -"), b"piped");
-    assert!(piped.err.contains("the input has no name"), "{piped:?}");
-    let beside = cluster.kv(&format!("blob put b/photos/ {}", file.display()));
-    assert!(beside.err.contains("stays as it is"), "{beside:?}");
-    assert_eq!(cluster.ok("blob get b/photos/"), "piped");
+    cluster.runtime.block_on(async { cluster.nodes.client().await?.blobs("b").put("photos/", "old").await }).unwrap();
 
-    cluster.ok(&format!("blob put b/photos/ {} --if-revision {}", file.display(), piped.out.trim()));
-    assert_eq!(cluster.ok("blob get b/photos/"), "file");
+    cluster.run(&words("blob put b/photos/ -"), b"piped").fails(2, "name the blob");
+    cluster.ok(&format!("blob put b/photos/ {}", file.display()));
+    assert_eq!(cluster.ok("blob get b/photos/"), "old");
     cluster.ok("blob rm b/photos/");
     assert_eq!(cluster.ok("blob ls b"), "photos/cat\t4\n");
 }

@@ -4,6 +4,7 @@
 //! No test sleeps for a fixed time. Each waits for an output line or a condition, with a timeout that only a broken
 //! build should hit.
 
+mod arguments;
 mod backups;
 mod blobs;
 mod etcd;
@@ -41,7 +42,7 @@ struct Cluster {
     nodes: TestCluster,
     /// Additional environment variables to pass to `kv`.
     variables: Vec<(&'static str, String)>,
-    _runtime: tokio::runtime::Runtime,
+    runtime: tokio::runtime::Runtime,
 }
 
 /// The exit code and captured output of a finished `kv` process.
@@ -68,7 +69,7 @@ impl Cluster {
     fn of(starting: impl Future<Output = Result<TestCluster, kv_server::Failure>>) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let nodes = runtime.block_on(starting).unwrap();
-        Self { nodes, variables: Vec::new(), _runtime: runtime }
+        Self { nodes, variables: Vec::new(), runtime }
     }
 
     /// Builds a `kv` command for this cluster with the given arguments, and with stdin, stdout and stderr piped.
@@ -104,6 +105,11 @@ impl Cluster {
     #[track_caller]
     fn ok(&self, line: &str) -> String {
         self.kv(line).ok()
+    }
+
+    /// Deletes all keys with `prefix` through the library, which, unlike `kv del`, allows parts of topics and blobs.
+    fn delete_unchecked(&self, prefix: &str) {
+        self.runtime.block_on(async { self.nodes.client().await?.delete_prefix(prefix).await }).unwrap();
     }
 
     /// Spawns `kv` in the background with the arguments in `line`. If given, the shell script `script` is appended as a

@@ -23,8 +23,11 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{CommandFactory, Parser};
-use kv_client::text::{arguments_have_controls, shown_lines};
+use clap::{CommandFactory, FromArgMatches, error::ErrorKind};
+use kv_client::{
+    console::check_paths,
+    text::{arguments_have_controls, shown_lines},
+};
 use kv_server::{Failure, Trouble};
 
 use crate::cli::{Cli, Command};
@@ -36,7 +39,7 @@ use crate::cli::{Cli, Command};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match parse_arguments() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && arguments_have_controls() => {
             eprintln!("{}", shown_lines(tokens::without_tokens(error).to_string().trim_end()));
@@ -80,6 +83,12 @@ fn main() -> ExitCode {
         output::print_error(format_args!("kv-server: {failure}"));
         ExitCode::from(failure.trouble.exit_code())
     })
+}
+
+fn parse_arguments() -> Result<Cli, clap::Error> {
+    let matches = Cli::command().try_get_matches()?;
+    check_paths(&matches).map_err(|cause| clap::Error::raw(ErrorKind::ValueValidation, cause + "\n"))?;
+    Cli::from_arg_matches(&matches)
 }
 
 fn write_exit_code(what: &str, result: io::Result<()>) -> Result<ExitCode, Failure> {

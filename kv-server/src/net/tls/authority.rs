@@ -10,7 +10,10 @@ use std::{
     time::SystemTime,
 };
 
-use kv_client::{text::shown_path, transport::pem::Pem};
+use kv_client::{
+    text::{pasted::check_path, shown_path},
+    transport::pem::Pem,
+};
 use kv_core::users::{NAME_BYTES_MAX, is_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -67,6 +70,7 @@ impl Authority {
     /// Fails if the files are invalid or can't be read or written, or if `directory` is inside a node's data directory.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, Failure> {
         let directory = directory.into();
+        check_path(&directory).map_err(config_error)?;
         let whole = std::path::absolute(&directory).map_err(config_error)?;
         if let Some(data) =
             whole.ancestors().find(|above| ["log", "checkpoints"].iter().all(|part| above.join(part).is_dir()))

@@ -9,11 +9,19 @@
 //! The increment of `incr` and the message of `publish` are handled the same way. Other key commands accept a leading
 //! dash only in an option's value, as in `kv del --prefix -x`, and only if the value is not itself an option.
 
-use std::ffi::{OsStr, OsString};
+use std::{
+    ffi::{OsStr, OsString},
+    iter::successors,
+};
 
-use clap::{Arg, ArgAction, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::options::typed;
+
+const AMBIGUOUS_DASH: &str = "\
+nothing was done: after --, a - could be data or stand for standard input or output
+    For the stream, leave out the --, or give /dev/stdin or /dev/stdout as the file. For a file named -, write ./-
+    To store a dash, pipe it in: printf - | kv put --file /dev/stdin -- KEY";
 
 /// Preprocesses the command-line arguments for clap. For commands such as `kv put`, reorders the arguments so that
 /// values can start with a dash. For `kv node` and `kv shard`, joins a two-word id such as `node 2` into a single
@@ -62,6 +70,20 @@ pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Ite
     }
     options.extend(positional);
     options
+}
+
+/// Rejects a `-` after `--` where `-` would stand for standard input or output. Scripts write `--` so that any value is
+/// taken as data, but also to protect a key while they pipe in its value. Either guess would store the wrong value for
+/// one of these uses.
+pub(crate) fn check_dash(matches: &ArgMatches, arguments: &[OsString]) -> Result<(), String> {
+    let command = successors(Some(matches), |outer| Some(outer.subcommand()?.1)).last().unwrap_or(matches);
+    // Each of these is the last positional argument of its command.
+    let streams = ["value", "file", "ticket"].into_iter().filter_map(|id| command.try_get_raw(id).ok()?);
+    let follows_separator = arguments.contains(&"--".into()) && arguments.last().is_some_and(|last| last == "-");
+    if follows_separator && streams.flatten().any(|word| word == "-") {
+        return Err(AMBIGUOUS_DASH.to_owned());
+    }
+    Ok(())
 }
 
 /// Returns the index of the subcommand: the first argument that is neither a top-level option nor an option's value.

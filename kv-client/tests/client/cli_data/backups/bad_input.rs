@@ -57,6 +57,8 @@ fn wrong_places_and_times_are_refused() {
     for wrong in ["s3:/bucket", "ftp://127.0.0.1/path", "file://relative/path"] {
         cluster.kv(&format!("backup {wrong}")).fails(2, "the place of backups is");
     }
+    // As a URL, this relative path would be the store's absolute path.
+    cluster.kv(&format!("backup file:{}", url.trim_start_matches('/'))).fails(2, "file:///PATH");
     cluster.kv(&format!("backup {url} --keep 0")).fails(2, "--keep");
     cluster.kv(&format!("backup list {url}/absent")).fails(5, "can't open");
     cluster.kv(&format!("backup verify {url}/files")).fails(2, "has no backup");

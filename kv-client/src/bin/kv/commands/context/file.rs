@@ -57,6 +57,12 @@ pub(super) struct Context {
     pub(super) token: Option<String>,
 }
 
+/// Rejects a contexts file whose path no shell has expanded. Treating that file as absent would send commands to the
+/// default endpoint instead of the current context's cluster.
+fn check_path() -> Result<(), Exit> {
+    path().map_or(Ok(()), pasted::check_path).map_err(|cause| Exit::Usage(format!("the contexts file: {cause}")))
+}
+
 /// Returns the path of the contexts file, or `None` if none of `KV_CONTEXTS`, `XDG_CONFIG_HOME` and `HOME` is set.
 pub(super) fn path() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -69,6 +75,7 @@ impl Contexts {
     /// Loads the saved contexts. Returns an empty set if the file does not exist or can't be reached, for example in
     /// another user's home directory.
     pub(super) fn read() -> Result<Self, Exit> {
+        check_path()?;
         let Some((path, found)) = path().and_then(|path| fs::metadata(&path).ok().map(|found| (path, found))) else {
             return Ok(Self::default());
         };
@@ -107,6 +114,7 @@ impl Contexts {
     /// Applies `change` to the saved contexts, and atomically replaces the file. A lock makes other commands that
     /// modify the file wait.
     pub(super) fn change(change: impl FnOnce(&mut Self) -> Result<(), Exit>) -> Result<(), Exit> {
+        check_path()?;
         let path = path().ok_or_else(|| {
             Exit::Usage("HOME is not set; set KV_CONTEXTS to the path of the contexts file".to_owned())
         })?;

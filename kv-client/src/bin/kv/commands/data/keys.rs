@@ -11,6 +11,7 @@ use kv_client::{
 };
 use serde_json::{Value, json};
 
+use super::internal_keys::check_key;
 use crate::{
     options::consistency,
     output::{Format, Output, exit::Exit, json_bytes, shown, table},
@@ -62,7 +63,9 @@ const VALUES: &str = "\
 A value may begin with a dash, as -5, -h and --help do. Write -- before a key that begins with a dash, and before a \
 value that is the name of an option:
   kv put -- -key value
-  kv put key -- --file";
+  kv put key -- --file
+
+After --, the value - is rejected. To read standard input there, pass --file /dev/stdin before the --.";
 
 /// Arguments of `kv del`, which deletes one key, a prefix or all keys.
 #[derive(Debug, clap::Args)]
@@ -125,6 +128,7 @@ pub(crate) fn write_entry(
 
 /// Runs `kv put`: writes `value` to the key, and prints the result.
 pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Output) -> Result<(), Exit> {
+    check_key(&client, put.key.as_bytes()).await?;
     let mut call = client.put(put.key.as_bytes(), value);
     if let Some(ttl) = put.ttl {
         call = call.ttl(ttl);
@@ -149,6 +153,7 @@ pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Outpu
 
 /// Runs `kv del` for a single key. Deleting a key that does not exist succeeds.
 pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) -> Result<(), Exit> {
+    check_key(&client, key).await?;
     let mut call = client.delete(key);
     if let Some(revision) = del.if_revision {
         call = call.if_revision(Revision(revision));
@@ -165,8 +170,11 @@ pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) 
 /// Runs `kv ttl`, which shows, sets or removes a key's time to live. Raw output is the remaining time in whole seconds,
 /// rounded up, or `none`.
 pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(), Exit> {
-    let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
     let key = ttl.key.as_bytes();
+    if ttl.set.is_some() || ttl.remove {
+        check_key(&client, key).await?;
+    }
+    let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
     match output.format {
         Format::Raw => output.line(left.map_or("none".to_owned(), |left| console::seconds(left).to_string())),
         Format::Json => {

@@ -19,7 +19,10 @@ use kv_client::{
 };
 use serde_json::{Deserializer, json};
 
-use super::record::{self, NO_VALUE, Record};
+use super::{
+    internal_keys::check_key,
+    record::{self, NO_VALUE, Record},
+};
 use crate::{
     input,
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
@@ -146,6 +149,10 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
 
 /// Runs the transaction, and prints the result of each `get`, `put`, `del` and `incr`.
 pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Result<(), Exit> {
+    for write in script.statements.iter().filter(|one| !matches!(one.verb(), Verb::Get | Verb::Require(_))) {
+        check_key(&client, write.key()).await?;
+    }
+
     let transaction = statement::transaction(&script.statements);
     let committed = client.transact(transaction).await.map_err(|error| script.failed(error))?;
     let results = statement::results(&script.statements, &committed);

@@ -33,8 +33,7 @@ const LINES_PER_WRITE_MAX: usize = 1_000;
 pub(crate) enum BlobCommand {
     /// Upload a file; readers see the old blob until the upload is complete
     ///
-    /// If the blob's name ends with a slash, the file's name is appended. When uploading from a pipe there is no file
-    /// name, so the trailing slash is kept and kv prints a warning. With -o json, the output includes the blob's
+    /// If the blob's name ends with a slash, the file's name is appended. With -o json, the output includes the blob's
     /// SHA-256, as it does for `ls`.
     Put {
         /// The blob to write; if it ends with a slash, the file name is appended
@@ -54,9 +53,8 @@ pub(crate) enum BlobCommand {
     /// Download a blob
     ///
     /// Until the download is complete, the data is written to a hidden file .kv-blob-* next to the output file. Only
-    /// SIGKILL or a crash leaves the hidden file behind. An existing output file keeps its access control list. If that
-    /// file belongs to another user and you can't write to it, kv replaces it anyway and prints a warning. When writing
-    /// to a terminal, control characters are escaped.
+    /// SIGKILL or a crash leaves the hidden file behind. An existing output file keeps its access control list. When
+    /// writing to a terminal, control characters are escaped.
     Get {
         /// The blob to download
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
@@ -180,7 +178,7 @@ async fn put(
     condition: Option<u64>,
     output: &Output,
 ) -> Result<(), Exit> {
-    let name = name_to_put(&bucket, target, &source, condition).await?;
+    let name = name_to_put(target, &source)?;
 
     let bar = progress::bytes_bar("storing", source.size);
     let mut put = bucket.put_stream(&name, source.chunks()).on_progress(move |stored| bar.set_position(stored));
@@ -198,12 +196,7 @@ async fn put(
 
 /// Determines the name of the blob to write. As with `cp`, a target that ends with a slash is treated as a directory,
 /// and the source file's name is appended.
-async fn name_to_put(
-    bucket: &Bucket,
-    target: &BlobPath,
-    source: &Source,
-    condition: Option<u64>,
-) -> Result<String, Exit> {
+fn name_to_put(target: &BlobPath, source: &Source) -> Result<String, Exit> {
     let folder = &target.name;
     if !folder.is_empty() && !folder.ends_with('/') {
         return Ok(target.name.clone());
@@ -212,25 +205,8 @@ async fn name_to_put(
     let place = shown(format!("{}/{folder}", target.bucket).as_bytes());
     let unnamed =
         |cause: &str| Exit::Usage(format!("{cause}, so nothing is stored; name the blob, as in {place}cat.jpg"));
-    let file_name = match &source.name {
-        Some(name) => name.to_str().ok_or_else(|| unnamed("the file's name is not valid UTF-8"))?,
-        None if folder.is_empty() => return Err(unnamed("the input has no name")),
-        None => {
-            eprintln!("kv: the input has no name, so the blob is called {place}, and replaces any other of that name");
-            return Ok(folder.clone());
-        }
-    };
-
-    // Release 0.1.2 used the name verbatim, so a script may be referring to an existing blob whose name ends with a
-    // slash.
-    if !folder.is_empty()
-        && let Some(blob) = bucket.head(folder).await.map_err(not_written)?
-    {
-        if condition == Some(blob.revision.0) {
-            return Ok(blob.name);
-        }
-        eprintln!("kv: the blob {place} stays as it is; to replace it, pass the file as - on standard input");
-    }
+    let file_name = source.name.as_ref().ok_or_else(|| unnamed("the input has no name"))?;
+    let file_name = file_name.to_str().ok_or_else(|| unnamed("the file's name is not valid UTF-8"))?;
     Ok(format!("{folder}{file_name}"))
 }
 

@@ -39,29 +39,25 @@ impl Replacement {
         Ok((file, Self { path: path.to_owned(), temporary, old }))
     }
 
-    /// Replaces the target with the fully written temporary file, preserving the target's owner and permissions where
-    /// possible.
+    /// Replaces the target with the fully written temporary file, preserving the target's owner and permissions. Fails
+    /// if the owner can't be preserved.
     pub(super) fn finish(self, new: &File) -> io::Result<()> {
         if let Some(old) = &self.old {
             // Only root can change a file's owner. Other users preserve the owner by overwriting the old file in place,
             // as `cp` does.
-            let has_owner = copy_owner(new, old);
-            if !has_owner && let Ok(target) = File::options().write(true).open(&self.path) {
-                return overwrite(&target, new);
+            if !copy_owner(new, old) {
+                let advice = "it is unchanged, so remove it first or choose another file";
+                let refused = |error: io::Error| io::Error::new(error.kind(), format!("{error}; {advice}"));
+                return overwrite(&File::options().write(true).open(&self.path).map_err(refused)?, new);
             }
-
-            if !has_owner {
-                let _if_this_user_is_in_the_group = fchown(new, None, Some(old.gid()));
-                eprintln!("kv: {} gets another owner or group, since you can't write to it", shown_path(&self.path));
-            }
-            self.copy_permissions(new, old, has_owner)?;
+            self.copy_permissions(new, old)?;
         }
 
         new.sync_all()?;
         Ok(self.temporary.persist(&self.path)?)
     }
 
-    fn copy_permissions(&self, new: &File, old: &Metadata, has_owner: bool) -> io::Result<()> {
+    fn copy_permissions(&self, new: &File, old: &Metadata) -> io::Result<()> {
         // Copy the ACL first. With an ACL, the mode's group bits are only a mask; without the ACL, they would grant the
         // group new permissions.
         let mut list = vec![0; ATTRIBUTE_BYTES_MAX];
@@ -72,8 +68,7 @@ impl Replacement {
             }
         }
 
-        // Never carry a setuid bit over to a different owner.
-        let mode = old.mode() & if has_owner { 0o7777 } else { 0o777 };
+        let mode = old.mode() & 0o7777;
         if let Err(error) = new.set_permissions(Permissions::from_mode(mode))
             && new.metadata()?.mode() & 0o7777 != mode
         {

@@ -1,0 +1,103 @@
+//! Tests that `kv` rejects arguments that would make it use the wrong file, store the wrong value, or damage a topic or
+//! blob.
+
+use std::fs;
+
+use super::{Cluster, words};
+
+#[test]
+fn a_path_that_no_shell_expanded_is_rejected_and_creates_nothing() {
+    let cluster = Cluster::start();
+    cluster.run(&words("blob put b/x -"), b"bytes").ok();
+    let directory = tempfile::tempdir().unwrap();
+    let assert_rejected = |line: &str, variable: &str, path: &str| {
+        let mut kv = cluster.command(&words(&line.replace("PATH", path)));
+        let ended = kv.current_dir(&directory).env("HOME", directory.path()).env(variable, path).output().unwrap();
+        assert_eq!(ended.status.code(), Some(2), "{line}: {ended:?}");
+        assert!(String::from_utf8_lossy(&ended.stderr).contains("no shell has expanded"), "{line}: {ended:?}");
+    };
+
+    for line in [
+        "backup PATH",
+        "backup verify store --identity PATH",
+        "blob get b/x PATH",
+        "put k --file=PATH",
+        "man PATH",
+        "context add prod 127.0.0.1:1?tls=PATH",
+        "get k --endpoints 127.0.0.1:1?tls=ca.pem&cert=app.pem&key=PATH",
+    ] {
+        assert_rejected(line, "UNUSED", "~/kv");
+    }
+    assert_rejected("context add prod 127.0.0.1:1", "KV_CONTEXTS", "$HOME/contexts.toml");
+    assert_rejected("context list", "XDG_CONFIG_HOME", "${HOME}/.config");
+    assert_rejected("backup list file:///PATH", "UNUSED", "~/kv");
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
+
+    for name in ["./~", "~$report.docx"] {
+        let mut kv = cluster.command(&words(&format!("blob get b/x {name}")));
+        assert!(kv.current_dir(&directory).output().unwrap().status.success());
+        assert_eq!(fs::read(directory.path().join(name)).unwrap(), b"bytes");
+    }
+}
+
+#[test]
+fn a_dash_after_the_separator_never_reads_standard_input() {
+    let cluster = Cluster::start();
+    cluster.ok("topic create t");
+    let before = cluster.ok("scan -o raw");
+    for line in ["put -- k -", "put k -- -", "publish -- t -", "blob put -- b/x -", "txn -- -", "ticket revoke -- -"] {
+        cluster.run(&words(line), b"put next line").fails(2, "after --");
+    }
+    assert_eq!(cluster.ok("scan -o raw"), before);
+
+    cluster.run(&words("put k -"), b"piped").ok();
+    assert_eq!(cluster.ok("get k"), "piped");
+    cluster.run(&words("put --file /dev/stdin -- -"), b"-").ok();
+    assert_eq!(cluster.ok("get -- -"), "-");
+    cluster.ok("put -- - other");
+    cluster.ok("del -- -");
+    assert_eq!(cluster.ok("lock l -- echo -"), "-\n");
+}
+
+#[test]
+fn part_of_a_topic_or_blob_can_not_be_changed() {
+    let cluster = Cluster::start();
+    cluster.ok("topic create jobs");
+    cluster.ok("publish jobs first");
+    cluster.run(&words("blob put b/x -"), b"bytes").ok();
+    let piece = cluster.ok("scan blobs/b/c/ --keys-only");
+    let before = cluster.ok("scan -o raw");
+
+    for key in ["topics/jobs/{jobs/0}head", "topics/jobs/settings", "blobs/b/o/x", piece.trim_end()] {
+        for line in ["del KEY", "del --prefix KEY --yes", "put KEY other", "ttl KEY --set 1h"] {
+            cluster.kv(&line.replace("KEY", key)).fails(2, "`kv topic delete` or `kv blob rm`");
+        }
+        cluster.run(&words("txn"), format!("put k v\ndel {key}").as_bytes()).fails(2, "is part of a topic or blob");
+        cluster.run(&words("txn"), format!("get {key}").as_bytes()).ok();
+        cluster.ok(&format!("ttl {key}"));
+    }
+    cluster.kv("del --prefix topics/jobs/{ --yes").fails(2, "is part of a topic or blob");
+    assert_eq!(cluster.ok("scan -o raw"), before);
+
+    // Neither an application's key nor a manifest that can't be decoded is protected.
+    for key in ["topics/jobs/note", "blobs/b/o/corrupt"] {
+        for line in ["put KEY one", "put KEY two", "del KEY", "put KEY three", "del --prefix KEY --yes"] {
+            cluster.ok(&line.replace("KEY", key));
+        }
+    }
+    cluster.ok("del --prefix topics/jobs/ --yes");
+    cluster.ok("del --prefix blobs/b/ --yes");
+    assert_eq!(cluster.ok("scan -o raw"), "");
+}
+
+#[test]
+fn a_prefix_that_ends_with_a_star_must_match_a_key() {
+    let cluster = Cluster::start();
+    cluster.ok("put session:1 ada");
+    for line in ["export session:*", "del --prefix session:* --yes"] {
+        cluster.kv(line).fails(2, "not a wildcard");
+    }
+
+    cluster.ok("put session:*1 ada");
+    assert_eq!(cluster.ok("del --prefix session:* --yes"), "1\n");
+}
