@@ -1,4 +1,4 @@
-//! Tests the `--snapshot` option of `kv scan`, `kv count` and `kv export`.
+//! Tests the snapshots of `kv scan`, `kv count` and `kv export`, and what these commands leave behind when they fail.
 
 use std::{
     io::{Read, Write, read_to_string},
@@ -8,6 +8,8 @@ use std::{
     time::Instant,
 };
 
+use kv_core::level::Level;
+use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
 
 use crate::cli_data::{Cluster, Running, json, until, words};
@@ -21,10 +23,15 @@ fn filled() -> Cluster {
     cluster
 }
 
-/// Starts `kv export --snapshot` and reads only the first byte of its output, so that the command blocks on writing to
-/// stdout. Returns the process and its stdout pipe.
+/// Starts `kv export` and lets it [stall](stalled).
 fn stalled_export(cluster: &Cluster) -> (Running, ChildStdout) {
-    let mut child = cluster.command(&words("export --snapshot")).spawn().unwrap();
+    stalled(cluster, "export")
+}
+
+/// Starts `kv` with the arguments in `line` and reads only the first byte of its output, so that the command blocks on
+/// writing to stdout. Returns the process and its stdout pipe.
+fn stalled(cluster: &Cluster, line: &str) -> (Running, ChildStdout) {
+    let mut child = cluster.command(&words(line)).spawn().unwrap();
     let mut out = child.stdout.take().unwrap();
     out.read_exact(&mut [0]).unwrap();
     (Running { child, lines: mpsc::channel().1 }, out)
@@ -106,4 +113,66 @@ fn the_check_before_a_stop_names_an_export_and_the_export_names_the_stop() {
     let (_, err) = export.wait_for_exit();
     assert!(err.contains("A snapshot ends when one of its nodes stops"), "{err}");
     assert!(!err.contains("--endpoints"), "{err}");
+}
+
+#[test]
+fn an_export_has_all_or_none_of_a_transaction() {
+    let cluster = filled();
+    cluster.ok("put a 0");
+    cluster.ok("put {big}/last 0");
+
+    let (export, out) = stalled_export(&cluster);
+    let script = [r#"{"op":"put","key":"a","value":"1"}"#, r#"{"op":"put","key":"{big}/last","value":"1"}"#];
+    cluster.run(&words("txn"), script.join("\n").as_bytes()).ok();
+    let text = format!("{{{}", read_to_string(out).unwrap());
+    assert_eq!(export.wait_for_exit().0, 0);
+
+    let lines: Vec<_> = text.lines().collect();
+    assert_eq!([&json(lines[0])["value"], &json(lines[9])["value"]], ["0", "0"]);
+}
+
+#[test]
+fn a_cluster_without_snapshots_is_exported_only_on_request() {
+    let cluster = Cluster::of(TestCluster::start_with(1, None, |config| config.settings.level = Level::TOPIC_TIMERS));
+    until(|| cluster.kv("upgrade hold").code == 0);
+    cluster.ok("put a 1");
+
+    let refused = cluster.kv("export");
+    refused.fails(2, "--no-snapshot");
+    cluster.run(&words("import -"), &refused.bytes).fails(2, "incomplete; export again");
+    assert_eq!(cluster.ok("export --no-snapshot"), "{\"key\":\"a\",\"value\":\"1\"}\n");
+}
+
+#[test]
+fn the_output_of_a_killed_command_is_not_imported() {
+    let cluster = Cluster::start();
+    // An exported line has 128 bytes, so the pipe fills up exactly at the end of a line.
+    let line = |number| format!("{{\"key\":\"{number:04}\",\"value\":\"{}\"}}\n", "v".repeat(102));
+    cluster.run(&words("import -"), (0..1_500).map(line).collect::<String>().as_bytes()).ok();
+
+    for line in ["export", "export --no-snapshot", "scan -o json"] {
+        let (mut running, out) = stalled(&cluster, line);
+        running.child.kill().unwrap();
+        running.child.wait().unwrap();
+        let text = format!("{{{}", read_to_string(out).unwrap());
+        cluster.run(&words("import -"), text.as_bytes()).fails(2, "incomplete: export again");
+    }
+}
+
+#[test]
+fn the_output_of_a_command_that_loses_its_node_is_not_imported() {
+    let target = Cluster::start();
+    let mut cluster = filled();
+    let started =
+        ["export --no-snapshot", "scan -o json"].map(|line| stalled(&cluster, &format!("{line} --timeout 2s")));
+    cluster.nodes.kill(1).unwrap();
+
+    for (running, out) in started {
+        let text = format!("{{{}", read_to_string(out).unwrap());
+        assert_ne!(running.wait_for_exit().0, 0);
+        target.run(&words("import -"), text.as_bytes()).fails(2, "export again");
+    }
+
+    let unconnected = cluster.kv("export --timeout 100ms");
+    target.run(&words("import -"), &unconnected.bytes).fails(2, "export again");
 }

@@ -146,9 +146,9 @@ pub(crate) enum Command {
     Consume(Consume),
     /// Write keys to standard output as JSON lines
     ///
-    /// If an export with --snapshot fails partway, it ends with a line whose only field is `incomplete`. `kv import`
-    /// rejects that line.
-    #[command(examples = &["kv export user/ --snapshot > users.jsonl"])]
+    /// The keys are read from one snapshot. If an export fails or is interrupted, it ends with an unfinished entry, or
+    /// with a line whose only field is `incomplete`. `kv import` rejects both.
+    #[command(examples = &["kv export user/ > users.jsonl"])]
     Export(Export),
     /// Load keys from a kv export or an etcd dump
     ///

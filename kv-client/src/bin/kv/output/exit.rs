@@ -53,7 +53,8 @@ impl Exit {
         ExitCode::from(self.code())
     }
 
-    fn message(&self) -> Option<String> {
+    /// Returns the error message with its advice, or `None` if nothing is to be printed.
+    pub(crate) fn message(&self) -> Option<String> {
         Some(match self {
             Self::Failure(message)
             | Self::Usage(message)

@@ -2,6 +2,7 @@
 
 pub(crate) mod exit;
 pub(crate) mod progress;
+pub(crate) mod records;
 
 use std::{
     cell::Cell,
@@ -103,10 +104,14 @@ pub(crate) fn log(line: impl std::fmt::Display) {
 
 fn write(bytes: &[u8]) -> Result<(), Exit> {
     let mut out = io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(write_error)
+}
+
+fn write_error(error: io::Error) -> Exit {
+    match error.kind() {
         io::ErrorKind::BrokenPipe => Exit::OutputClosed,
         _ => Exit::Failure(format!("standard output: {error}")),
-    })
+    }
 }
 
 /// Formats a header and rows as a borderless table.

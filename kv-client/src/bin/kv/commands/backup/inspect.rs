@@ -59,8 +59,8 @@ pub(super) async fn scan(session: Session, wanted: Scan, output: &Output) -> Res
         list.write(&batch).await?;
     }
     match verified.left_out() {
-        [] => list.end(),
-        left_out => Err(Exit::Failure(format!("the list is incomplete:\n  {}", left_out.join("\n  ")))),
+        [] => list.end().await,
+        left_out => list.fail(Exit::Failure(format!("the list is incomplete:\n  {}", left_out.join("\n  ")))).await,
     }
 }
 

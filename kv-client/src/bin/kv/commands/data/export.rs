@@ -4,57 +4,78 @@ use std::io::{self, IsTerminal};
 
 use indicatif::ProgressBar;
 use kv_client::{
-    Client,
+    ErrorKind,
     console::{counted, options::Range},
 };
 use serde_json::json;
 
 use super::{record, scan::ScanBatches, source};
-use crate::output::{Output, exit::Exit, json_line, progress};
+use crate::{
+    options::Common,
+    output::{exit::Exit, progress, records::Records},
+    signals,
+};
+
+const SNAPSHOT_ADVICE: &str =
+    "\n    If the snapshot is the cause, --no-snapshot avoids it, but may export only part of a transaction.";
 
 /// Arguments of `kv export`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
     #[command(flatten)]
     range: Range,
-    /// Read all keys from one consistent snapshot; this pauses writes for one round trip between the nodes
+    /// Read all keys from one consistent snapshot, as by default; this pauses writes for one round trip between the
+    /// nodes
     #[arg(long)]
     snapshot: bool,
+    /// Read without a snapshot; the export then survives node restarts, but may have only some of a transaction's writes
+    #[arg(long, conflicts_with = "snapshot")]
+    no_snapshot: bool,
 }
 
 /// Writes the entries in a key range to standard output as JSON lines, regardless of `--output`.
-pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, output: &Output) -> Result<(), Exit> {
-    let keys = range.keys().map_err(Exit::Usage)?;
-    source::read(client, snapshot.then(|| keys.clone()), async |source| {
-        let ended = write_all(ScanBatches::new(source.scan(keys).stream()), output).await;
+pub(crate) async fn export(common: &Common, export: Export) -> Result<(), Exit> {
+    let mut records = Records::default();
+    let Err(exit) = read(common, export, &mut records).await else { return Ok(()) };
 
-        // A pipeline hides the exit code, so mark the output itself. A partial snapshot must not be mistaken for a
-        // complete one.
-        if snapshot && let Err(Exit::Stopped(error, _)) = &ended {
-            let mut text = Vec::new();
-            json_line(&mut text, &json!({ "incomplete": error.to_string() }));
-            let _or_the_reader_is_gone = output.write_chunk(text).await;
+    // A pipeline hides the exit code, so mark the output itself, even if it has no entry yet. After a signal, an
+    // earlier write may still be blocked, and the unclosed entry has to serve as the marker.
+    let is_marked = matches!(exit, Exit::Status(..)) && records.is_open();
+    if !is_marked && !io::stdout().is_terminal() {
+        let marking = async {
+            records.write([json!({ "incomplete": exit.message() })]).await?;
+            records.finish().await
+        };
+        tokio::select! {
+            _or_the_reader_is_gone = marking => {}
+            () = signals::interrupted() => {}
         }
-        ended
-    })
-    .await
+    }
+    Err(exit)
 }
 
-async fn write_all(mut batches: ScanBatches, output: &Output) -> Result<(), Exit> {
+async fn read(common: &Common, Export { range, no_snapshot, .. }: Export, records: &mut Records) -> Result<(), Exit> {
+    let keys = range.keys().map_err(Exit::Usage)?;
+    let client = common.connect().await?;
+
     // If the entries go to the terminal too, the progress bar would be interleaved with them.
     let bar = if io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::bar("exporting", None) };
-    let incomplete =
-        |error| Exit::stopped(error, format!("The export is incomplete: it has {}.", counted(bar.position())));
-    while let Some(part) = batches.next().await.map_err(incomplete)? {
-        let mut text = Vec::new();
-        part.iter().for_each(|entry| json_line(&mut text, &record::of_entry(entry)));
-        output.write_chunk(text).await?;
-        bar.inc(part.len() as u64);
-    }
-    if !bar.is_hidden() {
-        let exported = counted(bar.position());
+    let ended = source::read(client, (!no_snapshot).then(|| keys.clone()), async |source| {
+        let mut batches = ScanBatches::new(source.scan(keys).stream());
+        while let Some(batch) = batches.next().await? {
+            records.write(batch.iter().map(record::of_entry)).await?;
+            bar.inc(batch.len() as u64);
+        }
+        records.finish().await
+    })
+    .await;
+
+    let exported = counted(bar.position());
+    if ended.is_ok() && !bar.is_hidden() {
         bar.finish_and_clear();
         eprintln!("{exported} exported");
     }
-    Ok(())
+    let Err(Exit::Error(error)) = ended else { return ended };
+    let advice = if no_snapshot || error.kind() == ErrorKind::Denied { "" } else { SNAPSHOT_ADVICE };
+    Err(Exit::stopped(error, format!("The export is incomplete: it has {exported}.{advice}")))
 }

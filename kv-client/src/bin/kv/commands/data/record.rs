@@ -76,7 +76,7 @@ impl Record {
 /// The error message for a JSON entry that has no value.
 pub(crate) const NO_VALUE: &str = "the value is missing; write \"value\" or \"value64\", and \"\" for an empty one";
 
-/// The error message for importing an incomplete export. A failed snapshot export ends with a marker line, which
+/// The error message for importing an incomplete export. A failed export ends with a marker line, which
 /// triggers this error.
 pub(crate) const INCOMPLETE: &str = "the export failed here, so it is incomplete; export again, and import all of it";
 

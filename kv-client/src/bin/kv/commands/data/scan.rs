@@ -12,7 +12,7 @@ use super::source;
 use crate::{
     input,
     options::consistency,
-    output::{Format, Output, exit::Exit, json_bytes, json_line, progress, shown},
+    output::{Format, Output, exit::Exit, json_bytes, progress, records::Records, shown},
 };
 
 /// Arguments of `kv scan`.
@@ -83,10 +83,11 @@ async fn write_all(mut batches: ScanBatches, mut list: List<'_>) -> Result<(), E
     loop {
         match batches.next().await {
             Ok(Some(batch)) => list.write(&batch).await?,
-            Ok(None) => return list.end(),
+            Ok(None) => return list.end().await,
             Err(error) if list.listed == 0 => return Err(error.into()),
             Err(error) => {
-                return Err(Exit::stopped(error, format!("The list is truncated after {}.", counted(list.listed))));
+                let state = format!("The list is truncated after {}.", counted(list.listed));
+                return list.fail(Exit::stopped(error, state)).await;
             }
         }
     }
@@ -97,12 +98,13 @@ pub(crate) struct List<'a> {
     output: &'a Output,
     keys_only: bool,
     table: Listing,
+    records: Records,
     listed: u64,
 }
 
 impl<'a> List<'a> {
     pub(crate) fn new(keys_only: bool, output: &'a Output) -> Self {
-        Self { output, keys_only, table: Listing::new(keys_only), listed: 0 }
+        Self { output, keys_only, table: Listing::new(keys_only), records: Records::default(), listed: 0 }
     }
 
     pub(crate) async fn write(&mut self, batch: &[KeyEntry]) -> Result<(), Exit> {
@@ -110,7 +112,7 @@ impl<'a> List<'a> {
         let mut text = Vec::new();
         match self.output.format {
             Format::Table => text.extend((self.table.lines(batch).join("\n") + "\n").bytes()),
-            Format::Json => batch.iter().for_each(|entry| json_line(&mut text, &as_json(entry, self.keys_only))),
+            Format::Json => return self.records.write(batch.iter().map(|entry| as_json(entry, self.keys_only))).await,
             Format::Raw => {
                 for entry in batch {
                     self.output.raw_line(&mut text, &[&entry.key], (!self.keys_only).then_some(&entry.value));
@@ -120,8 +122,20 @@ impl<'a> List<'a> {
         self.output.write_chunk(text).await
     }
 
-    pub(crate) fn end(self) -> Result<(), Exit> {
-        if self.listed == 0 && self.output.format == Format::Table { self.output.line("no keys") } else { Ok(()) }
+    pub(crate) async fn end(mut self) -> Result<(), Exit> {
+        match self.output.format {
+            Format::Table if self.listed == 0 => self.output.line("no keys"),
+            _ => self.records.finish().await,
+        }
+    }
+
+    /// Ends an incomplete list, and returns `exit`. JSON output keeps all its entries, but ends with a lone `{`, so that
+    /// neither `kv import` nor another parser accepts it.
+    pub(crate) async fn fail(mut self, exit: Exit) -> Result<(), Exit> {
+        if self.records.is_open() {
+            self.records.write([json!({})]).await?;
+        }
+        Err(exit)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The data source of `scan`, `count` and `export`: the live cluster or, with `--snapshot`, a consistent snapshot.
+//! The data source of `scan`, `count` and `export`: the live cluster or a consistent snapshot.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -42,8 +42,9 @@ impl Source {
 /// Runs `command` against a snapshot of the key range `snapshot_of`, or against the live cluster if `snapshot_of` is
 /// `None`. The snapshot is closed no matter how the command ends.
 ///
-/// The command must print through [`Output::write_chunk`](crate::output::Output::write_chunk). With a blocking write, a
-/// slow consumer of the output would keep the snapshot from being renewed.
+/// The command must print through [`Output::write_chunk`](crate::output::Output::write_chunk) or
+/// [`Records`](crate::output::records::Records). With a blocking write, a slow consumer of the output would keep the
+/// snapshot from being renewed.
 pub(super) async fn read(
     client: Client,
     snapshot_of: Option<Keys>,

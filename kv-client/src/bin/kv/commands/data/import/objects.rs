@@ -20,6 +20,8 @@ const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The Unicode byte order mark. It can appear in the middle of the input if several files were concatenated.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const ENDS_EARLY: &str = "the JSON ends too early";
+const INPUT_ENDS_EARLY: &str =
+    "the JSON ends too early; if this is an export, it is incomplete: export again, and import all of it";
 const ENDS_WITHIN_QUOTES: &str = "the JSON ends too early, within quotes; write a line break as \\n";
 
 /// The unparsed text of one JSON object, with its position in the input.
@@ -147,7 +149,7 @@ impl<R: Read> Objects<R> {
         loop {
             let arrived = self.fill_buffer()?;
             if arrived.is_empty() {
-                return Ok(Err(ENDS_EARLY));
+                return Ok(Err(INPUT_ENDS_EARLY));
             }
             let budget = OBJECT_BYTES_MAX - object.bytes.len();
             if budget == 0 {
