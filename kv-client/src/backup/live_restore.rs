@@ -16,7 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use kv_client::{
     Client, Consistency, KeyEntry, Keys,
     admin::backup_calls::{Nodes, lock},
-    import::{Catalog, Chosen, Import, ImportOptions, may_have_parts},
+    import::{Catalog, Chosen, Import, ImportOptions, TICKETS, is_ticket, may_have_parts},
 };
 
 use super::{
@@ -33,7 +33,6 @@ const CONCURRENT_GETS_MAX: usize = 32;
 /// Maximum number of example keys in a restore preview.
 const EXAMPLES_MAX: usize = 10;
 
-const TICKETS: &[u8] = b"tickets/";
 const TICKETS_SKIPPED_MESSAGE: &str = "the tickets of WebSockets are left out, since some may have been revoked; \
     to bring them back, restore the prefix tickets/ from the same backup";
 
@@ -67,11 +66,9 @@ impl Selection {
         Self { only_missing: true, ..self }
     }
 
-    /// Returns whether `key` is a WebSocket ticket that wasn't explicitly selected. Tickets are named by a SHA-256
-    /// hash, which distinguishes them from an application's own keys under `tickets/`.
+    /// Returns whether `key` is a WebSocket ticket that wasn't explicitly selected.
     pub(super) fn excludes_ticket(&self, key: &[u8]) -> bool {
-        let is_hash = |name: &[u8]| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
-        key.strip_prefix(TICKETS).is_some_and(is_hash) && !self.bytes.starts_with(TICKETS)
+        is_ticket(key) && !self.bytes.starts_with(TICKETS)
     }
 
     fn keys(&self) -> Keys {
@@ -270,7 +267,7 @@ impl Plan {
     ///
     /// The client's user needs write permission for the keys. If the backup is from a different cluster, the user must
     /// also be an administrator, because the restore first raises this cluster's revisions above those of the other
-    /// cluster.
+    /// cluster. That may need a [minimum revision](Verified::with_min_revision).
     ///
     /// # Errors
     /// Fails if a request to the cluster or the backup store fails. Some keys may have been written by then, and the

@@ -6,7 +6,7 @@
 //! 3. Every shard also starts rejecting reads, and bumps its revisions above any that the old cluster could have
 //!    issued.
 //! 4. Several of the backup's shards are written concurrently. The meta shard records a shard as done once it and all
-//!    earlier shards are written.
+//!    earlier shards are written. Topics get new ids, which invalidates their subscribers' saved positions.
 //! 5. Every shard reopens, and the meta shard records that the restore finished.
 //!
 //! Each step is idempotent, so an interrupted restore resumes from its last recorded progress.
@@ -21,7 +21,12 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
-use kv_client::{Client, Consistency, KeyEntry, Keys, admin::backup_calls::Nodes, import::needed_level, text::shown};
+use kv_client::{
+    Client, Consistency, KeyEntry, Keys,
+    admin::backup_calls::Nodes,
+    import::{needed_level, with_new_topic_id},
+    text::shown,
+};
 use kv_core::{
     backup::{Restore, cover_the_ring},
     error::{Error as CoreError, ErrorKind},
@@ -46,6 +51,9 @@ use super::{
 /// Concurrency limit for a full restore. It is used in two places: for the requests that record the restore's progress
 /// on each shard, and for the write batches in flight per shard of the backup.
 const CONCURRENCY_MAX: usize = 16;
+/// The lowest sequence number of a new full restore. A running restore with a lower number was started by release 0.1.7
+/// or earlier, and has written topics with their old ids.
+const RESTORE_NUMBER_MIN: u64 = 1 << 32;
 
 /// Checks that the cluster would currently accept a full restore of `backup`, without modifying anything. This is
 /// faster than verifying the backup.
@@ -80,6 +88,16 @@ pub async fn cancel_restore(client: &Client) -> Result<bool> {
 }
 
 impl Verified {
+    /// Makes a restore start the cluster's revisions, and therefore its fencing tokens, at `revision` or higher. Choose
+    /// a number above every token that was issued, including those after an earlier restore.
+    ///
+    /// A restore normally derives new revisions from this machine's clock. If the backup's revisions are ahead of the
+    /// clock, a full restore and a restore into another cluster fail with `Invalid` unless this minimum is set.
+    #[must_use]
+    pub fn with_min_revision(self, revision: u64) -> Self {
+        Self { min_revision: Some(revision), ..self }
+    }
+
     /// Restores all keys into an empty cluster, or resumes an interrupted restore of this backup. Returns the number of
     /// keys written by this call. The client's user must be an administrator with write permission for all keys.
     ///
@@ -87,8 +105,9 @@ impl Verified {
     /// [warning](super::Tracker::take_warnings).
     ///
     /// # Errors
-    /// Fails with `Invalid` if the cluster isn't empty or is restoring a different backup. Once a restore has started,
-    /// the cluster doesn't serve clients until this call or [`cancel_restore`] succeeds.
+    /// Fails with `Invalid` if the cluster isn't empty or is restoring a different backup, or if the restore needs a
+    /// [minimum revision](Self::with_min_revision). Once a restore has started, the cluster doesn't serve clients until
+    /// this call or [`cancel_restore`] succeeds.
     pub async fn restore(&self, client: &Client) -> Result<u64> {
         let mut verified = self.clone();
         verified.leave_out_torn_parts().await?;
@@ -104,7 +123,7 @@ impl Verified {
         let nodes = Nodes::of(client).await?;
         let restore = self.close(client, &nodes).await?;
         advance(&nodes, restore).await?;
-        record_on_all_shards(&nodes, restore, self.revision_floor()).await?;
+        record_on_all_shards(&nodes, restore, self.revision_floor()?).await?;
 
         let shards = &self.backup.manifest.shards;
         let first = (restore.progress - Restore::WRITING) as usize;
@@ -156,7 +175,9 @@ impl Verified {
         at: usize,
         wants: &Filter,
     ) -> Result<u64> {
-        let write = |batch: Vec<KeyEntry>| async move {
+        let salt = topic_salt(nodes, restore);
+        let write = |mut batch: Vec<KeyEntry>| async move {
+            batch.iter_mut().for_each(|entry| entry.value = with_new_topic_id(&entry.key, entry.value.clone(), salt));
             let keys = batch.len() as u64;
             check_timers(nodes, &batch)?;
             put(nodes, pacing, restore, batch).await.map(|()| keys)
@@ -176,6 +197,7 @@ impl Verified {
     }
 
     async fn close(&self, client: &Client, nodes: &Nodes) -> Result<Restore> {
+        self.revision_floor()?;
         let mut restore = next_restore(client, nodes, &self.backup).await?;
         if restore.progress == Restore::CHECKING {
             close_if_empty(client, nodes, restore, &self.backup).await?;
@@ -190,6 +212,7 @@ impl Verified {
     /// A shard raises its revisions whenever it records a restore, so this records an already finished dummy restore on
     /// every shard.
     pub(super) async fn bump_revisions(&self, nodes: &Nodes) -> Result<()> {
+        let floor = self.revision_floor()?;
         let mut restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         restores.push(last_restore(nodes).await?);
         if let Some(running) = restores.iter().find(|restore| restore.is_running()) {
@@ -200,24 +223,25 @@ impl Verified {
         // The meta shard serializes this with a full restore that starts at the same time.
         match record_on_shard(nodes, META_SHARD, ended, 0).await?.1 {
             other if other.is_running() => Err(conflicting_restore_error(other)),
-            _ => record_on_all_shards(nodes, ended, self.revision_floor()).await.map(drop),
+            _ => record_on_all_shards(nodes, ended, floor).await.map(drop),
         }
     }
 
     /// Returns a revision higher than any that the backed-up cluster could have issued, even if that cluster kept
-    /// running after the backup.
-    fn revision_floor(&self) -> u64 {
+    /// running after the backup. Fails if neither the clock nor the operator provides such a bound.
+    pub(crate) fn revision_floor(&self) -> Result<u64> {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let revision_bump = Leap::new(now.as_micros() as u64, fastrand::u64(..));
-        if (1..=highest).contains(&revision_bump.floor) {
-            self.store.tracker.warn(
-                "the backup's revisions are ahead of this machine's clock, so another restore can give lower revisions \
-                 and fencing tokens than this one; check the clock",
-            );
-        }
-        revision_bump.past(highest)
+        Ok(revision_bump.checked(highest, self.min_revision).map_err(Error::Invalid)?.floor)
     }
+}
+
+/// Returns the salt that [gives restored topics their new ids](with_new_topic_id). It differs between restores, but
+/// stays the same when a restore is resumed.
+fn topic_salt(nodes: &Nodes, restore: Restore) -> u32 {
+    let hash = ring::position(format!("{} {}", nodes.cluster_id(), restore.number).as_bytes()).0;
+    if restore.number < RESTORE_NUMBER_MIN { 0 } else { hash as u32 | 1 }
 }
 
 /// Writes `shards` with up to `jobs` running concurrently, and returns the total number of keys written. Whenever a
@@ -256,7 +280,8 @@ async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result
     // Read again, so that a restore that started in the meantime isn't superseded by a higher restore number.
     match last_restore(nodes).await? {
         last if !last.is_running() => {
-            Ok(Restore { number: highest.max(last.number).saturating_add(1), backup: id, progress: Restore::CHECKING })
+            let number = highest.max(last.number).saturating_add(1).max(RESTORE_NUMBER_MIN);
+            Ok(Restore { number, backup: id, progress: Restore::CHECKING })
         }
         last if last.backup == id && last.progress < Restore::CANCELLED => Ok(last),
         last => Err(conflicting_restore_error(last)),

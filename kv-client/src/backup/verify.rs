@@ -38,6 +38,7 @@ pub struct Verified {
     /// `None` until computed.
     pub(super) complete_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
+    pub(super) min_revision: Option<u64>,
 }
 
 impl fmt::Debug for Verified {
@@ -184,6 +185,7 @@ impl Verified {
             backup: backup.clone(),
             corrupt_shards: corrupt.iter().map(|(at, _)| *at).collect(),
             complete_parts: None,
+            min_revision: None,
             left_out: left_out.collect(),
             reader: Arc::new(reader),
         }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use kv_core::topic::{Name, TOPICS};
 
 pub use self::catalog::{Catalog, Chosen};
-pub use crate::api::topics::import::needed_level;
+pub use crate::api::topics::import::{needed_level, with_new_topic_id};
 use crate::{
     api::{
         client::Client,
@@ -36,6 +36,15 @@ use crate::{
     },
     text::shown,
 };
+
+/// The key prefix under which WebSocket tickets are stored.
+pub const TICKETS: &[u8] = b"tickets/";
+
+/// Returns whether `key` stores a WebSocket ticket. Tickets are named by a SHA-256 hash, which distinguishes them from
+/// an application's own keys under `tickets/`.
+pub fn is_ticket(key: &[u8]) -> bool {
+    key.strip_prefix(TICKETS).is_some_and(|name| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit))
+}
 
 /// Returns whether an entry belongs to a topic or a blob bucket.
 pub fn is_part(key: &[u8], value: &Bytes) -> bool {

@@ -5,9 +5,9 @@
 //! microsecond for long. That bound only holds as long as no bump overtakes the clock, so a number that is behind the
 //! clock is bumped exactly to it.
 //!
-//! A shard that was recovered as empty without a clock, or by release 0.1.1, counts from 2^48, which is ahead of the
-//! clock until 2034. Such a shard is bumped by a random amount instead, and falls back to the clock if it is lost
-//! again.
+//! Numbers can be ahead of the clock, because a clock is or was wrong, or because release 0.1.1 recovered a shard as
+//! empty, which made it count from 2^48 and so stay ahead until 2034. Nothing then orders two recoveries or restores of
+//! the same data, so the operator has to supply the bound; see [`Leap::checked`].
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -61,6 +61,28 @@ impl Leap {
         Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
 
+    /// Returns a jump whose [`Self::floor`] is above `highest`, the highest number in the data that is being recovered
+    /// or restored. If the operator gave a `minimum` revision, the floor is at least that.
+    ///
+    /// # Errors
+    /// Fails with advice for the operator if the clock is not ahead of `highest` and there is no `minimum`, or if
+    /// `minimum` is too large.
+    pub fn checked(self, highest: u64, minimum: Option<u64>) -> Result<Self, String> {
+        match minimum {
+            Some(FLOOR_MAX..) => Err(format!("--min-revision must be less than {FLOOR_MAX}")),
+            Some(minimum) => Ok(Self { floor: self.past(highest).max(minimum).max(FLOOR_MIN), ..self }),
+            None if highest < self.floor => Ok(self),
+            None if self.floor == 0 => Err("this machine's clock is wrong; set it, or pass --min-revision".to_owned()),
+            None => Err(format!(
+                "new revisions are derived from this machine's clock, but it is {} s behind the revisions in the data \
+                 (up to {highest}), so fencing tokens could go backwards. Correct the clock, or wait until it has \
+                 caught up. Otherwise pass --min-revision with a number above every fencing token that was issued, \
+                 including those after an earlier restore or recovery",
+                (highest - self.floor) / 1_000_000 + 1
+            )),
+        }
+    }
+
     /// Returns the value that the counter `number` jumps to: the clock reading in [`Self::floor`] if that is higher,
     /// even slightly. Otherwise returns `number` plus the random increment [`Self::step`].
     #[must_use]
@@ -80,6 +102,32 @@ impl Leap {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn data_that_is_ahead_of_the_clock_needs_a_minimum() {
+        let year = 365 * 86_400_000_000;
+        let bump = Leap::new(EPOCH_MICROS + year, 0);
+        let floor = |highest, minimum| bump.checked(highest, minimum).map(|bump| bump.floor);
+        assert_eq!(floor(year - 1, None), Ok(year));
+        assert!(floor(year, None).unwrap_err().contains("--min-revision"));
+        assert!(floor(year + 2_500_000, None).unwrap_err().contains("is 3 s behind"));
+        assert_eq!(floor(2 * year, Some(3 * year)), Ok(3 * year));
+        assert!(floor(7, Some(FLOOR_MAX)).is_err());
+
+        // A low minimum never shortens the jump.
+        assert_eq!(floor(7, Some(8)), Ok(year));
+        assert_eq!(floor(2 * year, Some(8)), Ok(2 * year + (1 << 31)));
+    }
+
+    #[test]
+    fn an_implausible_clock_needs_a_minimum() {
+        for wrong in [0, EPOCH_MICROS + FLOOR_MAX] {
+            let bump = Leap::new(wrong, 0);
+            assert!(bump.checked(7, None).is_err());
+            let floor = bump.checked(7, Some(1 << 35)).unwrap().floor;
+            assert!(Leap::behind(floor).from(7) >= 1 << 35);
+        }
+    }
 
     #[test]
     fn a_number_is_bumped_to_the_clock_or_else_by_a_random_step() {

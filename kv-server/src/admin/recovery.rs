@@ -27,7 +27,7 @@ use kv_core::{
     log::{LogError, LogSettings},
     recovery::{Left, Recovery, RecoveryError, SurvivingNode, execute_recovery, read_checkpoints, read_surviving_node},
     shard_map::{ReplicaPlace, Standing},
-    types::{ClusterId, NodeId, ShardId},
+    types::{ClusterId, NodeId, RECOVERY_BUMP, ShardId},
 };
 
 use crate::{
@@ -46,7 +46,9 @@ pub struct LeftCluster {
     recovery: Recovery,
     /// A description of the corruption for each node whose WAL is unreadable.
     log_corruption: BTreeMap<NodeId, String>,
+    /// The revision bump that the clock alone would give.
     revision_bump: Leap,
+    min_revision: Option<u64>,
 }
 
 /// A surviving node whose data directory is used in a cluster recovery.
@@ -159,9 +161,10 @@ impl LeftCluster {
             }
         }
 
-        let bump = revision_bump()?;
-        let recovery = Recovery::plan(&record, map, &survivors).at(bump);
-        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, revision_bump: bump })
+        let recovery = Recovery::plan(&record, map, &survivors);
+        let cluster = record.cluster_id();
+        let revision_bump = revision_bump()?;
+        Ok(Self { cluster, directories, survivors, recovery, log_corruption, revision_bump, min_revision: None })
     }
 
     /// Checks that every surviving data directory has an intact WAL.
@@ -234,15 +237,34 @@ impl LeftCluster {
     /// Returns whether the surviving data's revisions are ahead of this machine's clock.
     ///
     /// A recovery normally raises all revisions to a value derived from the clock. If the data has already reached that
-    /// value, a later recovery from copies of the data directories could issue lower revisions than this recovery does.
+    /// value, the recovery needs a [minimum revision](Self::set_min_revision).
     #[must_use]
     pub fn is_ahead_of_clock(&self) -> bool {
-        let mut revisions = self
+        self.highest_revision() >= self.revision_bump.floor
+    }
+
+    /// Makes the recovery start revisions, and therefore fencing tokens, at `minimum` or higher. Choose a number above
+    /// every token that was issued, including those after an earlier recovery. `None` relies on the clock alone.
+    ///
+    /// # Errors
+    /// Fails if `minimum` is too large, or if it is `None` and the data is [ahead of the clock](Self::is_ahead_of_clock).
+    pub fn set_min_revision(&mut self, minimum: Option<u64>) -> Result<(), Failure> {
+        self.min_revision = minimum;
+        self.checked_bump().map(drop)
+    }
+
+    fn checked_bump(&self) -> Result<Leap, Failure> {
+        let bump = self.revision_bump.checked(self.highest_revision(), self.min_revision);
+        bump.map_err(|problem| Failure::new(Trouble::Configuration, format!("{problem}. Nothing was changed")))
+    }
+
+    /// Returns the highest revision or shard map version that the surviving data is known to have reached.
+    fn highest_revision(&self) -> u64 {
+        let revisions = self
             .survivors
             .iter()
             .flat_map(|left| left.recovered.shards.values().map(|shard| left.least_revision(shard)));
-        self.recovery.map.version.0 > self.revision_bump.floor
-            || revisions.any(|revision| revision >= self.revision_bump.floor)
+        revisions.fold(self.recovery.map.version.0 - RECOVERY_BUMP, u64::max)
     }
 
     /// Returns the recovery plan.
@@ -292,8 +314,11 @@ impl LeftCluster {
     /// to interrupt this at any time and run it again with the same directories.
     ///
     /// # Errors
-    /// Fails if a disk fails or is full.
-    pub fn carry_out(self) -> Result<(), Failure> {
+    /// Fails if a disk fails or is full, or if the recovery needs a [minimum revision](Self::set_min_revision).
+    pub fn carry_out(mut self) -> Result<(), Failure> {
+        let bump = self.checked_bump()?;
+        self.recovery = self.recovery.at(bump);
+
         let owners: Vec<_> = self.directories.iter().filter_map(|(_, left)| left.owner.clone()).collect();
         let changed = self.keep_skipped().and_then(|()| self.change_directories());
 

@@ -285,3 +285,26 @@ async fn revisions_rise_across_back_to_back_recoveries() {
     revisions.push(recover_and_put(&mut cluster).await);
     assert!(revisions.is_sorted_by(|earlier, later| earlier < later), "{revisions:?}");
 }
+
+#[tokio::test]
+async fn data_that_is_ahead_of_the_clock_needs_a_minimum_revision() {
+    /// A revision that the clock only reaches in the next century.
+    const AHEAD: u64 = 3 << 50;
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    let left = cluster.data(1);
+    cluster.kill(1).unwrap();
+
+    for minimum in [AHEAD, AHEAD + (1 << 40)] {
+        let option = format!("--min-revision={minimum}");
+        assert_output(&recover(&[&left], &[&option]), 0, &[&format!("--apply --min-revision {minimum}")]);
+        assert_output(&recover(&[&left], &["--apply", &option]), 0, &[]);
+        for options in [&[][..], &["--apply"]] {
+            assert_output(&recover(&[&left], options), 2, &["--min-revision", "Nothing was changed"]);
+        }
+
+        cluster.restart(1).unwrap();
+        let revision = cluster.client().await.unwrap().put("lock", "holder").await.unwrap().revision;
+        assert!(revision.0 > minimum, "{revision:?}");
+        cluster.kill(1).unwrap();
+    }
+}

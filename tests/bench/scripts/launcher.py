@@ -389,10 +389,10 @@ class Cluster:
         command = self.command(words, has_token=bool(token))
         return json.loads(output(*command, *whole, accepted=accepted, environment=environment))
 
-    def import_lines(self, lines: Iterable[bytes]) -> None:
+    def import_lines(self, lines: Iterable[bytes], options: str = "") -> None:
         """Gives the lines to `kv import` through a pipe."""
         with tempfile.TemporaryFile() as printed:
-            command = self.command("import -")
+            command = self.command(f"import - {options}")
             importer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=printed, stderr=printed, env=ENVIRONMENT)
             assert importer.stdin
             try:

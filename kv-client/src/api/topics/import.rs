@@ -7,6 +7,9 @@
 //! Before its first write to a partition, an import *claims* the partition: it writes a placeholder head that belongs
 //! to no topic, and deletes any keys left there by another import. Every later write is conditional on that head's
 //! revision. So if two imports overlap, the earlier one is fenced off.
+//!
+//! The topic gets a [new id](with_new_topic_id), because it will reuse the offsets of any messages that were published
+//! after the export or backup. Subscribers' saved positions carry the id, and are then rejected.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +31,7 @@ use super::{
     Topic,
     imported_delays::{Delay, preserve_order},
     invalid,
-    lifecycle::{SETTINGS, ignore_error, parse_settings, partitions_of},
+    lifecycle::{SETTINGS, format_settings, ignore_error, parse_settings, partitions_of},
 };
 use crate::{
     api::{client::Client, operations::transaction::Transaction},
@@ -173,6 +176,30 @@ pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     }
 }
 
+/// Returns the value of an entry with the topic id in it XORed with `salt`. Entries that don't contain a topic id are
+/// returned unchanged. All keys of a topic must get the same salt.
+///
+/// The upper half of the id stays the same, so a repeated import can tell an earlier copy of its topic from an
+/// unrelated topic with the same name.
+pub fn with_new_topic_id(key: &[u8], value: Bytes, salt: u32) -> Bytes {
+    let kind = match TopicKey::of(key, &value) {
+        Some((_, TopicKey::OfPartition(_, kind))) => kind,
+        Some((name, TopicKey::Settings)) => {
+            let (id, partitions) = parse_settings(&name, &value).expect("the settings were just recognized");
+            return format_settings(id ^ u64::from(salt), partitions.len()).into();
+        }
+        None => return value,
+    };
+
+    // All other records start with a format tag of four bytes, followed by the id. The id 0 marks an import's claim.
+    let has_id = !matches!(kind, KeyKind::Message(_) | KeyKind::Group | KeyKind::Clock);
+    let id = value.get(4..).and_then(<[u8]>::first_chunk).map_or(0, |id| u64::from_le_bytes(*id));
+    if !has_id || id == 0 {
+        return value;
+    }
+    [&value[..4], &(id ^ u64::from(salt)).to_le_bytes(), &value[12..]].concat().into()
+}
+
 /// Returns whether a partition's metadata record (`head`) is only a placeholder, which an import writes to reserve the
 /// partition. The placeholder has topic id 0, which no real topic uses.
 fn is_claim(head: &Entry) -> bool {
@@ -183,7 +210,7 @@ fn is_claim(head: &Entry) -> bool {
 pub(crate) enum TopicImportOutcome {
     /// The topic was created. Contains the number of keys written.
     Written(u64),
-    /// The cluster already has this topic, with identical settings and partition metadata.
+    /// The cluster already has this topic, or an imported copy of it, with identical settings and partition metadata.
     Same,
     /// The topic was not imported because its name is taken: by a different topic, by the same topic in a different
     /// state, or by a concurrent import.
@@ -198,6 +225,8 @@ pub(crate) struct TopicImport {
     name: Name,
     topic: Topic,
     counts_messages: bool,
+    /// The salt that [gives the topic its new id](with_new_topic_id).
+    salt: u32,
     is_free: OnceCell<bool>,
     /// For each partition, the revision of the placeholder record that this import wrote to reserve the partition.
     /// `None` if the partition already belonged to an existing topic, or another import reserved it first.
@@ -215,6 +244,7 @@ impl TopicImport {
             name,
             topic,
             counts_messages,
+            salt: fastrand::u32(1..),
             is_free: OnceCell::new(),
             claims: Mutex::default(),
             parts: Mutex::default(),
@@ -240,6 +270,7 @@ impl TopicImport {
     /// Imports one of the topic's keys. The topic's settings and each partition's main metadata record are buffered
     /// until [`Self::finish`]. All other keys are written immediately.
     pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, mut ttl: Option<Duration>) -> Result<()> {
+        let value = with_new_topic_id(key, value, self.salt);
         lock(&self.parts).record(&role, &value);
         let (partition, kind) = match role {
             TopicKey::Settings | TopicKey::OfPartition(_, KeyKind::Head) => return Ok(()),
@@ -408,14 +439,21 @@ impl TopicImport {
     }
 
     /// Returns whether the topic's settings and partition metadata in the cluster are identical to the imported ones in
-    /// `parts`.
+    /// `parts`, apart from the half of the id that each import changes.
     async fn is_stored(&self, parts: &TopicParts) -> Result<bool> {
-        for (partition, head) in &parts.heads {
-            if self.stored(partition.head().as_bytes()).await?.as_ref() != Some(head) {
+        let key = self.settings_key();
+        let id_in = |settings: Option<&Bytes>| Some(parse_settings(&self.name, settings?)?.0);
+        let ids = id_in(self.stored(key.as_bytes()).await?.as_ref()).zip(id_in(parts.settings.as_ref()));
+        let Some(salt) = ids.map(|(stored, imported)| (stored ^ imported) as u32) else { return Ok(false) };
+
+        let heads = parts.heads.iter().map(|(partition, head)| (&partition.head().as_bytes()[..], head));
+        let records: Vec<_> = heads.chain(parts.settings.iter().map(|settings| (key.as_bytes(), settings))).collect();
+        for (key, value) in records {
+            if self.stored(key).await? != Some(with_new_topic_id(key, value.clone(), salt)) {
                 return Ok(false);
             }
         }
-        Ok(self.stored(self.settings_key().as_bytes()).await? == parts.settings)
+        Ok(true)
     }
 
     async fn stored(&self, key: &[u8]) -> Result<Option<Bytes>> {

@@ -130,7 +130,7 @@ impl Topic {
         }
 
         let settings = self.prefix() + SETTINGS;
-        let text = format!("{FORMAT}{topic_id:016x} partitions={}", partitions.len());
+        let text = format_settings(topic_id, partitions.len());
         let mut transaction = Transaction::new().require_absent(&settings).put(&settings, text);
         for partition in &partitions {
             let key = partition.head().as_bytes();
@@ -276,6 +276,11 @@ impl Topic {
         let (id, partitions) = parse_settings(&name, entry.value.as_bytes()).ok_or_else(foreign)?;
         Ok(lock(&self.0.layout).insert(Arc::new(Layout { id, partitions, revision: entry.revision })).clone())
     }
+}
+
+/// Returns the value of a topic's settings key.
+pub(super) fn format_settings(topic_id: u64, partitions: usize) -> String {
+    format!("{FORMAT}{topic_id:016x} partitions={partitions}")
 }
 
 /// Parses a topic's settings value into the topic's id and partitions. Returns `None` if the value is malformed.

@@ -47,14 +47,14 @@ fn an_export_is_imported_to_the_byte() {
     cluster.run(&[b"put", "ü\n".as_bytes(), b""], b"").ok();
     cluster.ok("put t soon --ttl 1h");
     assert_eq!(cluster.ok("export a"), "{\"key64\":\"Yf8=\",\"value64\":\"AP4=\"}\n");
-    let before = cluster.kv("scan").bytes;
+    let before = cluster.kv("scan -o raw").bytes;
     let exported = cluster.ok("export");
     let windows = format!("\u{feff}{}", exported.trim_end().replace('\n', "\r\n\r\n"));
     let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for input in [exported.as_bytes(), &wide, cluster.ok("scan -o json").as_bytes()] {
         assert_eq!(cluster.ok("del --all-keys --yes"), "4\n");
         assert_eq!(cluster.run(&words("import -"), input).ok(), "4\n");
-        assert!(cluster.kv("scan").bytes == before);
+        assert!(cluster.kv("scan -o raw").bytes == before);
         assert!((3_000_000..=3_600_000).contains(&json(&cluster.ok("export t"))["ttl_ms"].as_u64().unwrap()));
     }
 }
@@ -114,4 +114,27 @@ fn an_array_over_several_lines_is_imported_with_its_json_values() {
     let text = "[\n  {\n    \"key\": \"a\",\n    \"value\": {\"z\": 1.50, \"b\": [true]}\n  }, {\"key\": \"b\", \"value\": 7}\n]";
     assert_eq!(cluster.run(&words("import -"), text.as_bytes()).ok(), "2\n");
     assert_eq!(cluster.ok("scan"), "a\t{\"z\":1.50,\"b\":[true]}\nb\t7\n");
+}
+
+#[test]
+fn a_revoked_ticket_is_imported_only_on_request() {
+    let cluster = Cluster::start();
+    let ticket = cluster.ok("ticket issue backend --all");
+    let revoke = || cluster.run(&words("ticket revoke -"), ticket.as_bytes());
+    cluster.ok("put tickets/zoo mine");
+    let export = cluster.ok("export");
+    let import = |line: &str| cluster.run(&words(line), export.as_bytes());
+    revoke().ok();
+    cluster.ok("del tickets/zoo");
+
+    import("import -").fails(4, "--tickets include");
+    assert_eq!(import("import - --tickets skip").ok(), "1\n");
+    assert_eq!(cluster.ok("scan"), "tickets/zoo\tmine\n");
+    revoke().fails(3, "no such ticket");
+
+    // A resumed import has to see the ticket again, or it would succeed without mentioning it.
+    cluster.run(&words("import -"), format!("{export}wrong\n{export}").as_bytes()).fails(2, "--from-line 1");
+
+    assert_eq!(import("import - --tickets include").ok(), "2\n");
+    revoke().ok();
 }

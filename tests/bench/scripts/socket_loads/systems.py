@@ -46,7 +46,7 @@ def kv(load: Load, program: Path, directory: Path) -> Iterator[System]:
         HTTP.open(Request(f"{cluster.url(1)}/v1/topics/{room}?timeout=60s", b"", method="PUT")).close()
 
     with cluster:
-        cluster.import_lines(ticket_lines(load.sockets))
+        cluster.import_lines(ticket_lines(load.sockets), "--tickets include")
         rooms = [f"room.{group}.{number}" for group in range(load.generators) for number in range(load.rooms)]
         with ThreadPoolExecutor(16) as pool:
             list(pool.map(create, rooms))

@@ -247,10 +247,35 @@ fn a_write_between_the_first_check_and_closing_is_kept_and_aborts_the_restore() 
 }
 
 #[test]
+fn a_resumed_restore_gives_all_keys_of_a_topic_the_same_id() {
+    let s3 = S3::start();
+    let old = s3.serve(Cluster::start());
+    let new = s3.serve(Cluster::start());
+    until(|| old.kv("topic create jobs --partitions 16").code == 0);
+    old.ok(&format!("backup {URL}"));
+
+    let restore = spawn_until_stalled(&s3, &new, "restore --jobs 1", &lookup_of_shard(&s3, 3), 1);
+    restore.signal(Signal::SIGINT);
+    assert_exits_with(restore, 1, "The same command goes on with it");
+    s3.heal();
+    new.ok(&format!("restore {URL}"));
+    new.ok("topic show jobs");
+    assert_ne!(new.ok("get topics/jobs/settings"), old.ok("get topics/jobs/settings"));
+
+    // A restore that release 0.1.7 started has written topics with their old ids, so the rest must keep them too.
+    let upgraded = s3.serve(Cluster::start());
+    let backup = u64::from_str_radix(&old.ids(URL)[0], 16).unwrap();
+    record_restore(&upgraded, 0, RestoreProgress { number: 1, backup, progress: 0 });
+    upgraded.ok(&format!("restore {URL}"));
+    assert_eq!(upgraded.content(), old.content());
+}
+
+#[test]
 fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
     let cluster = Cluster::start();
     (0..2).for_each(|progress| record_restore(&cluster, 1, RestoreProgress { number: 1, backup: 7, progress }));
-    until(|| cluster.kv("export --timeout 300ms").err.contains("kv restore --cancel"));
+    until(|| cluster.kv("export --no-snapshot --timeout 300ms").err.contains("kv restore --cancel"));
+    assert_ne!(cluster.kv("export --timeout 300ms").code, 0);
     cluster.kv("status --wait 0").fails(6, "kv restore --cancel");
     assert!(cluster.ok("restore --cancel").contains("is cancelled"));
     cluster.ok("status --wait 1m");

@@ -92,3 +92,27 @@ fn a_revoked_ticket_comes_back_only_on_request() {
     assert_eq!(cluster.ok(&format!("restore {url} --prefix tickets/ --only-missing")), "OK  1 key written\n");
     cluster.ok(&revoke);
 }
+
+#[test]
+fn a_backup_that_is_ahead_of_the_clock_needs_a_minimum_revision() {
+    /// A revision that the clock only reaches in the next century.
+    const AHEAD: u64 = 3 << 50;
+    let revision = |cluster: &Cluster| json(&cluster.ok("put lock holder -o json"))["revision"].as_u64().unwrap();
+    let (_old, url) = backed_up();
+    let [ahead, new] = [Cluster::start(), Cluster::start()];
+    ahead.ok(&format!("restore {url} --min-revision {AHEAD}"));
+    assert!(revision(&ahead) > AHEAD);
+    let restore = format!("restore {url} --at {}", ahead.back_up(&url));
+
+    for options in ["--dry-run", "--yes", "--only-missing --yes"] {
+        let refused = new.kv(&format!("{restore} {options}"));
+        refused.fails(2, "--min-revision");
+        refused.fails(2, "Nothing was written");
+    }
+    let minimum = AHEAD + (1 << 40);
+    new.ok(&format!("{restore} --min-revision {minimum}"));
+    assert!(revision(&new) > minimum);
+
+    // A partial restore into the same cluster continues its revisions, so it needs no minimum.
+    ahead.ok(&format!("{restore} --only-missing"));
+}

@@ -6,7 +6,7 @@ use kv_core::{level::Level, ring};
 use kv_server::testing::TestCluster;
 
 use super::{Cluster, files, flip_a_bit, until};
-use crate::cli_data::CommandOutput;
+use crate::cli_data::{CommandOutput, words};
 
 const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
 
@@ -109,7 +109,7 @@ fn the_key_of_a_blob_restores_its_pieces_too_and_no_garbage_takes_them() {
     cluster.ok(&format!("{restore} --yes"));
 
     // Deleting the timer keys makes all three replaced or deleted uploads eligible for garbage collection.
-    cluster.ok("del --prefix blobs/films/t/ --yes");
+    cluster.delete_unchecked("blobs/films/t/");
     cluster.ok("blob gc films");
     assert_eq!([cluster.blob("one"), cluster.blob("two")], [Some(1), Some(2)]);
     assert_eq!(cluster.ok("scan blobs/films/c/ --keys-only").lines().count(), 6);
@@ -266,4 +266,46 @@ fn a_cluster_below_level_4_refuses_the_timers_that_it_would_lose() {
 
     older.ok("del --prefix topics/ --yes");
     older.kv(&format!("restore {url}")).fails(2, "needs level 4");
+}
+
+#[test]
+fn a_position_from_before_a_restore_or_an_import_is_rejected() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    until(|| cluster.kv("topic create jobs").code == 0);
+    cluster.publish("first");
+    let id = cluster.back_up(&url);
+    let export = cluster.ok("export");
+
+    // Each restore also has to invalidate the positions that were saved after the previous one.
+    let restore = format!("restore {url} --at {id}");
+    for line in [&restore, &restore, &format!("{restore} --prefix topics/"), "import -", "import -"] {
+        // The position follows a deleted message, so it has no hash that could reveal the restore.
+        cluster.publish("lost-1\nlost-2");
+        cluster.ok("topic purge jobs --yes");
+        let stopped = cluster.kv("subscribe jobs --limit 0").err;
+        let position = stopped.split_whitespace().last().unwrap();
+
+        cluster.ok("topic delete jobs --yes");
+        cluster.run(&words(line), export.as_bytes()).ok();
+        cluster.publish("new-1\nnew-2\nnew-3");
+        cluster.kv(&format!("subscribe jobs --limit 1 --from {position}")).fails(4, "was restored");
+        assert_eq!(cluster.ok("subscribe jobs --limit 1 --from start"), "first\n");
+    }
+}
+
+#[test]
+fn a_repeated_import_recognizes_its_topic_but_no_other_that_looks_alike() {
+    let cluster = Cluster::start();
+    let [export, other] = ["one", "two"].map(|message| {
+        until(|| cluster.kv("topic create jobs").code == 0);
+        cluster.publish(message);
+        let export = cluster.ok("export");
+        cluster.ok("topic delete jobs --yes");
+        export
+    });
+
+    assert_eq!(cluster.import(export.lines()).ok(), "3\n");
+    assert_eq!(cluster.import(export.lines()).ok(), "0\n");
+    cluster.import(other.lines()).fails(4, "since the cluster has it");
 }

@@ -99,6 +99,10 @@ pub(crate) struct Recover {
     /// Confirm without a prompt that this many shards have no surviving replica. These shards restart empty.
     #[arg(long, value_name = "COUNT", value_parser = kv_client::text::number::<usize>)]
     pub(crate) empty_shards: Option<usize>,
+    /// Start new revisions and fencing tokens at this number or higher. This is required if the data's revisions are
+    /// ahead of this machine's clock.
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>)]
+    pub(crate) min_revision: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -149,6 +153,7 @@ impl Serve {
             Some(path) => file::read(&flag_values::path(path.clone()))?.normalized(),
             None => Keys::default(),
         };
+        file.check_data_in_file(&self.keys)?;
         Ok(self.keys.normalized().or(file))
     }
 }

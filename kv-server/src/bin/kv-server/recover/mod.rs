@@ -25,7 +25,7 @@ use crate::{cli::Recover, output::print_line};
 
 /// Reports which data a recovery may lose, and performs the recovery if `--apply` was given.
 pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
-    let cluster = read(&arguments.directories)?;
+    let mut cluster = read(&arguments.directories)?;
     let needed = RequiredConfirmations::of(&cluster);
     if let Err(failure) = cluster.check_logs()
         && !arguments.from_checkpoints
@@ -35,7 +35,9 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
         return Err(Failure { message, ..failure });
     }
 
-    let command = needed.command(&arguments.directories);
+    cluster.set_min_revision(arguments.min_revision)?;
+    let mut command = needed.command(&arguments.directories);
+    command.extend(arguments.min_revision.map(|minimum| format!(" --min-revision {minimum}")));
     let mut text = report::describe_plan(&cluster);
     if arguments.directories.iter().any(|directory| directory.join(USERS_PATH).exists()) {
         text += "\n\nAuthentication stays on. Revocations that only lost nodes had are lost: check `kv user list`.";

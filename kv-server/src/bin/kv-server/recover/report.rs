@@ -65,13 +65,6 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
 
     lines.append(&mut describe_consequences(cluster.recovery(), &lost_logs));
     lines.extend(checkpoint_times(cluster, &lost_logs));
-    if cluster.is_ahead_of_clock() {
-        lines.push(
-            "The cluster's revisions are ahead of this machine's clock: check the clock. Until it catches up, \
-             another recovery from copies can issue lower revisions and fencing tokens than this one."
-                .to_owned(),
-        );
-    }
     lines.push("A recovery ends any upgrade hold: older versions will then reject these directories.".to_owned());
     lines.join("\n")
 }

@@ -54,6 +54,10 @@ pub(crate) struct Restore {
     /// Also restore users that are missing from the cluster, with the tokens they had at backup time
     #[arg(long)]
     with_users: bool,
+    /// Start new revisions and fencing tokens at this number or higher, in a full restore or one from another cluster.
+    /// This is required if the backup's revisions are ahead of this machine's clock
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>, conflicts_with = "cancel")]
+    min_revision: Option<u64>,
     /// Overwrite keys and add users without asking for confirmation
     #[arg(long)]
     yes: bool,
@@ -143,8 +147,14 @@ async fn prepare(session: &Session, store: &Store, client: &Client, args: &Resto
 
     let verifying =
         async { if args.skip_damaged { store.salvage(&backup).await } else { store.verify(&backup).await } };
-    let verified = session.with_progress(verifying).await?;
+    let mut verified = session.with_progress(verifying).await?;
+    if let Some(revision) = args.min_revision {
+        verified = verified.with_min_revision(revision);
+    }
     let is_foreign = cluster != backup.cluster;
+    if selection.is_none() || is_foreign {
+        verified.revision_floor()?;
+    }
     let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
     let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has intact shards" };
     eprintln!("{} {state}: {} of {origin}", name(&backup), counted(verified.keys()));

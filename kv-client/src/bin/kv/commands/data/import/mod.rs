@@ -6,6 +6,8 @@
 //! * Writes are synchronous regardless of the cluster's default, so a line reported as written is durable.
 //! * Topics and blobs become visible only at the end, and only if complete. So an import that stops early resumes no
 //!   later than the first line that belongs to a topic or blob.
+//! * WebSocket tickets are skipped by default, because they may have been revoked since the export. An import that
+//!   stops early resumes no later than the first skipped ticket, so that the final run still reports them.
 //! * A file is validated in full before the first write. A pipe can be read only once, so its entries are written up to
 //!   the first invalid one.
 
@@ -22,7 +24,7 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
 };
@@ -58,7 +60,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// channel is full. The writer has its own buffer of the same size.
 const READ_AHEAD: usize = 32;
 
-/// Exit code of an import that skipped a topic, a blob or an etcd key. It is the same code as for a failed condition.
+/// Exit code of an import that skipped a topic, a blob, a ticket or an etcd key. It is the same code as for a failed
+/// condition.
 const EXIT_SKIPPED: u8 = 4;
 
 /// Arguments of `kv import`.
@@ -73,9 +76,16 @@ pub(crate) struct Import {
     /// Maximum number of concurrent writes; lower it if the user has a rate limit
     #[arg(long, value_name = "N", default_value = "256", value_parser = kv_client::text::number_within::<u16>(1..=4096))]
     parallel: u16,
+    /// Whether to import WebSocket tickets, which may have been revoked since the export. Without this option, they are
+    /// skipped and kv exits with status 4
+    #[arg(long, value_name = "CHOICE", value_parser = ["include", "skip"])]
+    tickets: Option<String>,
     #[command(flatten)]
     dump: DumpOptions,
 }
+
+const TICKETS_SKIPPED_MESSAGE: &str = "the WebSocket tickets are left out, since some may have been revoked; \
+    pass --tickets include to import them, or --tickets skip to accept this";
 
 const LINES: &str = r#"The entries are JSON objects, as `kv export` writes them, or an array of them.
 key64 and value64 hold base64. A value that is not a string is stored as JSON:
@@ -135,13 +145,20 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     // end, it exits with the process.
     let (sender, read) = mpsc::channel(READ_AHEAD);
     let has_dump = Arc::new(AtomicBool::new(false));
+    let first_ticket_line = Arc::new(AtomicU64::new(u64::MAX));
     let reader = {
         let runtime = Handle::current();
         let has_dump = Arc::clone(&has_dump);
+        let first_ticket_line = Arc::clone(&first_ticket_line);
+        let skips_tickets = import.tickets.as_deref() != Some("include");
         move || {
             let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
             let report = entries::read(file, import.from_line, import.dump, |entry| {
                 has_dump.fetch_or(entry.is_from_etcd, Ordering::Relaxed);
+                if skips_tickets && import::is_ticket(&entry.key) {
+                    first_ticket_line.fetch_min(entry.line, Ordering::Relaxed);
+                    return true;
+                }
                 runtime.block_on(enqueue(entry, &budget, &sender))
             });
             report.unwrap_or_else(|input_error| {
@@ -161,6 +178,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     let imported = bar.position();
     bar.finish_and_clear();
 
+    next_line = next_line.min(first_ticket_line.load(Ordering::Relaxed));
     // An etcd dump can't be resumed: it is usually a single line, and only a complete import counts all skipped keys.
     let resume = match has_dump.load(Ordering::Relaxed) {
         true => "Some keys may have been written. Import the whole dump again.".to_owned(),
@@ -181,10 +199,12 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         Err(StopReason::Failed(error)) => Err(Exit::stopped(error, resume)),
         Err(StopReason::Interrupted) => Err(Exit::Failure(format!("interrupted. {resume}"))),
         Ok(written) => {
-            let report =
+            let mut report =
                 reader.join().map_err(|_| Exit::Failure(format!("{name} was not read to its end. {resume}")))?;
-            if imported == 0 && import.from_line == 1 && report.leased == 0 && report.left_out.is_empty() {
-                eprintln!("kv: {name} has no entry; if it is an export, the export had no keys or failed");
+            if first_ticket_line.load(Ordering::Relaxed) != u64::MAX {
+                report.left_out.extend(import.tickets.is_none().then(|| TICKETS_SKIPPED_MESSAGE.to_owned()));
+            } else if imported == 0 && import.from_line == 1 && report.leased == 0 && report.left_out.is_empty() {
+                eprintln!("kv: {name} has no entry; if it is an export, the export had no keys or never started");
             }
             print_result(written, report, output)
         }
