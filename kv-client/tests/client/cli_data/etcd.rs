@@ -38,13 +38,12 @@ fn a_dump_is_decoded_in_each_of_its_forms() {
     let cluster = Cluster::start();
     let pretty = format!("{:#}", json(DUMP));
     let only_pairs = json(DUMP)["kvs"].to_string();
-    let stripped = changed(|pair| pair.retain(|name, _| ["key", "value", "lease"].contains(&name.as_str())));
     let quoted_leases = changed(|pair| {
         let lease = pair.entry("lease").or_insert(json!(0));
         *lease = json!(lease.to_string());
     });
 
-    for dump in [DUMP, &pretty, &only_pairs, &stripped, &quoted_leases] {
+    for dump in [DUMP, &pretty, &only_pairs, &quoted_leases] {
         from_file(&cluster, dump, "--leased skip").fails(0, "a hash tag in 1 key");
         assert_eq!(cluster.ok("export"), UNLEASED, "{dump}");
         cluster.ok("del --all-keys --yes");
@@ -87,10 +86,14 @@ fn a_dump_of_only_keys_empties_no_value_unasked() {
 }
 
 #[test]
-fn a_dump_that_has_lost_its_fields_gets_a_warning() {
+fn a_dump_that_has_lost_its_fields_makes_no_key_permanent_unasked() {
     let cluster = Cluster::start();
     let stripped = changed(|pair| pair.retain(|name, _| name == "key" || name == "value"));
-    from_pipe(&cluster, &stripped, "").fails(0, "if `lease` was one");
+    for options in ["", "--leased skip", "--leased 60s"] {
+        from_pipe(&cluster, &stripped, options).fails(2, "may have had a lease");
+    }
+    assert_eq!(cluster.ok("export"), "");
+    assert_eq!(from_pipe(&cluster, &stripped, "--leased permanent").ok(), "5\n");
 
     let pair = json(&stripped)["kvs"][0].to_string();
     from_pipe(&cluster, &pair, "").fails(0, "look like base64");
@@ -113,7 +116,7 @@ fn an_incomplete_dump_fails() {
 #[test]
 fn keys_that_kv_can_not_store_are_named_and_stop_no_others() {
     let cluster = Cluster::start();
-    let pair = |key: &str, bytes| json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(vec![0; bytes]) });
+    let pair = |key: &str, bytes| json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(vec![0; bytes]), "mod_revision": 1 });
     let mut pairs = vec![pair("large", kv_client::VALUE_BYTES_MAX + 1)];
     pairs.extend(vec![pair(&"k".repeat(4097), 1); 21]);
     pairs.push(pair("topics/news", 1));

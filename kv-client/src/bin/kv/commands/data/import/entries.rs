@@ -126,7 +126,7 @@ mod tests {
     use crate::commands::data::corrupt;
 
     const GOOD: &str = r#"{"key":"a","value":"1"}"#;
-    const DUMP: &str = r#"{"header":{"revision":2},"kvs" : [{"key":"YQ=="},
+    const DUMP: &str = r#"{"header":{"revision":2},"kvs" : [{"key":"YQ==","mod_revision":1},
         {"key":"Yg==","mod_revision":2,"value":"MQ=="}],"count":2}"#;
 
     fn read(input: impl Read, from_line: u64, take: impl FnMut(Entry) -> bool) -> Result<(), InputError> {
@@ -322,7 +322,7 @@ mod tests {
     fn any_file_is_read_or_refused_at_a_line() {
         let exported = r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}{"key_hex":"00ff","value64":"","revision":7}"#;
         let array = format!("[{GOOD},\n{{\"key\":\"b\",\n\"value\":[1.5, {{\"c\":\"]\"}}]}}]");
-        let leased = r#"[{"key":"YQ==","create_revision":1,"lease":"7","value":"MQ=="}]"#;
+        let leased = r#"[{"key":"YQ==","mod_revision":1,"lease":"7","value":"MQ=="}]"#;
         let files = [exported, &array, DUMP, leased].into_iter().flat_map(all_encodings);
         let seeds = files.map(|file| with_mode(40, &file)).collect();
 
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn buffering_of_keys_without_values_is_bounded() {
-        let keys = format!(r#"{{"key":"{}"}},"#, "YWFh".repeat(1_300)).repeat(2_200);
+        let keys = format!(r#"{{"key":"{}","mod_revision":1}},"#, "YWFh".repeat(1_300)).repeat(2_200);
         let (entries, end) = outcome(br#"{"kvs":["#.chain(keys.as_bytes()).chain(Stalled), 1);
         assert_eq!(entries, []);
         assert!(end.unwrap_err().cause.contains("--keys-only"));

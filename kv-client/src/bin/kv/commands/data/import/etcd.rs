@@ -115,9 +115,6 @@ pub(super) struct Dump {
     buffered: Vec<Entry>,
     buffered_bytes: usize,
     is_limited: bool,
-    /// Whether some entry of the etcd dump has no `mod_revision` field. If so, the user probably filtered the dump, and
-    /// may have removed its lease ids too.
-    is_stripped: bool,
     /// Whether some entry in kv's export format has a key or value that ends in base64 padding. Such an entry may
     /// really come from an etcd dump that was reduced to its `key` and `value` fields. The import warns about this if
     /// all entries in that format are valid base64.
@@ -181,7 +178,13 @@ impl Dump {
         let key = decode("key", &pair.key)?;
         let value = decode("value", &pair.value.unwrap_or_default())?;
         self.has_values |= !value.is_empty();
-        self.is_stripped |= pair.mod_revision.is_none();
+
+        // etcd always writes `mod_revision`, but omits `lease` for a key without one.
+        if pair.mod_revision.is_none() && self.options.leased != Some(LeasePolicy::Permanent) {
+            let cause = "fields were removed from this etcd entry, so it may have had a lease; keep all fields, or \
+                         pass `--leased permanent` to import every key without a time to live";
+            return Err(cause.to_owned());
+        }
 
         let mut ttl = None;
         if pair.lease.is_some_and(|id| id != 0 && id != "0") {
@@ -280,11 +283,6 @@ impl Dump {
             }
         }
 
-        if self.is_stripped && self.leased == 0 {
-            notes.push(
-                "fields were removed from this dump; if `lease` was one, keys with a lease will never expire".into(),
-            );
-        }
         if self.has_padded_entry && !self.has_plain_entry {
             let note = "all keys and values look like base64, and are stored as that text; if they come from etcd, delete \
                         them, and import the dump with all its fields";
