@@ -303,7 +303,7 @@ async fn data_that_is_ahead_of_the_clock_needs_a_minimum_revision() {
         }
 
         cluster.restart(1).unwrap();
-        let revision = cluster.client().await.unwrap().put("lock", "holder").await.unwrap().revision;
+        let revision = cluster.client().await.unwrap().put("lock", "holder").await.unwrap().revision.unwrap();
         assert!(revision.0 > minimum, "{revision:?}");
         cluster.kill(1).unwrap();
     }
