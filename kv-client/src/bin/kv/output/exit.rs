@@ -115,8 +115,8 @@ impl From<Error> for Exit {
 fn advice_on_operation(error: &Error) -> Option<&'static str> {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => Some(
-            "Run the command again: if it was accepted, that changes nothing. `kv node list` shows what is in \
-             progress.",
+            "It may still take effect, even after a later command. Check `kv node list` or `kv config list`, and run \
+             the command again if the change is missing.",
         ),
         ErrorKind::Invalid | ErrorKind::Unsupported | ErrorKind::Conflict => None,
         _ => Some(advice(error)),
