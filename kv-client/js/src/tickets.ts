@@ -23,8 +23,6 @@ const prefixes = listOf((value, name) => {
   const overlaps = ["topics/", "tickets/"].some((own) => own.startsWith(prefix) || prefix.startsWith(own));
   check(!overlaps, name, "a prefix that overlaps neither topics/ nor tickets/");
   check(!prefix.endsWith("*"), name, "a plain prefix, without a final *");
-  const advice = 'a prefix with a final separator, as "a/7" also covers "a/71"; for a key use readKeys or writeKeys';
-  check(!/[\p{L}\p{N}]$/u.test(prefix), name, advice);
   return prefix;
 });
 
@@ -65,5 +63,9 @@ export function ticketValue(rights: Rights): string {
   const isNarrow = Object.values(params).some((right) => Array.isArray(right) && right.length > 0);
   check(!(rights.all && isNarrow), "all", "the only right");
   check(toBytes(value).length <= MOST_RIGHTS_BYTES, "the rights", `at most ${MOST_RIGHTS_BYTES} bytes of JSON`);
+
+  const isOpen = [...(rights.read ?? []), ...(rights.write ?? [])].some((prefix) => /[\p{L}\p{N}]$/u.test(prefix));
+  const advice = 'given a final separator, since "a/7" also covers "a/71"; for one key use readKeys or writeKeys';
+  check(!isOpen, "each prefix in read and write", advice);
   return value;
 }

@@ -203,7 +203,7 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
     [() => kv.createTicket({ user: "" }, { ttl: "1h" }), /user/],
     [() => kv.createTicket({ user: "ada", read: ["t"] }, { ttl: "1h" }), /overlaps/],
     [() => kv.createTicket({ user: "ada", publish: ["a*b"] }, { ttl: "1h" }), /publish/],
-    [() => kv.createTicket({ user: "ada", all: true, read: ["a/"] }), /only right/],
+    [() => kv.createTicket({ user: "ada", all: true, read: ["a"] }), /only right/],
   ];
 
   for (const [mistake, message] of mistakes) await assert.rejects(mistake, { name: "TypeError", message });
