@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 import re
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import kv_client
 
@@ -34,8 +35,21 @@ def masked(url: str, mask: str = "**") -> str:
     return re.sub(r"^(kv://[^:@]*:)?.*@", lambda found: f"{found[1] or 'kv://'}{mask}@", url, flags=re.DOTALL)
 
 
-def warn_of_options(adapter: str, given: Iterable[str], known: Sequence[str]) -> None:
-    """Warns about unknown options, which have no effect. Their values are omitted, because they may be passwords."""
+def check_tls(url: str, options: Mapping[str, object]) -> None:
+    """Raises `Invalid` if an option, such as `ssl` or `broker_use_ssl`, asks for TLS but the URL doesn't enable it."""
+    if re.search(r"[?&]\s*tls=", os.environ.get("KV_ENDPOINTS", "") if url in ("", "kv://") else url):
+        return
+
+    for name, value in options.items():
+        if value and re.search(r"(^|_)(ssl|tls)($|_)", name, re.IGNORECASE):
+            raise kv_client.Invalid(
+                f"`{name}` does not encrypt the connection to kv; add `?tls=ca.pem` to the URL, or remove `{name}`"
+            )
+
+
+def check_options(adapter: str, url: str, given: Mapping[str, object], known: Sequence[str]) -> None:
+    """Calls `check_tls`, and warns about unknown options. Their values are omitted, because they may be passwords."""
+    check_tls(url, given)
     if unknown := sorted(set(given) - set(known)):
         message = f"{adapter} ignores {', '.join(unknown)}; its options are {', '.join(known)}"
         warnings.warn(message, RuntimeWarning, stacklevel=2)

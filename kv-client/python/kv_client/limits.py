@@ -18,7 +18,7 @@ from limits.aio.storage import base as aio_base
 from limits.storage import base
 
 from kv_client import Client, Entry, Invalid, KeyEntry, KvError
-from kv_client._shared import aio_client_for, client_for, delete_all, warn_of_options
+from kv_client._shared import aio_client_for, check_options, client_for, delete_all
 
 # Maximum size in bytes of a limit's name, which contains caller-supplied identifiers. Longer names are hashed.
 _NAME_BYTES_MAX = 1_024
@@ -88,7 +88,7 @@ class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
         **options: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        warn_of_options("kv_client.limits", options, _OPTIONS)
+        check_options("kv_client.limits", uri, options, _OPTIONS)
         self._kv = client_for(uri, timeout)
         self._prefix = _prefix_of(prefix, key_prefix)
 
@@ -152,8 +152,8 @@ class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport
         **options: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        warn_of_options("kv_client.limits", options, _OPTIONS)
         url = uri.removeprefix("async+")
+        check_options("kv_client.limits", url, options, _OPTIONS)
         self._kv = aio_client_for(url, timeout)
         self._blocking_kv = client_for(url, timeout)
         self._prefix = _prefix_of(prefix, key_prefix)

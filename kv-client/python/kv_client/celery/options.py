@@ -1,4 +1,4 @@
-"""Validates settings. A setting that has no effect causes a warning, as it was probably meant for another broker."""
+"""Validates settings. One that kv can't honour is an error if ignoring it is unsafe, and otherwise a warning."""
 
 from __future__ import annotations
 
@@ -20,19 +20,24 @@ BROKER_OPTIONS = QUEUE_OPTIONS | _KOMBU_OPTIONS | {"namespace", "visibility", "h
 # Celery applies `global_keyprefix` to result keys itself, and chord results are always ordered.
 BACKEND_OPTIONS = frozenset({"namespace", "global_keyprefix", "result_chord_ordered"})
 
-# We can't simply start honouring a prefix, because tasks that were stored without it would be stranded.
-_USE_NAMESPACE = (
-    "applications that differ only in this prefix take and discard each other's tasks. "
-    "Give each its own `namespace` in broker_transport_options instead"
-)
 _ADVICE = {
-    "global_keyprefix": _USE_NAMESPACE,
-    "queue_name_prefix": _USE_NAMESPACE,
     "visibility_timeout": "a live worker keeps a task for `hold`, and a dead one for `visibility`. Set these instead",
-    "broker_use_ssl": "the connection is encrypted only if the URL has `?tls=ca.pem`",
     "max_priority": "use a queue for each priority instead",
     "message_ttl": "give the tasks `expires` instead",
 }
+
+
+def check_broker_options(options: Mapping[str, Any]) -> None:
+    # We can't simply start honouring a prefix, because tasks that were stored without it would be stranded.
+    for name in ("global_keyprefix", "queue_name_prefix"):
+        if options.get(name):
+            raise Invalid(
+                f"kv does not apply `{name}`, so applications would take each other's tasks. Remove it from "
+                "broker_transport_options, let the queued tasks finish, and give each application its own `namespace`"
+            )
+
+    given = {name for name, value in options.items() if value is not None}
+    warn_of_ignored(given - BROKER_OPTIONS, "broker_transport_options")
 
 
 def warn_of_ignored(names: Iterable[str], place: str) -> None:

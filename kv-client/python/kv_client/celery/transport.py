@@ -14,13 +14,13 @@ from kombu.transport import virtual
 
 import kv_client
 from kv_client import Delivery, DiskFull, KvError, Overloaded, Timeout, Topic, Unavailable
-from kv_client._shared import masked
+from kv_client._shared import check_tls, masked
 from kv_client.celery.backend import Backend
 from kv_client.celery.calls import Calls, Verdict
 from kv_client.celery.channel import Channel
 from kv_client.celery.clients import is_patient, worker_app
 from kv_client.celery.declarations import Declarations
-from kv_client.celery.options import BROKER_OPTIONS, warn_of_ignored
+from kv_client.celery.options import check_broker_options
 from kv_client.celery.queues import FULL_DISK_PAUSE_SECS, Queues
 from kv_client.celery.shutdown import add_shutdown_step
 
@@ -111,10 +111,8 @@ class Transport(virtual.Transport):
         return self._url() if include_password else masked(self._url(), mask)
 
     def establish_connection(self) -> Any:
-        options = {name for name, value in self.client.transport_options.items() if value is not None}
-        warn_of_ignored(options - BROKER_OPTIONS, "broker_transport_options")
-        if self.client.ssl:
-            warn_of_ignored(["broker_use_ssl"], "the settings")
+        check_tls(self._url(), {"broker_use_ssl": self.client.ssl, **self.client.transport_options})
+        check_broker_options(self.client.transport_options)
 
         self.queues.kv.connect(timeout=None if is_patient() else self.client.connect_timeout or None)
         return super().establish_connection()

@@ -17,11 +17,11 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
 from kv_client import Conflict, KvError
-from kv_client._shared import client_for, delete_all, warn_of_options
+from kv_client._shared import check_options, client_for, delete_all
 from kv_client.django.keys import KeySet, keys_of_alias, keys_of_pattern, stored_key
 from kv_client.django.lock import Lock
 from kv_client.django.outages import outage_of
-from kv_client.django.settings import check_session_engine, ignores_outages, is_session, url_of
+from kv_client.django.settings import check_session_engine, holds_sessions, ignores_outages, is_session, url_of
 from kv_client.django.values import decode, encode, is_counter
 
 _log = logging.getLogger("kv_client.django")
@@ -47,10 +47,10 @@ class Cache(BaseCache):
     def __init__(self, server: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         options = params.get("OPTIONS", {})
-        warn_of_options("kv_client.django", options, known=("prefix", "timeout", "IGNORE_EXCEPTIONS"))
+        self._url = url_of(server)
+        check_options("kv_client.django", self._url, options, known=("prefix", "timeout", "IGNORE_EXCEPTIONS"))
         check_session_engine(type(self))
 
-        self._url = url_of(server)
         self._kv = client_for(self._url, options.get("timeout"))
         self._ignores_outages = bool(options.get("IGNORE_EXCEPTIONS", ignores_outages()))
         self._prefix: str = options.get("prefix", "django/")
@@ -227,18 +227,19 @@ class Cache(BaseCache):
 
         With a `KEY_FUNCTION`, this deletes the keys that start with the text that the function prepends to every key.
         If the function prepends nothing, this deletes everything under `prefix` except the keys of other aliases.
+
+        Raises `ImproperlyConfigured` if this alias shares its keys with another, and either one holds the sessions.
         """
         own = keys_of_alias(self._prefix, self)
         aliases = dict(self._aliases_of_cluster())
 
         twins = [alias for alias, keys in aliases.items() if keys == own]
         if len(twins) > 1:
-            warnings.warn(
-                f"the cache aliases {', '.join(twins)} share their keys, so clear() empties them all; "
-                "give each its own prefix in OPTIONS",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+            problem = f"the cache aliases {', '.join(twins)} share their keys"
+            advice = "give each its own prefix in OPTIONS"
+            if any(map(holds_sessions, twins)):
+                raise ImproperlyConfigured(f"{problem}, including the sessions, so nothing was cleared; {advice}")
+            warnings.warn(f"{problem}, so clear() empties them all; {advice}", RuntimeWarning, stacklevel=2)
 
         # A key that matches several aliases belongs to the alias with the longest prefix.
         nested = [keys for keys in aliases.values() if len(keys.prefix) > len(own.prefix)]
@@ -381,7 +382,6 @@ def _is_left_out(key: str, encoded: bytes) -> bool:
     if len(encoded) <= _VALUE_BYTES_MAX or is_session(key):
         return False
 
-    # Don't log the key of a database-backed session, because anyone reading the log could hijack the session.
-    name = "a session" if str(key).startswith("django.contrib.sessions.") else repr(key)
-    _log.warning("%s is not cached: its value has %d bytes, and the limit is 1 MiB", name, len(encoded))
+    # A key may be a secret, such as a session id, so identify the call by its stack instead.
+    _log.warning("a value is not cached: it has %d bytes, and the limit is 1 MiB", len(encoded), stack_info=True)
     return True

@@ -143,7 +143,7 @@ class Lock:
         except KvError as error:
             if error_type is None:
                 raise
-            _log.warning("the release of the lock %r has failed: %s", self.name, error)
+            _log.warning("a lock could not be released: %s", type(error).__name__)
 
     def _token(self) -> str | bytes:
         token: str | bytes | None = getattr(self.local, "token", None)

@@ -32,8 +32,9 @@ class SessionStore(cache_engine.SessionStore):
                 raise
 
             # For example, the session holds a pickle of a class that no longer exists. Raising would fail all of this
-            # visitor's requests until the session expires.
-            _log.warning("a session can't be decoded, so its visitor gets a new one", exc_info=True)
+            # visitor's requests until the session expires. Don't log `Invalid`, whose message quotes the session id.
+            is_loggable = not isinstance(error, Invalid)
+            _log.warning("a session can't be decoded, so its visitor gets a new one", exc_info=is_loggable)
             data = None
 
         if data is None:

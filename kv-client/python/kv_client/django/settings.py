@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Sequence
 from importlib import import_module
 
@@ -36,12 +35,23 @@ def url_of(location: str | Sequence[str]) -> str:
     return "".join(["kv://", *users, ",".join(nodes), *queries])
 
 
+def _session_key_prefix() -> str | None:
+    """Returns the prefix of the sessions' cache keys, or `None` unless the cache holds the only copy of a session."""
+    if not settings.configured:
+        return None
+    store = import_module(settings.SESSION_ENGINE).SessionStore
+    return store.cache_key_prefix if issubclass(store, cache_engine.SessionStore) else None
+
+
 def is_session(key: str) -> bool:
     """Returns whether a cache key holds the only copy of a session."""
-    if not settings.configured:
-        return False
-    store = import_module(settings.SESSION_ENGINE).SessionStore
-    return issubclass(store, cache_engine.SessionStore) and str(key).startswith(store.cache_key_prefix)
+    prefix = _session_key_prefix()
+    return prefix is not None and str(key).startswith(prefix)
+
+
+def holds_sessions(alias: str) -> bool:
+    """Returns whether a cache alias holds the only copy of the sessions."""
+    return _session_key_prefix() is not None and alias == settings.SESSION_CACHE_ALIAS
 
 
 def ignores_outages() -> bool:
@@ -50,7 +60,7 @@ def ignores_outages() -> bool:
 
 
 def check_session_engine(backend: type) -> None:
-    """Warns if Django's own `cache` session engine is configured to store sessions in this backend."""
+    """Raises an error if Django's own `cache` session engine is configured to store sessions in this backend."""
     if not settings.configured or cache_engine.__name__ != settings.SESSION_ENGINE:
         return
 
@@ -60,9 +70,7 @@ def check_session_engine(backend: type) -> None:
         # Django reports this misconfiguration when a session is used.
         return
     if configured is backend:
-        warnings.warn(
+        raise ImproperlyConfigured(
             f"{cache_engine.__name__} logs out every visitor who comes during an outage; "
-            'set SESSION_ENGINE = "kv_client.django", which keeps the existing sessions',
-            RuntimeWarning,
-            stacklevel=1,
+            'set SESSION_ENGINE = "kv_client.django", which keeps the existing sessions'
         )

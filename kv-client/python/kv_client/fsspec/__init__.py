@@ -21,8 +21,7 @@ from fsspec.utils import stringify_path
 
 from kv_client import Blob, Bucket
 from kv_client._blocking import chunks_of
-from kv_client._report import warn
-from kv_client._shared import client_for, warn_of_options
+from kv_client._shared import check_options, client_for
 from kv_client.fsspec.changes import BlobTransaction, Changes, Draft, Removal
 from kv_client.fsspec.errors import os_error, os_errors
 from kv_client.fsspec.files import BlobFile, CompressedWriter, Handle, TextWriter
@@ -57,13 +56,13 @@ class BlobFileSystem(AbstractFileSystem):
       data is buffered in a local temporary file, so `TMPDIR` needs enough space for all of it.
     - Files written with `open`, or with calls that use it such as `put` and `write_text`, are not visible to later
       calls, and are committed last. Their data is staged in kv, and each file uses up to about 2 MiB of memory.
+      Copying or moving such a file, or its directory, raises `ValueError`.
     - A file that was garbage collected counts as closed, for example after
       `pickle.dump(model, files.open(path, "wb"))`.
     - A closed file from `open` is discarded if a later call overwrites it, or deletes it or its directory.
     - Close every file inside the transaction's block, because a wrapper such as the one from `fsspec.open` may buffer
-      data. Of the files left open, only text files from this object's `open` method are guaranteed to be complete. Any
-      other open file is stored with a `RuntimeWarning`. If such a file would replace an existing file, or if any open
-      file is empty, the transaction raises `ValueError` and stores nothing.
+      data. If a file is left open, the transaction raises `ValueError` and stores nothing. The exception is a non-empty
+      text file from this object's `open` method, which is known to be complete.
     """
 
     protocol = "kvblob"
@@ -72,7 +71,8 @@ class BlobFileSystem(AbstractFileSystem):
     def __init__(self, url: str = "", *, endpoints: str = "", timeout: float | None = None, **options: Any) -> None:
         if url and endpoints and url != endpoints:
             raise ValueError("the options url and endpoints differ; give only endpoints")
-        warn_of_options("kvblob", options.keys() - _GENERAL_OPTIONS, known=("endpoints", "timeout"))
+        given = {name: value for name, value in options.items() if name not in _GENERAL_OPTIONS}
+        check_options("kvblob", endpoints or url, given, known=("endpoints", "timeout"))
 
         super().__init__(**options)
         self._kv = client_for(endpoints or url, timeout)
@@ -162,6 +162,7 @@ class BlobFileSystem(AbstractFileSystem):
         self._write(path, value, if_absent=mode == "create")
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
+        self._check_copy_source(path1)
         if not self.isdir(path1):
             self._copy_blob(path1, path2)
 
@@ -177,11 +178,19 @@ class BlobFileSystem(AbstractFileSystem):
             else:
                 removal.commit()
 
+    def _check_copy_source(self, path: str) -> None:
+        """Raises `ValueError` if a copy of `path` would miss data that the transaction has written with `open`."""
+        if changes := self._changes:
+            bucket, name = self._split(path)
+            if changes.closed_files(bucket, name) or changes.closed_files_below(bucket, name):
+                raise ValueError(
+                    f"{path!r} can't be copied or moved, because files written with open() are unreadable until their "
+                    "transaction ends; write them with pipe(), or copy them after the transaction"
+                )
+
     def _copy_blob(self, source: str, target: str) -> int | None:
         """Copies a blob. Returns the source's revision, or `None` if the source is an uncommitted file."""
         with self._read(source) as (blob, chunks):
-            if (changes := self._changes) and changes.closed_files(*self._split(source)):
-                warn(f"{target} gets the old content of {source}: a transaction commits opened files last; use pipe()")
             self._write(target, chunks)
             return blob.revision
 

@@ -107,16 +107,19 @@ class Changes:
         """Returns the closed files that were written to this name with `open` and are waiting to be committed."""
         return [file for file in self._opened.get((bucket.name, name), ()) if file._is_finished and file._is_pending]
 
+    def closed_files_below(self, bucket: Bucket, directory: str) -> list[BlobFile]:
+        prefix = f"{directory}/" if directory else ""
+        names = {name for _, name in list(self._opened) if name.startswith(prefix)}
+        return [file for name in names for file in self.closed_files(bucket, name)]
+
     def discard_closed(self, bucket: Bucket, name: str) -> None:
         """Discards the closed files with this name. They are committed last, so they would undo a later change."""
         for file in self.closed_files(bucket, name):
             file.discard()
 
     def discard_closed_below(self, bucket: Bucket, directory: str) -> None:
-        prefix = f"{directory}/" if directory else ""
-        for _, name in list(self._opened):
-            if name.startswith(prefix):
-                self.discard_closed(bucket, name)
+        for file in self.closed_files_below(bucket, directory):
+            file.discard()
 
     def add(self, step: Draft | Removal) -> None:
         with self._lock:

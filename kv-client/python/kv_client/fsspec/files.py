@@ -88,8 +88,8 @@ class BlobFile(AbstractBufferedFile):
     def close_for_transaction(self) -> None:
         """Closes the file before its transaction commits.
 
-        If the application left the file open, warns or raises `ValueError` when the file may be incomplete, because
-        another library's wrapper may still be buffering data.
+        If the application left the file open, raises `ValueError` when the file may be incomplete, because another
+        library's wrapper may still be buffering data.
         """
         if self._is_finished:
             self.close()
@@ -98,13 +98,12 @@ class BlobFile(AbstractBufferedFile):
         layers = self._layers()
         binary = next(layer for layer in layers if not isinstance(layer, TextWriter))
         may_be_incomplete = binary is layers[0]
-        if binary.loc == 0 or (may_be_incomplete and self.fs.isfile(self.path)):
+        if binary.loc == 0 or may_be_incomplete:
+            binary.discard()
             raise ValueError(
                 f"kvblob://{self.path} is still open and may be missing data, so its transaction has stored nothing; "
                 "close the file inside the transaction"
             )
-        if may_be_incomplete:
-            self._warn("was not closed; its transaction stores it, but it may be incomplete")
 
         for layer in layers:
             layer.close()

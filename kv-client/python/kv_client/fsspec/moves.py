@@ -20,6 +20,7 @@ class _DryRun:
         self.copies: list[tuple[str, str]] = []
 
     def cp_file(self, source: str, target: str) -> None:
+        self._files._check_copy_source(source)
         if not self._files.isdir(source):
             self.copies.append((self._files._strip_protocol(source), self._files._strip_protocol(target)))
 

@@ -10,7 +10,7 @@ from celery.worker import state
 from kombu.common import Broadcast
 from support import PATIENCE, run_script, until
 
-from kv_client import DiskFull, NotFound
+from kv_client import DiskFull, Invalid, NotFound
 
 ORDERS = kombu.Queue("orders", kombu.Exchange("shop", type="topic"), "order.#")
 
@@ -107,16 +107,39 @@ def test_a_task_without_a_route_is_refused_and_a_broadcast_is_logged(app, produc
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"broker_transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix.*namespace"),
         ({"broker_transport_options": {"visibilty": 5}}, "visibilty"),
         ({"result_backend_transport_options": {"master_name": "main"}}, "master_name"),
-        ({"broker_use_ssl": True}, "encrypted only if"),
         ({"task_queue_max_priority": 9}, "max-priority"),
     ],
 )
 def test_a_setting_without_an_effect_gets_a_warning(app, settings, text):
     app.conf.update(settings)
     with pytest.warns(RuntimeWarning, match=text), app.connection() as connection:
+        app.send_task("work", connection=connection)
+
+
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"broker_transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix.*namespace"),
+        ({"broker_transport_options": {"queue_name_prefix": "shop"}}, "queue_name_prefix.*namespace"),
+        ({"broker_use_ssl": True}, "broker_use_ssl.*tls=ca.pem"),
+        ({"redis_backend_use_ssl": {"ssl_cert_reqs": 2}}, "redis_backend_use_ssl.*tls=ca.pem"),
+    ],
+)
+def test_a_setting_for_isolation_or_encryption_is_never_ignored(app, app_kv, settings, text):
+    app.conf.update(settings)
+    with pytest.raises(Invalid, match=text), app.connection() as connection:
+        app.send_task("work", connection=connection)
+    assert app_kv.topics() == []
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("url", ["kv://host:1?zone=b&tls=ca.pem", "kv://user:token@host:1?tls=ca.pem", "kv://"])
+def test_broker_use_ssl_is_accepted_if_the_url_enables_tls(app, monkeypatch, url):
+    monkeypatch.setenv("KV_ENDPOINTS", "host:1?tls=ca.pem" if url == "kv://" else "host:1")
+    app.conf.broker_use_ssl = True
+    with app.connection(url) as connection:
         app.send_task("work", connection=connection)
 
 

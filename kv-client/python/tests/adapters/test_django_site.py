@@ -84,16 +84,18 @@ def test_an_outage_logs_nobody_out(configure, kv_memory, params):
     assert session_of(key)["user"] == "ada"
 
 
-def test_the_engine_of_django_gets_a_warning_and_shares_its_sessions(configure):
-    configure()
-    new = log_in()
-    with pytest.warns(RuntimeWarning, match="SESSION_ENGINE"):
+def test_the_engine_of_django_is_refused_and_its_sessions_stay_valid(configure):
+    with pytest.raises(ImproperlyConfigured, match="SESSION_ENGINE"):
         configure(ENGINE_OF_DJANGO)
-    assert session_of(new)["user"] == "ada"
 
-    old = log_in()
     configure()
-    assert session_of(old)["user"] == "ada"
+    store_of_django = importlib.import_module(ENGINE_OF_DJANGO).SessionStore
+    assert store_of_django(log_in())["user"] == "ada"
+
+    old = store_of_django()
+    old["user"] = "grace"
+    old.save()
+    assert session_of(old.session_key)["user"] == "grace"
 
 
 @pytest.mark.filterwarnings("ignore:Cache key")
@@ -121,10 +123,7 @@ def test_a_save_does_not_undo_a_concurrent_logout(cache, monkeypatch):
     assert not session.exists(key)
 
 
-@pytest.mark.filterwarnings("ignore:.*SESSION_ENGINE")
-@pytest.mark.parametrize("engine", ["kv_client.django", ENGINE_OF_DJANGO])
-def test_a_session_that_grows_too_large_stays_as_it_was(configure, engine):
-    configure(engine)
+def test_a_session_that_grows_too_large_stays_as_it_was(cache):
     session = session_of(log_in())
     session["cart"] = LARGE
     with pytest.raises(Invalid):
@@ -182,8 +181,8 @@ class OwnCache(Cache):
     pass
 
 
-def test_a_subclass_warns_of_the_engine_of_django(configure):
-    with pytest.warns(RuntimeWarning, match="SESSION_ENGINE"):
+def test_a_subclass_refuses_the_engine_of_django(configure):
+    with pytest.raises(ImproperlyConfigured, match="SESSION_ENGINE"):
         configure(ENGINE_OF_DJANGO, default={"BACKEND": f"{__name__}.OwnCache"})
 
 
@@ -244,7 +243,28 @@ def test_clear_spares_another_site(configure):
 
 def test_clear_warns_of_aliases_that_share_their_keys(configure):
     with pytest.warns(RuntimeWarning, match="default, twin"):
-        configure(twin={}).clear()
+        configure("django.contrib.sessions.backends.signed_cookies", twin={}).clear()
+
+
+def test_clear_spares_the_sessions_of_an_alias_that_shares_its_keys(configure):
+    configure(pages={})
+    key = log_in()
+    with pytest.raises(ImproperlyConfigured, match=r"default, pages.*nothing was cleared"):
+        caches["pages"].clear()
+    assert session_of(key)["user"] == "ada"
+
+
+def test_no_warning_names_a_key(cache, kv_memory, caplog):
+    key = "secret-key"
+    cache.set(key, LARGE)
+    with pytest.raises(ZeroDivisionError), cache.lock(key):
+        cache.delete(key)
+        raise ZeroDivisionError
+    kv_memory.client().put(f"django/:1:django.contrib.sessions.cache{key}", "nonsense")
+    session_of(key).load()
+
+    assert len(caplog.records) == 3
+    assert key not in caplog.text
 
 
 def test_a_location_may_list_the_nodes(shared_cluster, secure_cluster, name):

@@ -204,18 +204,23 @@ def test_a_transaction_refuses_an_open_file_whose_data_is_held_back(files, wrap,
 
 
 @pytest.mark.parametrize("compression", [None, "bz2", "zip"])
-def test_a_transaction_stores_an_open_binary_file_with_a_warning(files, compression):
-    with pytest.warns(RuntimeWarning, match="may be incomplete"), files.transaction:
+def test_a_transaction_refuses_an_open_binary_file(files, compression):
+    with pytest.raises(ValueError, match="b/new is still open"), files.transaction:
         file = files.open("b/new", "wb", compression=compression)
         file.write(b"tea")
-    assert files.read_text("b/new", compression=compression) == "tea"
+    assert tree_of(files) == TREE
 
 
-def test_the_opened_files_of_a_transaction_come_last(files):
-    with pytest.warns(RuntimeWarning, match="the old content"), files.transaction:
-        files.write_text("b/d/one", "newer")
-        files.mv("b/d/one", "b/backup")
-    assert tree_of(files) == {**TREE, "b/d/one": b"newer", "b/backup": b"1"}
+@pytest.mark.parametrize("method", ["copy", "mv"])
+@pytest.mark.parametrize(
+    ("written", "source"), [("b/d/one", "b/d/one"), ("b/d/one", "b/d/o*"), ("b/d/one", "b/d"), ("b/d/new", "b/d")]
+)
+def test_a_transaction_refuses_to_copy_what_it_cannot_read_yet(files, method, written, source):
+    with files.transaction:
+        files.write_text(written, "newer")
+        with pytest.raises(ValueError, match="write them with pipe"):
+            getattr(files, method)(source, "b/backup", recursive=True)
+    assert tree_of(files) == {**TREE, written: b"newer"}
 
 
 @pytest.mark.parametrize("compression", [None, "gzip"])

@@ -120,6 +120,13 @@ def test_an_unknown_option_gets_a_warning(shared_cluster, adapter):
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.parametrize("option", ["ssl", "TLS", "ssl_ca_certs"])
+def test_an_option_for_encryption_is_never_ignored(shared_cluster, adapter, option):
+    with pytest.raises(kv_client.Invalid, match=f"remove `{option}`"):
+        ADAPTERS[adapter](shared_cluster.url, **{option: "ca.pem"})
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
 def test_the_option_timeout_reaches_the_client(shared_cluster, adapter):
     with pytest.raises(kv_client.Invalid):
         ADAPTERS[adapter](shared_cluster.url, timeout=-1)
