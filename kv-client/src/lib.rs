@@ -87,6 +87,10 @@ extern crate self as kv_client;
 #[doc(hidden)] // Only for this repository's binaries.
 pub mod text;
 
+#[cfg(unix)]
+#[doc(hidden)] // Only for kv-server and the `backup` module.
+pub mod mounts;
+
 mod model;
 
 mod net;

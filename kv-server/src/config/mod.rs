@@ -11,7 +11,7 @@ use std::{
     path::PathBuf,
 };
 
-use kv_client::transport::host_of;
+use kv_client::{text::pasted::check_path, transport::host_of};
 use kv_core::{
     bootstrap::{BootstrapSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     cluster_settings::MOVED_BYTES_MIN,
@@ -63,7 +63,13 @@ pub struct Config {
     /// empty data directory at the address of an unresponsive member replaces that member.
     pub peers: Vec<String>,
     /// The id of the only cluster that this node may belong to. If set, the node never bootstraps a new cluster.
+    ///
+    /// Required if `peers` or `members` lists only this node, once the cluster has nodes in other processes or is about
+    /// to get them. Without it, such a node admits no new nodes, and doesn't start in a cluster that has already grown.
     pub cluster_id: Option<ClusterId>,
+    /// Whether the node belongs to a `TestCluster`, which can grow from one node without `cluster_id`.
+    #[doc(hidden)]
+    pub is_in_test_cluster: bool,
     /// Whether to check for an existing cluster before bootstrapping a new one. If set, a node that has `members` and
     /// an empty data directory first waits up to 1.5 s, and fails if a member of an existing cluster connects to it.
     /// Set this if other nodes may join the cluster later.
@@ -167,6 +173,7 @@ impl Config {
             join: Vec::new(),
             peers: Vec::new(),
             cluster_id: None,
+            is_in_test_cluster: false,
             listens_before_founding: false,
             hold_level: false,
             peer_address: None,
@@ -248,6 +255,18 @@ impl Config {
         let mut contacts: Vec<_> = self.join.iter().chain(self.members.values()).cloned().collect();
         contacts.retain(|address| Some(address.as_str()) != self.own_address());
         contacts
+    }
+
+    /// Returns whether the node must stay the only host of its cluster, because with an empty data directory it would
+    /// bootstrap a cluster without needing any other node. If it lost its disk while the other hosts were down, a
+    /// second cluster would then serve at its address.
+    pub(crate) fn must_stay_alone(&self) -> bool {
+        let lists_only_itself = match &self.peers[..] {
+            [] => self.members.len() == 1,
+            [only] => self.peer_address.as_ref() == Some(only),
+            _ => false,
+        };
+        lists_only_itself && self.cluster_id.is_none() && !self.is_in_test_cluster
     }
 
     /// Returns whether puts must leave enough free disk space for a compaction. This defaults to false if the operator
@@ -334,6 +353,9 @@ impl Config {
                 self.unread_bytes_max
             ));
         }
+
+        let audit_file = self.audit_log.as_ref().and_then(|log| log.file.as_ref());
+        audit_file.into_iter().chain([&self.data]).try_for_each(check_path).or_else(config_error)?;
 
         Sites::check(self).or_else(config_error)?;
         self.traces.as_deref().map_or(Ok(()), check_collector).or_else(config_error)?;

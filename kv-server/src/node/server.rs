@@ -16,10 +16,12 @@ use std::{
 
 use futures_util::{Stream, StreamExt};
 use kv_client::{
+    mounts::missing_mount,
     text::shown_path,
     transport::{host_of, names},
 };
 use kv_core::{
+    bootstrap::IDENTITY_PATH,
     checkpoint::newest_checkpoints,
     cluster_settings::{LOG_LEVELS, Setting},
     level::Level,
@@ -36,7 +38,9 @@ use tokio_stream::wrappers::WatchStream;
 use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::LoopEnvironment};
 use crate::{
     config::{Config, Listeners, resolve_peers},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, honor_lease_promises},
+    disk::{
+        DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, exists, honor_lease_promises,
+    },
     net::tls::NodeTls,
     node::{
         entry::{ClusterEntry, known_cluster::Membership},
@@ -150,6 +154,7 @@ impl Server {
         let (open_now, open): (OpenAtStart, _) = match entry.membership()? {
             Some(membership) => {
                 membership.check_host(&shared, &data)?;
+                membership.check_may_have_peers(&shared)?;
                 (Box::new(move || open(membership).map(Some)), None)
             }
             None => (Box::new(|| Ok(None)), Some(open)),
@@ -365,6 +370,14 @@ fn node_opener(
 /// Opens and validates the data directory. If `--peers` is set, also updates `config` to either bootstrap or join a
 /// cluster, depending on whether the directory already belongs to one.
 fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
+    if !exists(&config.data.join(IDENTITY_PATH))?
+        && let Some(missing) = missing_mount(&config.data)
+    {
+        let message =
+            format!("{} holds no node, and {missing}; mount it, or remove that entry", shown_path(&config.data));
+        return Err(Failure::new(Trouble::Disk, message));
+    }
+
     let mut directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
     // A mistyped address may have caused an initial member to send a join request.
     if config.peer_address.as_ref().is_some_and(|own| config.peers.contains(own)) {

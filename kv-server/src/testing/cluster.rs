@@ -119,6 +119,7 @@ impl TestCluster {
             let mut config = Config::new(id, members.clone(), &directories[&id]);
             config.http_listen = Some(LOOPBACK.to_owned());
             config.links = cluster.links.clone();
+            config.is_in_test_cluster = true;
             config.memory_bytes = Some(budget_bytes(members.len()));
             change(&mut config);
             let http =

@@ -48,9 +48,10 @@ impl Layout {
         let hosts = self.nodes.iter().filter(|node| node.node == node.host && !node.is_silent());
         let peers: Vec<_> = hosts.take(3).map(|node| crate::text::shown(node.peer_address.as_bytes())).collect();
         let peers = if peers.is_empty() { "HOST:PORT".to_owned() } else { peers.join(",") };
+        let first = if self.hosts().len() == 1 { "; the first node must run with --cluster-id" } else { "" };
         format!(
             "`kv-server serve --peers {peers} --peer HOST:PORT --client HOST:PORT --data DIR` (plus TLS or --insecure, like \
-             the others)"
+             the others{first})"
         )
     }
 

@@ -46,13 +46,16 @@ use std::{
     time::Duration,
 };
 
-use kv_client::text::{pasted::check_path, shown};
+use kv_client::{
+    mounts::missing_mount,
+    text::{pasted::check_path, shown},
+};
 use object_store::{ObjectStore, local::LocalFileSystem, path::Path};
 use reqwest::Url;
 
 use self::{
     cloud::{Cloud, Vendor},
-    directory::{Directory, missing_mount},
+    directory::Directory,
     keys::Identities,
     listing::MANIFESTS,
     requests::on_disk,

@@ -25,9 +25,6 @@ pub(crate) struct BootstrapDriver {
     shared: Arc<Shared>,
     /// The bootstrap protocol's initial outputs, which are executed once the event loop is running.
     initial_outputs: Vec<BootstrapOutput>,
-    /// Whether this start may bootstrap a new cluster that has no other initial member. No peer can then confirm that
-    /// the cluster is really new, so the node logs a warning.
-    may_bootstrap_alone: bool,
     /// The configuration, node description and random seed for joining a cluster. Used if a node listed in `--peers`
     /// finds that the cluster already exists, and so has to join instead of bootstrapping.
     as_joiner: Box<(Config, NodeDescription, u128)>,
@@ -57,10 +54,6 @@ impl BootstrapDriver {
             entropy,
         };
 
-        // An embedded node that doesn't check for an existing cluster, such as the playground's, is expected to be new.
-        let may_bootstrap_alone =
-            record.is_none() && start.settings.members.len() == 1 && config.listens_before_founding;
-
         let begun = if !config.peers.is_empty() {
             Bootstrapper::listed(start, config.cluster_id, config.settings.tick_micros)
         } else if config.listens_before_founding {
@@ -80,14 +73,7 @@ impl BootstrapDriver {
         // Incarnations are hashes of the entropy. Invert it, so that the joiner's incarnation differs from any used
         // during bootstrap.
         let as_joiner = Box::new((config.clone(), own.clone(), !entropy));
-        Ok(Self {
-            bootstrapper,
-            directory,
-            shared: Arc::clone(shared),
-            initial_outputs,
-            may_bootstrap_alone,
-            as_joiner,
-        })
+        Ok(Self { bootstrapper, directory, shared: Arc::clone(shared), initial_outputs, as_joiner })
     }
 
     pub(super) fn on_member_handshake(&mut self, cluster: ClusterId) {
@@ -149,16 +135,8 @@ impl BootstrapDriver {
                         outputs.extend(self.bootstrapper.persisted());
                     }
                     // The bootstrap record was already persisted.
-                    BootstrapOutput::Bootstrapped(record) => {
+                    BootstrapOutput::Bootstrapped(_) => {
                         is_bootstrapped = true;
-                        if self.may_bootstrap_alone {
-                            tracing::warn!(
-                                cluster = %record.cluster_id(),
-                                "the data directory was empty, so this node bootstrapped a new, empty cluster. If you \
-                                 expected existing data, stop the node and check that its disk is mounted. Otherwise, \
-                                 pass this id as --cluster-id from now on, so that the node never bootstraps another"
-                            );
-                        }
                         // Release the upgrade hold. No older build has run here, and the hold would keep the new
                         // cluster at the first level.
                         self.shared.peering.hold.release();

@@ -1,6 +1,7 @@
 //! Tests the kv-server binary: its error messages, signal handling and exit codes, and that the manual lists its
 //! options.
 
+mod paths;
 mod playground;
 
 use std::{
@@ -99,6 +100,27 @@ fn configuration_errors_are_reported() {
         5,
         "stop the process that uses it",
     );
+}
+
+#[test]
+fn a_misspelt_variable_is_rejected_and_those_of_other_programs_are_not() {
+    let errors_with = |variable: &str| {
+        let ran = Command::new(SERVER).arg("serve").env_clear().env(variable, "1").output().unwrap();
+        String::from_utf8(ran.stderr).unwrap()
+    };
+    for (variable, meant) in [
+        ("KV_CLUSTERID", "KV_CLUSTER_ID"),
+        ("KV_cluster_id", "KV_CLUSTER_ID"),
+        ("KV_CLUTSER_ID", "KV_CLUSTER_ID"),
+        ("KV_MEMORY_BYTE", "KV_MEMORY_BYTES"),
+    ] {
+        let errors = errors_with(variable);
+        assert!(errors.contains(&format!("{variable} is not a setting; rename it to {meant},")), "{errors}");
+    }
+    for variable in ["KV_PORT", "KV_SERVICE_HOST", "KV_HTTP_PORT", "KV_ENDPOINTS", "KV_TOKEN", "KV_URI", "KV_NODE1"] {
+        let errors = errors_with(variable);
+        assert!(errors.contains("no cluster was given"), "{variable}: {errors}");
+    }
 }
 
 #[test]
@@ -362,7 +384,12 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
     let cluster = format!("1={first}");
     let bootstrap_args =
         ["--node", "1", "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2", "--data", &one];
-    let (_first, _) = Running::serve_into(&bootstrap_args, Stdio::null());
+    let (alone, addresses) = Running::serve_into(&bootstrap_args, Stdio::null());
+    let client = connect(&addresses[0]).await;
+    client.put("key", "first").await.unwrap();
+    let id = client.status().await.unwrap().cluster.to_string();
+    drop(alone);
+    let (_first, _) = Running::serve_into(&[&bootstrap_args[..], &["--cluster-id", &id]].concat(), Stdio::null());
     let joins = ["--join", &first, "--peer", &second, "--client", "127.0.0.1:0", "--data"];
     let data = path("two");
     for value in ["a", "b"] {

@@ -27,6 +27,7 @@ async fn an_initial_member_and_joined_nodes_find_each_other_after_all_have_moved
     }
     let before = client(&cluster).await;
     before.put("key", "value").await.unwrap();
+    let cluster_id = Some(before.status().await.unwrap().cluster);
     // Wait until the last node to join has its replicas.
     until(async || member(&before, 3).await.is_some_and(|node| node.replicas >= 2)).await;
 
@@ -38,7 +39,7 @@ async fn an_initial_member_and_joined_nodes_find_each_other_after_all_have_moved
     let addresses = moved.each_ref().map(|(address, _)| address.clone());
     let servers = (1..).zip(moved).map(|(node, (own, listeners))| {
         let config = match node {
-            1 => Config { shards: 2, ..Config::new(NodeId(1), [(NodeId(1), own)].into(), cluster.data(1)) },
+            1 => Config { shards: 2, cluster_id, ..Config::new(NodeId(1), [(NodeId(1), own)].into(), cluster.data(1)) },
             _ => Config::joining(vec![addresses[node as usize - 2].clone()], own, cluster.data(node)),
         };
         Server::start_with(config, listeners).unwrap()
@@ -59,9 +60,11 @@ async fn an_initial_member_and_joined_nodes_find_each_other_after_all_have_moved
 async fn a_node_that_has_just_moved_gives_a_new_node_its_new_address() {
     let mut cluster = start(1, |_| {}).await;
     crate::support::until_layout(&client(&cluster).await.admin(), |layout| layout.level > 1).await;
+    let cluster_id = Some(client(&cluster).await.status().await.unwrap().cluster);
     let (moved, ports) = listeners();
     cluster.kill(1).unwrap();
-    let config = Config { shards: 2, ..Config::new(NodeId(1), [(NodeId(1), moved.clone())].into(), cluster.data(1)) };
+    let members = [(NodeId(1), moved.clone())].into();
+    let config = Config { shards: 2, cluster_id, ..Config::new(NodeId(1), members, cluster.data(1)) };
     let _server = Server::start_with(config, ports).unwrap();
 
     let (address, _ports) = listeners();

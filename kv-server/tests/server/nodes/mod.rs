@@ -2,6 +2,7 @@
 
 mod addresses;
 mod cluster_settings;
+mod growth;
 mod log;
 mod maintenance;
 mod peer_list;

@@ -22,7 +22,7 @@ fn the_command_line_definition_is_valid() {
 fn flags_override_the_file_and_the_file_overrides_defaults() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kv.toml");
-    let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = \"20ms\"\n";
+    let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = \"20ms\"\ndata = '/kv'";
     std::fs::write(&file, text).unwrap();
     let serve = serve(&["--config", file.to_str().unwrap(), "--shards", "24"]);
     let config = serve.keys().unwrap().config().unwrap();
@@ -30,28 +30,33 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
     assert_eq!(config.members[&NodeId(1)], "a:1");
     assert!(config.insecure);
     assert_eq!(config.settings.tick_micros, 20_000);
-    assert_eq!(config.data, PathBuf::from("data/2"));
+    assert_eq!(config.data, PathBuf::from("/kv"));
 }
 
 #[test]
 fn read_leases_are_off_unless_a_flag_or_a_key_asks_for_them() {
     let leases = |flags: &str| {
-        let flags = format!("--node 1 --cluster 1=a:1 {flags}");
+        let flags = format!("--node 1 --cluster 1=a:1 --data d {flags}");
         serve(&flags.split_whitespace().collect::<Vec<_>>()).keys().unwrap().config().unwrap().settings.read_lease
     };
     assert_eq!(["", "--read-lease", "--read-lease false"].map(leases), [false, true, false]);
     assert!(
-        parse_file("node = 1\ncluster = '1=a:1'\nread_lease = true").unwrap().config().unwrap().settings.read_lease
+        parse_file("node = 1\ncluster = '1=a:1'\ndata = 'd'\nread_lease = true")
+            .unwrap()
+            .config()
+            .unwrap()
+            .settings
+            .read_lease
     );
 }
 
 #[test]
 fn http_data_and_watch_history_are_set_by_flags_or_keys() {
-    let one = "--node 1 --cluster 1=a:1 --http a:2";
+    let one = "--node 1 --cluster 1=a:1 --data d --http a:2";
     let config = |flags: String| serve(&flags.split(' ').collect::<Vec<_>>()).keys().unwrap().config().unwrap();
     assert!(!config(one.to_owned()).http_data);
     let flags = format!("{one} --http-data --http-hosts b,c --http-origins http://d:1 --watch-history-bytes 7");
-    let file = "node = 1\ncluster = '1=a:1'\nhttp = 'a:2'\nhttp_data = true\nhttp_hosts = ['b', 'c']\n\
+    let file = "node = 1\ncluster = '1=a:1'\ndata = 'd'\nhttp = 'a:2'\nhttp_data = true\nhttp_hosts = ['b', 'c']\n\
                 http_origins = 'http://d:1, '\nwatch_history_bytes = 7";
     for config in [config(flags), parse_file(file).unwrap().config().unwrap()] {
         assert_eq!((config.check(), config.http_data, config.settings.watch_history_bytes), (Ok(()), true, 7));
@@ -62,8 +67,8 @@ fn http_data_and_watch_history_are_set_by_flags_or_keys() {
 
 #[test]
 fn the_limit_of_http_connections_is_set_by_a_flag_or_a_key() {
-    let flags = serve(&["--node", "1", "--cluster", "1=a:1", "--http-connections-max", "7"]).keys();
-    let file = parse_file("node = 1\ncluster = '1=a:1'\nhttp_connections_max = 7");
+    let flags = serve(&["--node", "1", "--cluster", "1=a:1", "--data", "d", "--http-connections-max", "7"]).keys();
+    let file = parse_file("node = 1\ncluster = '1=a:1'\ndata = 'd'\nhttp_connections_max = 7");
     for keys in [flags.unwrap(), file.unwrap()] {
         let config = keys.config().unwrap();
         assert_eq!(config.http_connections_max, Some(7));
@@ -129,26 +134,29 @@ fn missing_and_invalid_settings_are_reported() {
     }
     assert!(message(&["--node", "1", "--cluster", "1=a:1,1=b:1"]).contains("twice"));
     assert!(message(&["--join", "a:1"]).contains("--data"));
+    assert!(message(&["--node", "1", "--cluster", "1=a:1"]).contains("--data"));
     for bad in ["a", "1=a:1", ":1", "a:0", "a:x", "a:1,b"] {
         assert!(message(&["--data", "d", "--join", bad]).contains("HOST:PORT"), "{bad}");
     }
     assert!(message(&["--data", "d", "--join", " , "]).contains("is empty; pass --"));
-    let one = ["--node", "1", "--cluster", "1=a:1", "--durability", "maybe"];
+    let one = ["--node", "1", "--cluster", "1=a:1", "--data", "d", "--durability", "maybe"];
     assert!(message(&one).contains("sync or async"));
-    let one = ["--node", "1", "--cluster", "1=a:1", "--engine", "rocks"];
+    let one = ["--node", "1", "--cluster", "1=a:1", "--data", "d", "--engine", "rocks"];
     assert!(message(&one).contains("files, sled or redb"));
 }
 
 #[test]
 fn the_engine_and_the_loops_are_still_accepted() {
-    let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
+    let config =
+        |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\ndata = 'd'\n{text}")).unwrap().config().unwrap();
     let chosen = |text| Some(config(text)).map(|config| (config.index_on_files, config.loops));
     assert_eq!((chosen(""), chosen("engine = 'files'\nloops = 3")), (Some((false, 1)), Some((true, 3))));
 }
 
 #[test]
 fn compression_is_on_unless_it_is_turned_off() {
-    let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
+    let config =
+        |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\ndata = 'd'\n{text}")).unwrap().config().unwrap();
     assert!(config("").compression);
     assert!(config("no_compression = false").compression);
     assert!(!config("no_compression = true").compression);
@@ -156,7 +164,8 @@ fn compression_is_on_unless_it_is_turned_off() {
 
 #[test]
 fn an_explicit_value_that_equals_the_default_is_honored() {
-    let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
+    let config =
+        |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\ndata = 'd'\n{text}")).unwrap().config().unwrap();
     assert!(!config("disk_reserve_bytes = '256MiB'").sets_disk_reserve);
     assert_eq!(config("disk_reserve_bytes = '256MiB'").merge_room, None);
     assert_eq!(config("merge_room = false").merge_room, Some(false));
@@ -176,8 +185,8 @@ fn a_configuration_file() {
     // Maximum values, none of which may be multiplied or used as a size without a check.
     let huge = "node = 9223372036854775807\ncluster = '9223372036854775807=a:1'\nshards = 4294967295\nweight = 4294967295\n\
                 replication = 4294967295\ntick_ms = 9223372036854775807\nheartbeat_ticks = 9223372036854775807\n\
-                election_ticks = 9223372036854775807\ncheckpoint_ticks = 9223372036854775807";
-    let seeds = [full, "node = 1\ncluster = '1=a:1'", huge, "[node]\na.b.c = {d = [1, 2]}", &nested];
+                election_ticks = 9223372036854775807\ncheckpoint_ticks = 9223372036854775807\ndata = 'd'";
+    let seeds = [full, "node = 1\ncluster = '1=a:1'\ndata = 'd'", huge, "[node]\na.b.c = {d = [1, 2]}", &nested];
     let seeds = seeds.map(|seed| seed.as_bytes().to_vec()).to_vec();
     let target = kv_judge::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
 
@@ -219,7 +228,7 @@ fn values_mean_the_same_however_they_were_typed_or_pasted() {
         ("--node", ["1", "1\r", "\"1\""]),
         ("--cluster", ["1=a-1:1,2=b:2", "1 = a\u{2011}1:1,\u{a0}2=b:2\r", "'1=a-1:1,2=b\u{200b}:2'"]),
         ("--client", ["a:3", "a:3\r", "\u{feff}a:3"]),
-        ("--data", ["no/such dir", "no/such dir\r", "\"no/such dir\""]),
+        ("--data", ["/no/such dir", "/no/such dir\r", "\"/no/such dir\""]),
         ("--zone", ["eu west-1", "eu\u{a0}west\u{2013}1\u{a0}", "“eu  west-1”"]),
         ("--durability", ["async", "ASYNC", " Async "]),
         ("--engine", ["redb", "Redb", "REDB\r"]),
@@ -233,7 +242,7 @@ fn values_mean_the_same_however_they_were_typed_or_pasted() {
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kv.toml");
-    let text = "node = 1\ncluster = ['1=a-1:1', '2=b:2']\nclient = 'a:3 '\ndata = 'no/such dir'\nzone = 'eu\u{a0}west-1'\n\
+    let text = "node = 1\ncluster = ['1=a-1:1', '2=b:2']\nclient = 'a:3 '\ndata = '/no/such dir'\nzone = 'eu\u{a0}west-1'\n\
                 durability = 'ASYNC'\nengine = 'Redb'\ninsecure = 'yes'\nread_lease = 0\nsplit_bytes = 1_000_000";
     std::fs::write(&file, text).unwrap();
     assert_eq!(config(&[["--config", file.to_str().unwrap()], ["--zone", ""]]), clean);
@@ -248,7 +257,8 @@ fn values_mean_the_same_however_they_were_typed_or_pasted() {
 
 #[test]
 fn a_weight_of_one_is_set_only_if_it_is_given() {
-    let sets =
-        |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap().sets_weight;
+    let sets = |text: &str| {
+        parse_file(&format!("node = 1\ncluster = '1=a:1'\ndata = 'd'\n{text}")).unwrap().config().unwrap().sets_weight
+    };
     assert_eq!(["", "weight = 1"].map(sets), [false, true]);
 }

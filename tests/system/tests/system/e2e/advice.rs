@@ -59,7 +59,7 @@ impl Machines {
 
     fn with_ids(&self, machine: usize) -> String {
         let members = [0, 1, 2].map(|machine| format!("{}={}", machine + 1, self.peer(machine))).join(",");
-        format!("kv-server serve --node {} --cluster {members}", machine + 1)
+        format!("kv-server serve --node {} --cluster {members} --data DIR", machine + 1)
     }
 
     fn command(&self, line: &str) -> Command {
@@ -148,11 +148,12 @@ async fn advice_leads_from_no_flag_to_three_nodes_and_through_the_loss_of_the_on
         let advice = machines.until_output(adviser, "kv-server serve").await;
         machines.start(machine, quoted(&advice, "kv-server serve --peers"));
     }
+    let ask_new_node = format!("kv status --endpoints {}", machines.client(1));
+    let advice = machines.until_output(&ask_new_node, "--cluster-id").await;
+    let first = format!("{first} {}", quoted(&advice, "--cluster-id"));
+    machines.start(0, &first);
     machines.wait_until_healthy().await;
 
-    let status: serde_json::Value =
-        serde_json::from_str(&machines.until_output("kv status -o json", "cluster").await).unwrap();
-    let first = format!("{first} --cluster-id {}", status["cluster"].as_str().unwrap());
     machines.wipe(0);
     machines.start(0, &first);
     machines.until_output("kv status", "on a new directory, with only another member in --peers").await;

@@ -6,7 +6,11 @@ mod tls;
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::Args;
-use kv_core::types::{ClusterId, Durability, NodeId};
+use kv_client::text::{pasted::check_path, shown_path};
+use kv_core::{
+    bootstrap::IDENTITY_PATH,
+    types::{ClusterId, Durability, NodeId},
+};
 use kv_server::{Config, Failure, Trouble, disk::Engine};
 use serde::Deserialize;
 
@@ -34,7 +38,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_JOIN", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     join: Option<String>,
-    /// Peer addresses of the initial nodes, the same on every node: HOST:PORT,HOST:PORT. Requires --peer and --data.
+    /// Peer addresses of the initial nodes, the same on every node: HOST:PORT,HOST:PORT. Requires --peer.
     ///
     /// The listed nodes bootstrap the cluster, and other nodes join it. A node that starts with an empty data directory
     /// at the address of an unresponsive member replaces that member.
@@ -43,6 +47,8 @@ pub(crate) struct Keys {
     peers: Option<String>,
     /// The cluster's id, as shown by `kv status`. Set it after the first start, so that the node never bootstraps or
     /// joins another cluster.
+    ///
+    /// A node that lists only itself in --peers or --cluster needs this option before other nodes can join it.
     #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
     cluster_id: Option<String>,
     /// The address that peers use to reach this node: HOST:PORT. Required with --peers and --join; otherwise it is
@@ -90,7 +96,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_origins: Option<String>,
-    /// The data directory. Required with --peers and --join [default: data/ID with --node].
+    /// The data directory. Required.
     #[arg(long, env = "KV_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
     /// Number of shards in a new cluster [default: 12]. Must be the same on all nodes, and must not be changed later,
@@ -331,6 +337,21 @@ impl Keys {
         Duration::from_millis(self.stop_delay_ms.unwrap_or(0).into())
     }
 
+    /// Checks the data directory from a configuration file, unless `flags` override it. A relative path must already
+    /// hold a node, because a start from another working directory would otherwise create an empty one.
+    pub(super) fn check_data_in_file(&self, flags: &Self) -> Result<(), Failure> {
+        let Some(data) = self.data.as_ref().filter(|_| flags.data.is_none()) else { return Ok(()) };
+        check_path(data).map_err(config_error)?;
+        if data.is_relative() && !data.join(IDENTITY_PATH).exists() {
+            return Err(config_error(format!(
+                "`data` in the file is {}, which holds no node when seen from this working directory; write an \
+                 absolute path. If the node has run before, use the path of its existing data",
+                shown_path(data)
+            )));
+        }
+        Ok(())
+    }
+
     /// Builds a configuration with only the node's id, the cluster that it belongs to, and its data directory.
     fn base_config(&self) -> Result<Config, Failure> {
         let join = parse_addresses("join", self.join.as_deref())?;
@@ -358,17 +379,13 @@ impl Keys {
             }
         };
 
-        let data = match &self.data {
-            Some(data) => data.clone(),
-            // A default would depend on the working directory. If started from a different one, the node would be
-            // empty, and would replace the real member or bootstrap a second cluster.
-            None if node == NodeId(0) => {
-                return Err(config_error(
-                    "no data directory was given; with --peers or --join, pass `--data DIR`. If this node has run \
-                     with --node ID and without --data, its directory is data/ID",
-                ));
-            }
-            None => PathBuf::from(format!("data/{node}")),
+        // A default would depend on the working directory. If started from a different one, the node would be empty,
+        // and would replace the real member or bootstrap a second cluster.
+        let Some(data) = self.data.clone() else {
+            return Err(config_error(
+                "no data directory was given; pass `--data DIR`. If this node has run with --node ID and without \
+                 --data, its directory is data/ID below the working directory of that run",
+            ));
         };
 
         let cluster_id = self.cluster_id.as_deref().map(parse_cluster_id).transpose()?;
