@@ -13,6 +13,7 @@ from nodes import Node
 class Step(Enum):
     MAKE_ROOM = "free some space"
     PUT_LOG_BACK = "put the log back"
+    SWAP_LOG_BACK = "move the other log away, and put the node's own back"
     PUT_DIRECTORY_BACK = "put the directory back"
     MOVE_OTHER_AWAY = "move the other directory away"
     REMOVE_LINK = "remove the link"
@@ -49,6 +50,7 @@ def broken_links(node: Node) -> set[Path]:
 EXITS = [
     Advice("free some space and start again", Step.MAKE_ROOM, lambda node: node.exposure.was_disk_full),
     Advice("`log` was moved away, put it back", Step.PUT_LOG_BACK, lambda node: node.moved_log is not None),
+    Advice("log belongs to another node.* Move it away", Step.SWAP_LOG_BACK, lambda node: node.moved_log is not None),
     Advice("Put that very directory back|put the directory back", Step.PUT_DIRECTORY_BACK, is_misplaced),
     Advice("If it is lost.*, replace the node", Step.REPLACE_OR_RECOVER, is_harmed),
     Advice("will refuse any other copy too, so replace the node", Step.REPLACE_OR_RECOVER, is_misplaced),

@@ -173,6 +173,9 @@ class Caretaker:
                 node.make_room()
             case Step.PUT_LOG_BACK:
                 node.put_log_back()
+            case Step.SWAP_LOG_BACK:
+                (node.home / "log").rename(node.new_path("other"))
+                node.put_log_back()
             case Step.PUT_DIRECTORY_BACK:
                 node.put_directory_back()
             case Step.MOVE_OTHER_AWAY:

@@ -16,6 +16,19 @@ def start_without_log(cluster: Cluster, node: Node) -> None:
     expect_refusal(cluster, node)
 
 
+def start_with_log_of_peer(cluster: Cluster, node: Node) -> None:
+    """As if two machines had swapped the disks of their logs."""
+    peer = next(other for other in cluster.nodes if other is not node)
+    cluster.stop([node])
+    log = node.home / "log"
+    node.moved_log = log.rename(node.new_path("moved"))
+    with peer.paused():
+        copy(node, peer.home / "log", log)
+    cluster.foreign.seal(log)
+    cluster.journal.note("acts", "start with the log of a peer", str(node))
+    expect_refusal(cluster, node)
+
+
 def start_without_directory(cluster: Cluster, node: Node) -> None:
     """As if its disk were not mounted."""
     cluster.stop([node])
@@ -88,4 +101,4 @@ def expect_refusal(cluster: Cluster, node: Node) -> None:
 
 DRILLS = [start_without_log, start_without_directory, go_back_to_copies]
 # Only peers can notice an older copy.
-DRILLS_WITH_PEERS = [*DRILLS, start_copy_of_last_run, start_copy_of_earlier_run]
+DRILLS_WITH_PEERS = [*DRILLS, start_with_log_of_peer, start_copy_of_last_run, start_copy_of_earlier_run]

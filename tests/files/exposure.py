@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-# A start needs none of these.
+# A start needs none of these, nor the `owner-` files in `log` and `checkpoints`.
 DISPENSABLE = {"index", "runs", "limits", "lock"}
 
 
@@ -21,7 +21,7 @@ class Exposure:
 
     def lose_name(self, name: Path, *, is_running: bool) -> None:
         """A path within the data directory is deleted, renamed or replaced."""
-        if DISPENSABLE.isdisjoint(name.parts[:1]):
+        if DISPENSABLE.isdisjoint(name.parts[:1]) and not name.name.startswith("owner-"):
             self.needs_repair |= is_running
             self.is_harmed |= not is_running
 

@@ -167,7 +167,7 @@ impl DataPath {
     }
 
     pub(super) fn try_open(&self, flags: OFlags) -> io::Result<File> {
-        let mode = Mode::from_raw_mode(0o666);
+        let mode = Mode::from_raw_mode(0o600);
         self.call(|at, path| system::openat(at, path, flags | OFlags::CLOEXEC, mode)).map(File::from)
     }
 
@@ -220,7 +220,7 @@ impl DataPath {
     }
 
     pub(super) fn create_directory(&self) -> io::Result<()> {
-        self.call(|at, path| system::mkdirat(at, path, Mode::from_raw_mode(0o777)))
+        self.call(|at, path| system::mkdirat(at, path, Mode::from_raw_mode(0o700)))
     }
 
     /// Creates the directory and any missing parents, and fsyncs their directory entries.

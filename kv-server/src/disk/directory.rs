@@ -11,6 +11,7 @@
 //! | `promises-MICROS` | with read leases: an empty file whose name gives the duration of the node's lease promises |
 //! | `log/` | WAL segments |
 //! | `checkpoints/` | base and delta files |
+//! | `log/owner-*`, `checkpoints/owner-*` | the [markers] that say which node these two directories belong to |
 //! | `index/` | the key index; may be deleted at any time |
 //! | `set-aside/` | foreign files that the node moved out of its way, and files that a recovery skipped |
 //! | `member-K/` | the data directory of an additional member of the host |
@@ -21,7 +22,6 @@
 use std::{
     fs::{self, File, TryLockError},
     io,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -38,11 +38,13 @@ use kv_core::{
 };
 use rustix::fs::OFlags;
 
-use super::{DataPath, GuardedFiles, RealFiles, disk_error, if_present};
+use super::{DataPath, GuardedFiles, RealFiles, disk_error, if_present, markers, permissions};
 use crate::support::stop::{Failure, Trouble};
 
 pub(super) const LOCK_PATH: &str = "lock";
 pub(crate) const LIMITS_PATH: &str = "limits";
+/// The subdirectories of a data directory that may be on other disks.
+pub(super) const PARTS: [&str; 2] = ["log", "checkpoints"];
 
 /// Maximum number of members (nodes) in one server process. A higher number is rejected as a configuration mistake.
 pub(crate) const HOST_MEMBERS_MAX: u16 = 64;
@@ -76,7 +78,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool, DiskError> {
 
 /// Rejects a data directory whose `log` or `checkpoints` is a dangling symbolic link.
 pub(super) fn check_links(data: &Path) -> Result<(), DiskError> {
-    ["log", "checkpoints"].iter().try_for_each(|name| check_link(&data.join(name)))
+    PARTS.iter().try_for_each(|name| check_link(&data.join(name)))
 }
 
 /// Fails if `path` is a dangling symbolic link. The target disk may just be unmounted, so its files must not be treated
@@ -222,9 +224,13 @@ impl DataDirectory {
             Some(StoredIdentity::Joiner(file)) => (Some(identity_of(&file)), Some(file)),
         };
 
-        if identity.is_some() {
+        if let Some(identity) = &identity {
             let starts = Starts::load(&mut files).map_err(|error| starts_error(path, error))?;
             check_starts(path, owner.unwrap_or(node), &starts.unwrap_or_default())?;
+
+            // Without an identity, the node only accepts directories that hold no data, whoever used them before.
+            let own = identity.record.as_ref().map(|record| markers::name(record.cluster_id(), identity.node));
+            markers::check(&root, own.as_deref())?;
         }
 
         check_links(path)?;
@@ -239,6 +245,7 @@ impl DataDirectory {
             )));
         }
 
+        permissions::restrict(path);
         Ok(Self { path: path.to_owned(), root, guarded: None, identity, joiner, lock: DirectoryLock::new(lock) })
     }
 
@@ -380,8 +387,7 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
 pub(super) fn create_synced(path: &Path) -> Result<(), DiskError> {
     // Make a new directory accessible only to the node's user. An existing directory keeps its mode.
     let created = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let created = created.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
-    created.map_err(|error| disk_error("make", path, &error))?;
+    created.and_then(|()| permissions::create_private(path)).map_err(|error| disk_error("make", path, &error))?;
     let whole = path.canonicalize().map_err(|error| disk_error("look at", path, &error))?;
     for directory in whole.ancestors().skip(1) {
         let opened = match File::open(directory) {

@@ -7,9 +7,9 @@
 //! the node.
 
 use std::{
-    fs::{File, Permissions},
+    fs::File,
     io::{self, Read, Write},
-    os::unix::fs::{FileExt, PermissionsExt},
+    os::unix::fs::FileExt,
 };
 
 use rustix::fs::OFlags;
@@ -107,9 +107,7 @@ impl RunHistory {
 
         let file = open_unshared(&self.path)?;
         let found = content(&file)?;
-        if found.is_empty() {
-            let _not_the_owner = file.set_permissions(Permissions::from_mode(0o600));
-        } else if found != self.stored {
+        if !found.is_empty() && found != self.stored {
             return Err(io::Error::other("another program has replaced the file `runs`"));
         }
 

@@ -1,10 +1,11 @@
-//! Tests nodes whose files are deleted, replaced or truncated by another program while the nodes are running.
+//! Tests nodes whose files are deleted, replaced or truncated by another program while the nodes are running,
+//! and nodes that start with files that are not their own or not private.
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs::{self, Permissions},
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    os::unix::fs::symlink,
+    os::unix::fs::{MetadataExt, PermissionsExt, symlink},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -18,6 +19,7 @@ use kv_server::{
 
 use crate::{
     doctor::wait_for_finding,
+    recovery::{assert_output, recover},
     support::{data_files, files, metric, random_value, read_all, start_cluster, write_all},
 };
 
@@ -322,6 +324,179 @@ async fn a_start_reports_a_dangling_link_as_a_disk_failure_and_not_as_lost_data(
         fs::rename(&unmounted, &target).unwrap();
     }
     read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
+async fn a_graceful_stop_keeps_the_writes_after_the_targets_of_links_are_deleted() {
+    for is_recreated in [false, true] {
+        let (mut cluster, value) = with_a_checkpoint(1).await;
+        write_all(&link_to_another_disk(&mut cluster).await, 0..10).await;
+        let disk = cluster.directory().join("disk");
+        let away = cluster.directory().join("away");
+
+        fs::rename(&disk, &away).unwrap();
+        until(async || fs::remove_dir_all(&away)).await;
+        if is_recreated {
+            PARTS.iter().for_each(|part| fs::create_dir_all(disk.join(part)).unwrap());
+        }
+        assert_eq!(stop(&cluster).await, Ending::Shutdown);
+
+        for part in PARTS {
+            assert_eq!(fs::read_link(cluster.data(1).join("set-aside").join(part)).unwrap(), disk.join(part));
+        }
+        let client = crash_and_restart(&mut cluster).await;
+        read_all(&client, 0..10).await;
+        assert_eq!(client.get("key").await.unwrap().unwrap().value, value);
+    }
+}
+
+/// Returns the files in `directory` that say which node it belongs to.
+fn markers(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("owner-"))
+        .map(|entry| entry.path())
+        .collect()
+}
+
+/// Gives the stopped node 1 the `log` and then the `checkpoints` of the data directory `other`. Checks that the node
+/// and `kv-server recover` refuse them without changing them.
+fn assert_parts_are_refused(cluster: &mut TestCluster, other: &Path) {
+    let data = cluster.data(1);
+    let away = cluster.directory().join("away");
+    let before = checksums(other);
+
+    for part in PARTS {
+        fs::rename(data.join(part), &away).unwrap();
+        symlink(other.join(part), data.join(part)).unwrap();
+        let words = format!("{part} belongs to another node or cluster");
+
+        let failure = cluster.restart(1).unwrap_err();
+        assert_eq!(failure.trouble, Trouble::DataDirectory, "{failure}");
+        assert!(failure.message.contains(&words), "{failure}");
+        assert_output(&recover(&[&data], &["--from-checkpoints", "--apply"]), 3, &[&words]);
+        assert_eq!(checksums(other), before);
+
+        fs::remove_file(data.join(part)).unwrap();
+        fs::rename(&away, data.join(part)).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_log_and_checkpoints_of_another_cluster_are_refused() {
+    let (mut cluster, other) = running_and_stopped_clusters().await;
+    cluster.kill(1).unwrap();
+    assert_parts_are_refused(&mut cluster, &other.data(1));
+
+    cluster.restart(1).unwrap();
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
+async fn the_log_and_checkpoints_of_another_node_are_refused() {
+    let mut cluster = start_cluster(2, 1, |_| {}).await;
+    [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
+    let other = cluster.data(2);
+    assert_parts_are_refused(&mut cluster, &other);
+}
+
+#[tokio::test]
+async fn directories_without_a_marker_are_accepted_and_marked() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    write_all(&cluster.client().await.unwrap(), 0..10).await;
+    stop(&cluster).await;
+    let before = PARTS.map(|part| markers(&cluster.data(1).join(part)));
+    for markers in &before {
+        fs::rename(&markers[0], markers[0].with_extension("old")).unwrap();
+    }
+
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+    assert!(before.iter().flatten().all(|marker| marker.exists()));
+}
+
+#[tokio::test]
+async fn a_new_node_takes_over_emptied_directories_that_still_have_a_marker() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    stop(&cluster).await;
+    let kept = PARTS.map(|part| markers(&cluster.data(1).join(part)).remove(0));
+    fs::remove_dir_all(cluster.data(1)).unwrap();
+    for marker in &kept {
+        fs::create_dir_all(marker.parent().unwrap()).unwrap();
+        fs::write(marker, "").unwrap();
+    }
+
+    write_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_repaired_swapped_directories_starts_from_them() {
+    let (other, _) = with_a_checkpoint(1).await;
+    stop(&other).await;
+    let (mut cluster, value) = with_a_checkpoint(1).await;
+
+    for part in PARTS {
+        let own = cluster.data(1).join(part);
+        // The node may recreate its directory between the two renames.
+        until(async || {
+            let away = tempfile::tempdir_in(cluster.directory())?;
+            fs::rename(&own, away.path().join(part))?;
+            fs::rename(other.data(1).join(part), &own)
+        })
+        .await;
+    }
+    assert_eq!(stop(&cluster).await, Ending::Shutdown);
+
+    let client = crash_and_restart(&mut cluster).await;
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, value);
+}
+
+/// Returns the files under `directory` that the group or others can read, if they can reach `directory` itself.
+pub(crate) fn exposed_files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let open = paths.filter(|path| path.metadata().is_ok_and(|found| found.mode() & 0o077 != 0));
+    open.flat_map(|path| if path.is_dir() { exposed_files(&path) } else { vec![path] }).collect()
+}
+
+/// Lets all accounts read everything at and under `path`.
+pub(crate) fn expose(path: &Path) {
+    fs::set_permissions(path, Permissions::from_mode(if path.is_dir() { 0o755 } else { 0o644 })).unwrap();
+    fs::read_dir(path).into_iter().flatten().for_each(|entry| expose(&entry.unwrap().path()));
+}
+
+#[tokio::test]
+async fn new_and_restored_files_are_private() {
+    let (cluster, _) = with_a_checkpoint(1).await;
+    let data = cluster.data(1);
+    assert_eq!(exposed_files(&data), Vec::<PathBuf>::new());
+
+    fs::write(data.join("other"), "foreign").unwrap();
+    fs::rename(data.join("other"), data.join(FIRST_SEGMENT)).unwrap();
+    assert_eq!(stop(&cluster).await, Ending::Shutdown);
+    assert_eq!(exposed_files(&data), Vec::<PathBuf>::new());
+}
+
+#[tokio::test]
+async fn a_start_makes_existing_data_private_and_leaves_other_files_alone() {
+    let (mut cluster, _) = with_a_checkpoint(1).await;
+    link_to_another_disk(&mut cluster).await;
+    stop(&cluster).await;
+    let data = cluster.data(1);
+    for name in ["set-aside/old", "log/set-aside/old", "log/00000000000000000009.log.old", "log/notes", "notes"] {
+        fs::create_dir_all(data.join(name).parent().unwrap()).unwrap();
+        fs::write(data.join(name), "text").unwrap();
+    }
+    expose(&data);
+
+    crash_and_restart(&mut cluster).await;
+    let is_harmless = |path: &PathBuf| {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        ["lock", "limits", "runs", "starts"].contains(&name) || name.starts_with("owner-")
+    };
+    let mut exposed = exposed_files(&data);
+    exposed.retain(|path| !is_harmless(path));
+    exposed.sort();
+    assert_eq!(exposed, [data.join("log/notes"), data.join("notes")]);
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use std::{
 use kv_server::testing::{TestCluster, until};
 
 use crate::{
+    lost_files::{expose, exposed_files},
     recovery::{SERVER, assert_output, recover},
     support::{data_files, files, random_value, start_cluster},
 };
@@ -91,6 +92,19 @@ async fn a_missing_delta_is_reported_and_the_later_one_survives_a_restart() {
     assert_output(&run_suggested_command(&report), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 1);
     assert!(contents.iter().all(|content| is_set_aside(&data, content)));
+}
+
+#[tokio::test]
+async fn the_copies_of_skipped_files_are_private() {
+    let (cluster, [_, missing, _]) = node_with_chain().await;
+    let data = cluster.data(1);
+    fs::remove_file(missing).unwrap();
+    fs::create_dir_all(data.join("set-aside")).unwrap();
+    expose(&data);
+
+    assert_output(&run_suggested_command(&recover(&[&data], &[])), 0, &["The cluster continues"]);
+    assert!(!files(&data.join("set-aside")).is_empty());
+    assert_eq!(exposed_files(&data.join("set-aside")), Vec::<PathBuf>::new());
 }
 
 #[tokio::test]

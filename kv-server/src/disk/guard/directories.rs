@@ -2,9 +2,9 @@
 //!
 //! Invariant: nothing in this module deletes or overwrites a file.
 //!
-//! Invariant: a symbolic link that stands in for a directory that the node had at startup, such as `log`, is never
-//! moved, because its disk may just be temporarily unmounted. The node never modifies directory entries through such a
-//! link unless it points to the node's own directory.
+//! Invariant: a symbolic link that stands in for a directory that the node had at startup, such as `log`, stays in
+//! place for as long as that directory exists, because its disk may just be temporarily unmounted. The node never
+//! modifies directory entries through such a link unless it points to the node's own directory.
 
 use std::{
     collections::BTreeMap,
@@ -15,10 +15,11 @@ use std::{
 };
 
 use kv_client::text::shown_path;
+use rustix::fs::OFlags;
 
 use crate::{
     disk::{
-        DataPath, FileId, Probe,
+        DataPath, FileId, Probe, Stat,
         directory::{self, DirectoryError, LOCK_PATH},
         if_present,
         set_aside::set_aside,
@@ -35,6 +36,9 @@ pub(super) struct Directories {
     original_path: PathBuf,
     /// The inodes of the directories that the node had at startup, keyed by their path relative to the data directory.
     known: Mutex<BTreeMap<PathBuf, FileId>>,
+    /// Open handles of `log` and `checkpoints`, which show whether these directories were deleted or are just out of
+    /// reach.
+    handles: Mutex<BTreeMap<PathBuf, File>>,
 }
 
 /// The data directory lock files that this process holds.
@@ -64,15 +68,24 @@ impl Directories {
     pub(super) fn new(root: DataPath) -> Self {
         let configured = std::path::absolute(root.display_path()).unwrap_or_else(|_| root.display_path());
         let original_path = fs::canonicalize(root.proc_fd_path()).unwrap_or_else(|_| configured.clone());
-        Self { root, configured, original_path, known: Mutex::default() }
+        Self { root, configured, original_path, known: Mutex::default(), handles: Mutex::default() }
     }
 
     /// Records the inode of one of the node's directories, so that the node can later check whether a symbolic link
     /// points to that directory.
     pub(super) fn adopt(&self, directory: &DataPath) -> io::Result<()> {
         let id = directory.stat()?.id;
+        if directory.relative().iter().count() == 1 {
+            let handle = directory.open(OFlags::RDONLY)?;
+            lock(&self.handles).insert(directory.relative().to_owned(), handle);
+        }
         lock(&self.known).insert(directory.relative().to_owned(), id);
         Ok(())
+    }
+
+    /// Checks whether the directory that the node knows as `path` was deleted, as opposed to moved or unmounted.
+    fn was_deleted(&self, path: &DataPath) -> io::Result<bool> {
+        lock(&self.handles).get(path.relative()).map_or(Ok(false), |handle| Ok(Stat::of(handle)?.links == 0))
     }
 
     /// Returns the current location of the data directory if it was moved away from its configured path.
@@ -147,6 +160,10 @@ impl Directories {
 
     /// Creates a subdirectory of the data directory if it is missing. Fails if a symbolic link along its path no longer
     /// points to the node's own directory.
+    ///
+    /// If that directory was deleted, the node's open files are the only copies, and waiting would lose them at the next
+    /// stop. The link is then set aside and replaced with a directory, since the node may not be allowed to recreate
+    /// the link's target.
     pub(super) fn ensure_exists(&self, directory: &DataPath) -> io::Result<()> {
         let mut path = self.root.clone();
         for name in directory.relative() {
@@ -160,7 +177,7 @@ impl Directories {
                         self.adopt(&path)?;
                     }
                 }
-                (Some(found), Some(id)) if found.kind.is_symlink() => {
+                (Some(found), Some(id)) if found.kind.is_symlink() && !self.was_deleted(&path)? => {
                     if if_present(path.stat())?.is_none_or(|target| target.id != id) {
                         return Err(broken_link(&path));
                     }

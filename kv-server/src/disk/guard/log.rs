@@ -164,6 +164,9 @@ impl GuardedLog {
         // Set foreign files aside first, because the node counts as intact as soon as the last copy is written.
         self.set_foreign_files_aside();
         repairable.into_iter().for_each(|number| self.write_back(number));
+        if !self.guard.has_missing_files() {
+            self.guard.mark(&self.log.directory);
+        }
         damaged.last().copied()
     }
 

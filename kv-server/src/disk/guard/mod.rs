@@ -40,7 +40,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     thread,
@@ -51,6 +51,7 @@ use kv_client::text::shown_path;
 use kv_core::{
     disk::{DiskError, DiskErrorKind, LogDisk},
     log::LogSettings,
+    types::{ClusterId, NodeId},
 };
 use prometheus::{Gauge, IntCounter};
 
@@ -59,8 +60,8 @@ pub(crate) use self::{files::GuardedFiles, inventory::Inventory, log::GuardedLog
 use super::{
     DataPath, Probe, RealLog,
     copies::{self, Source},
-    directory::{DirectoryError, LOCK_PATH, check_links},
-    is_absent,
+    directory::{DirectoryError, LOCK_PATH, PARTS, check_links},
+    is_absent, markers,
 };
 use crate::{
     support::{
@@ -83,6 +84,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct FileGuard {
     directories: Directories,
     locks: Mutex<Locks>,
+    /// The name of the node's [marker](markers), once the node is a member of a cluster.
+    marker: OnceLock<String>,
     losses: Mutex<Losses>,
     /// Whether any data file that another program deleted, replaced or truncated is still unrepaired. Every write
     /// checks this flag.
@@ -119,6 +122,7 @@ impl FileGuard {
             directories: Directories::new(root),
             locks: Mutex::new(Locks { first, successor: None }),
             is_stopping: AtomicBool::new(false),
+            marker: OnceLock::new(),
             losses: Mutex::default(),
             has_missing_files: AtomicBool::new(false),
             stop: Arc::clone(stop),
@@ -134,6 +138,12 @@ impl FileGuard {
     /// Returns a path that refers to the data directory even if the directory was moved.
     pub(crate) fn root(&self) -> &DataPath {
         &self.directories.root
+    }
+
+    /// [Marks](markers) `log` and `checkpoints` as this node's. Call this once the node has accepted their contents.
+    pub(crate) fn claim(&self, cluster: ClusterId, node: NodeId) {
+        self.marker.get_or_init(|| markers::name(cluster, node));
+        PARTS.iter().for_each(|part| self.mark(&self.root().join(part)));
     }
 
     /// Returns whether a file that the node needs at its next start is currently lost.
@@ -284,6 +294,18 @@ impl FileGuard {
 
         let rename = |copy: &DataPath, _: &File| self.free_name(path).and_then(|()| copy.rename(path));
         copies::write_copy(path, source, bytes, rename).inspect(|_| self.clear_loss(path))
+    }
+
+    /// Makes the node's marker the only one in `directory`, which must hold no foreign data. The node can start without
+    /// a marker, so the file is not synced, and a failure such as a full disk is only logged.
+    fn mark(&self, directory: &DataPath) {
+        let Some(own) = self.marker.get() else { return };
+        let marked = self.make_directory(directory).and_then(|()| {
+            let (found, foreign): (Vec<_>, Vec<_>) = markers::list(directory)?.into_iter().partition(|it| it == own);
+            foreign.iter().try_for_each(|name| self.directories.clear(&directory.join(name)))?;
+            if found.is_empty() { directory.join(own).create_new().map(drop) } else { Ok(()) }
+        });
+        marked.unwrap_or_else(|error| self.log_failure(directory, &error));
     }
 
     /// Logs an error from the periodic check or from a repair, subject to a rate limit. The next check retries.

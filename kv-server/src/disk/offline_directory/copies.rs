@@ -10,7 +10,7 @@ use std::{
 
 use kv_core::disk::DiskError;
 
-use crate::disk::{disk_error, files::sync_directory, set_aside::SET_ASIDE};
+use crate::disk::{DataPath, disk_error, files::sync_directory, permissions::create_private, set_aside::SET_ASIDE};
 
 /// Name prefix of the numbered directories in which `kv-server recover` keeps copies of the files that it doesn't use.
 /// Each run gets its own directory.
@@ -27,7 +27,7 @@ pub(super) fn next_directory(data: &Path) -> PathBuf {
 /// last component of its path.
 pub(super) fn preserve(data: &Path, parts: &[PathBuf], place: &Path) -> Result<(), DiskError> {
     let set_aside = data.join(SET_ASIDE);
-    let created = fs::create_dir_all(&set_aside).and_then(|()| fs::create_dir(place));
+    let created = create_private(&set_aside).and_then(|()| DataPath::from(place).create_directory());
     created.map_err(|error| disk_error("make", place, &error))?;
 
     let copied = parts.iter().try_for_each(|part| {

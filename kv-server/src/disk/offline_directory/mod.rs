@@ -23,7 +23,7 @@ use self::owner::Owner;
 use super::{
     RealFiles, RealLog, bytes_below,
     directory::{DirectoryError, DirectoryLock, check_link, exists, identity_error, lock},
-    disk_error,
+    disk_error, markers,
     set_aside::SET_ASIDE,
 };
 
@@ -85,6 +85,7 @@ impl OfflineDirectory {
         let Some((node, record, first_map)) = bootstrapped else {
             return Err(not_usable("belongs to a node that never joined a cluster, and has no data; leave it out"));
         };
+        markers::check(&path.into(), Some(&markers::name(record.cluster_id(), node)))?;
         let map = load_map(&mut files, record.cluster_id())?.into_iter().chain(first_map).max_by_key(|map| map.version);
 
         let log_path = path.join("log");

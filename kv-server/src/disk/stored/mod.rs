@@ -28,7 +28,7 @@ use kv_core::{
 use self::directories::names;
 pub(crate) use self::sled_store::SLED_CACHE_BYTES;
 pub use self::sled_store::{Engine, IndexStore};
-use super::bytes_below;
+use super::{bytes_below, permissions::create_private};
 use crate::support::log_rate_limit::LogRateLimit;
 
 /// Maximum size of an index that is stored in sled. Larger indexes get their own file. This size corresponds to a
@@ -87,7 +87,7 @@ impl StoredIndexes {
     }
 
     fn put_large(&self, replica: ReplicaId, hash: u128, bytes: &[u8]) -> io::Result<()> {
-        fs::create_dir_all(self.directory(replica))?;
+        create_private(&self.directory(replica))?;
         let mut file = File::create(self.path(replica, hash))?;
         file.write_all(bytes)?;
         file.sync_all()

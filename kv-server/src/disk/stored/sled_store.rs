@@ -24,7 +24,7 @@ use sled::Db;
 
 use super::directories::{directory, newest_generation, remove_all, truncate_files};
 use crate::{
-    disk::{is_transient, open_unshared},
+    disk::{is_transient, open_unshared, permissions::create_private},
     support::{caught_panic, locks::lock},
 };
 
@@ -89,6 +89,8 @@ impl State {
         let path = directory(&self.root, self.generation);
         // Remove the other databases first, since the new one may need their disk space.
         remove_all(&self.root, &path);
+        // The indexes contain keys, and sled would let other accounts read its files.
+        create_private(&path)?;
 
         // sled modifies this file in place, so break any hard link to it.
         let file = path.join("db");

@@ -370,6 +370,7 @@ impl EventLoop {
         let OpenedNode { node, outputs, id, cluster } = opened;
         self.open = None;
         self.shared.identity.set_node(id);
+        self.shared.guard.claim(cluster.id, id);
         tracing::info!(cluster = %cluster.id, "starting the node");
         let life = self.shared.peering.starts.cluster_incarnation();
         if life.number > 0 {

@@ -62,6 +62,7 @@ impl Files {
         }
         if has_copied && self.area == Area::Checkpoints {
             self.set_foreign_files_aside("");
+            self.guard.mark(&self.inventory.root);
         }
     }
 

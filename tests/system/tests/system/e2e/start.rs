@@ -33,8 +33,8 @@ async fn a_missing_or_corrupt_key_index_is_rebuilt() {
     let client = client(&cluster).await;
     put_keys(&client, 60).await;
     crate::e2e::support::until("there is a checkpoint", || async {
-        let files = fs::read_dir(cluster.data(2).join("checkpoints")).map_or(0, |entries| entries.count());
-        (files > 0).then_some(())
+        let mut entries = fs::read_dir(cluster.data(2).join("checkpoints")).ok()?;
+        entries.any(|entry| entry.is_ok_and(|entry| entry.path().is_dir())).then_some(())
     })
     .await;
 
