@@ -247,7 +247,8 @@ impl LeftCluster {
     /// every token that was issued, including those after an earlier recovery. `None` relies on the clock alone.
     ///
     /// # Errors
-    /// Fails if `minimum` is too large, or if it is `None` and the data is [ahead of the clock](Self::is_ahead_of_clock).
+    /// Fails if `minimum` is too large, or if it is `None` and the data is
+    /// [ahead of the clock](Self::is_ahead_of_clock).
     pub fn set_min_revision(&mut self, minimum: Option<u64>) -> Result<(), Failure> {
         self.min_revision = minimum;
         self.checked_bump().map(drop)

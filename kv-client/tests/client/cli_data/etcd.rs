@@ -116,7 +116,10 @@ fn an_incomplete_dump_fails() {
 #[test]
 fn keys_that_kv_can_not_store_are_named_and_stop_no_others() {
     let cluster = Cluster::start();
-    let pair = |key: &str, bytes| json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(vec![0; bytes]), "mod_revision": 1 });
+    let pair = |key: &str, bytes| {
+        let value = STANDARD.encode(vec![0; bytes]);
+        json!({ "key": STANDARD.encode(key), "value": value, "mod_revision": 1 })
+    };
     let mut pairs = vec![pair("large", kv_client::VALUE_BYTES_MAX + 1)];
     pairs.extend(vec![pair(&"k".repeat(4097), 1); 21]);
     pairs.push(pair("topics/news", 1));

@@ -28,7 +28,7 @@ pub(crate) struct Export {
     /// nodes
     #[arg(long)]
     snapshot: bool,
-    /// Read without a snapshot; the export then survives node restarts, but may have only some of a transaction's writes
+    /// Read without a snapshot; the export then survives node restarts, but may have only part of a transaction
     #[arg(long, conflicts_with = "snapshot")]
     no_snapshot: bool,
 }

@@ -129,8 +129,8 @@ impl<'a> List<'a> {
         }
     }
 
-    /// Ends an incomplete list, and returns `exit`. JSON output keeps all its entries, but ends with a lone `{`, so that
-    /// neither `kv import` nor another parser accepts it.
+    /// Ends an incomplete list, and returns `exit`. JSON output keeps all its entries, but ends with a lone `{`, so
+    /// that neither `kv import` nor another parser accepts it.
     pub(crate) async fn fail(mut self, exit: Exit) -> Result<(), Exit> {
         if self.records.is_open() {
             self.records.write([json!({})]).await?;
