@@ -250,7 +250,7 @@ def test_the_life_of_a_cluster() -> None:
         assert {node["zone"] for node in members().values()} == {"a", "b", "c"}
         cluster = json.loads(kv("status -o json"))["cluster"]
         kv("bench --fill --prefix kept/ --keys 2000 --count 1")
-        kept = kv("scan kept/ | sha256sum")
+        kept = kv("scan kept/ -o raw | sha256sum")
         assert kv("scan kept/ -o json | wc -l") == "2000"
         until("the service has its name", lambda: succeeds("grep ' kv.default' names"))
 
@@ -266,5 +266,5 @@ def test_the_life_of_a_cluster() -> None:
         # All addresses change at once.
         run("kubectl delete pod --all; kubectl rollout status statefulset kv")
         assert len(members()) == 3
-        assert kv("scan kept/ | sha256sum") == kept
+        assert kv("scan kept/ -o raw | sha256sum") == kept
         assert all(pod.exit_codes in ([], [0]) for pod in pods if pod.name < "kv-3"), "a node has crashed"

@@ -132,13 +132,13 @@ def test_a_scheduled_backup_brings_deleted_keys_back(hosts: None) -> None:
     on("host1", "systemctl stop kv-backup.timer kv-backup")
     earlier = finished_backups()
     on("host1", "kv bench --fill --keys 2000 --count 1")
-    before = on("host1", "kv scan bench/ | sha256sum")
+    before = on("host1", "kv scan bench/ -o raw | sha256sum")
     on("host1", "touch -d '2 days ago' /var/lib/systemd/timers/stamp-kv-backup.timer")
     on("host1", "systemctl start kv-backup.timer")
     until("the timer has made a backup", lambda: finished_backups() > earlier)
 
     follow("Try a restore")
-    assert on("host1", "kv scan bench/ | sha256sum") == before
+    assert on("host1", "kv scan bench/ -o raw | sha256sum") == before
     assert on("host1", "kv scan bench/ -o json | wc -l") == "2000"
 
 

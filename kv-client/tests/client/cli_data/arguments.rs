@@ -73,7 +73,7 @@ fn part_of_a_topic_or_blob_can_not_be_changed() {
             cluster.kv(&line.replace("KEY", key)).fails(2, "`kv topic delete` or `kv blob rm`");
         }
         cluster.run(&words("txn"), format!("put k v\ndel {key}").as_bytes()).fails(2, "is part of a topic or blob");
-        cluster.run(&words("txn"), format!("get {key}").as_bytes()).ok();
+        cluster.run(&words("txn -o json"), format!("get {key}").as_bytes()).ok();
         cluster.ok(&format!("ttl {key}"));
     }
     cluster.kv("del --prefix topics/jobs/{ --yes").fails(2, "is part of a topic or blob");
@@ -100,4 +100,25 @@ fn a_prefix_that_ends_with_a_star_must_match_a_key() {
 
     cluster.ok("put session:*1 ada");
     assert_eq!(cluster.ok("del --prefix session:* --yes"), "1\n");
+}
+
+#[test]
+fn an_entry_is_only_split_into_lines_if_raw_output_was_requested() {
+    let cluster = Cluster::start();
+    cluster.ok("put tmp/x\nusers/admin v");
+    cluster.ok("topic create t --queue --group g");
+    cluster.ok("publish t mail\nrefund");
+
+    for line in [
+        "scan tmp/ --keys-only",
+        "watch tmp/ --initial",
+        "subscribe t --from start --limit 1",
+        "consume t --group g --limit 1",
+    ] {
+        let refused = cluster.kv(line);
+        refused.fails(1, "-o json");
+        assert_eq!(refused.out, "", "{line}");
+    }
+    assert_eq!(cluster.ok("consume t --group g --limit 1 -o raw"), "mail\nrefund\n");
+    cluster.run(&words("txn"), br#"get "tmp/x\nusers/admin""#).fails(1, "the transaction is committed");
 }

@@ -32,8 +32,10 @@ pub(crate) struct Output {
     /// The output format selected with `--output`. The default is a table on a terminal, and raw otherwise.
     pub(crate) format: Format,
     is_terminal: bool,
-    /// Whether the warning about an ambiguous raw line (one with an embedded tab or newline) has already been printed.
-    has_warned: Cell<bool>,
+    /// Whether the user chose the format. Only then may a raw line be ambiguous.
+    is_chosen: bool,
+    /// Whether an ambiguous raw line was rejected. All further writes fail, including the one that contains the line.
+    is_ambiguous: Cell<bool>,
 }
 
 impl Output {
@@ -42,14 +44,21 @@ impl Output {
     pub(crate) fn new(format: Option<Format>) -> Self {
         let is_terminal = io::stdout().is_terminal();
         let usual = if is_terminal { Format::Table } else { Format::Raw };
-        Self { format: format.unwrap_or(usual), is_terminal, has_warned: Cell::new(false) }
+        Self {
+            format: format.unwrap_or(usual),
+            is_terminal,
+            is_chosen: format.is_some(),
+            is_ambiguous: Cell::new(false),
+        }
     }
 
     /// Writes `bytes` to standard output verbatim.
     ///
     /// # Errors
-    /// Fails if the write fails, for example because the reader closed the pipe.
+    /// Fails if the write fails, for example because the reader closed the pipe, or after an ambiguous
+    /// [raw line](Self::raw_line).
     pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), Exit> {
+        self.check_unambiguous()?;
         write(bytes)
     }
 
@@ -62,13 +71,14 @@ impl Output {
         if bytes.is_empty() {
             return Ok(());
         }
+        self.check_unambiguous()?;
         let written = tokio::task::spawn_blocking(move || write(&bytes)).await;
         written.unwrap_or_else(|error| Err(Exit::Failure(format!("standard output: {error}"))))
     }
 
     /// Appends a raw output line to `text`: the fields and the value, separated by tabs. They are escaped on a
-    /// terminal, and verbatim otherwise. Prints a warning the first time that an embedded tab or newline makes a line
-    /// ambiguous.
+    /// terminal, and verbatim otherwise. If an embedded tab or newline would make a reader see other entries, the next
+    /// write fails, unless the user asked for raw output.
     pub(crate) fn raw_line(&self, text: &mut Vec<u8>, fields: &[&[u8]], value: Option<&[u8]>) {
         for field in fields.iter().chain(&value) {
             match self.is_terminal {
@@ -81,11 +91,15 @@ impl Output {
         text.push(b'\n');
         let is_misread = fields.iter().any(|field| field.contains(&b'\t') || field.contains(&b'\n'))
             || value.is_some_and(|value| value.contains(&b'\n'));
-        if is_misread && !self.is_terminal && !self.has_warned.replace(true) {
-            eprintln!(
-                "kv: a key has a tab or a line break, or a value a line break; only -o json keeps such entries apart"
-            );
+        if is_misread && !self.is_chosen {
+            self.is_ambiguous.set(true);
         }
+    }
+
+    fn check_unambiguous(&self) -> Result<(), Exit> {
+        let message = "the output is incomplete: a line break, or a tab in a key, would split an entry; pass -o json, \
+                       or -o raw to print it anyway";
+        if self.is_ambiguous.get() { Err(Exit::Failure(message.to_owned())) } else { Ok(()) }
     }
 
     /// Writes a line to standard output.
