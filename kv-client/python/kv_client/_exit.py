@@ -20,6 +20,19 @@ _STATUSES_OF_A_STOP = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 last_calls: list[Callable[[], None]] = []
 """Callbacks that the adapters register to run at process exit, after the process's threads have finished."""
 
+# Locks and registrations that are still active, but that the application no longer refers to.
+_abandoned: set[Callable[[], bool]] = set()
+
+
+def keep_while_active(is_active: Callable[[], bool]) -> None:
+    """Keeps a lock or registration alive, given its bound method that says whether it is still active.
+
+    Call this from a finalizer. Freeing the native object would release the lock or delete the key, although the
+    application may still rely on it.
+    """
+    _abandoned.difference_update([method for method in _abandoned.copy() if not method()])
+    _abandoned.add(is_active)
+
 
 def is_failure(error: BaseException | None) -> bool:
     """Returns whether `error` is a failure, as opposed to a request to stop (Ctrl-C, cancellation or `sys.exit(0)`)."""

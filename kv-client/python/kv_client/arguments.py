@@ -10,7 +10,6 @@ from datetime import datetime, timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Final, Literal, TypeAlias, TypedDict, TypeVar
 
-from kv_client._report import warn
 from kv_client.errors import Invalid
 
 T = TypeVar("T")
@@ -155,11 +154,11 @@ def check_has_run(result: object, argument: object) -> None:
 
 
 def native_condition(if_revision: Condition | None) -> int | None:
-    """Converts an `if_revision` argument to the native module's representation. Warns if it is `None`."""
+    """Converts an `if_revision` argument to the native module's representation. Rejects `None`."""
     if if_revision is None:
-        warn(
-            "if_revision=None writes without a condition. An async write has no revision, so make that one sync. "
-            "Give 0 to require an absent key, or kv_client.ANY_REVISION for no condition"
+        raise TypeError(
+            "if_revision is None, so nothing was written. Give 0 to require an absent key, or kv_client.ANY_REVISION "
+            "for no condition. If the revision comes from an async write, make that write sync"
         )
     return None if if_revision is ANY_REVISION else if_revision
 

@@ -7,7 +7,6 @@ from typing import Self
 
 from kv_client import _native
 from kv_client._blocking import Source, chunks_of, run
-from kv_client._report import warn
 from kv_client._sync.streams import Stream
 from kv_client.arguments import ANY_REVISION, Condition, Data, Time, native_condition
 from kv_client.errors import Invalid, KvError
@@ -47,6 +46,7 @@ class Upload:
     """A blob upload in progress.
 
     The new blob becomes visible only on `commit`. If the upload ends in any other way, the old blob is left unchanged.
+    A `with` block that ends normally without `commit` or `abort` raises `Invalid`.
     """
 
     def __init__(self, native: _native.Upload) -> None:
@@ -101,7 +101,7 @@ class Upload:
         is_forgotten = error_type is None and not self._is_ended
         self.abort()
         if is_forgotten:
-            warn("the upload stored nothing, since its block ended without commit(); call commit() or abort()")
+            raise Invalid("the upload stored nothing, since its block ended without commit(); call commit() or abort()")
 
 
 class Bucket:

@@ -7,10 +7,11 @@ import sys
 import time
 from contextlib import suppress
 from typing import Literal, overload
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 from kv_client import _native
 from kv_client._blocking import RUNS_COROUTINES, caller, may_be_pooled, run
+from kv_client._exit import keep_while_active
 from kv_client._report import warn
 from kv_client._sync.streams import EndlessStream, Stream
 from kv_client.arguments import Data, Time
@@ -24,12 +25,12 @@ class Guard:
     The lock alone is only advisory: its holder may be paused for so long that someone else acquires the lock. Pass
     `fence=guard` to `put` or `delete`, or use `Transaction.fence`, to make the store reject a former holder's writes.
 
-    If both the guard and its `Lock` are garbage collected, the lock is released and a warning is emitted.
+    The lock is held until it is released or lost, or the client is closed, even if the guard is garbage collected.
     """
 
     def __init__(self, native: _native.Guard) -> None:
         self._native = native
-        self._hold = _Hold(self)
+        self._hold = _Hold(native)
 
     @property
     def name(self) -> bytes:
@@ -62,11 +63,10 @@ class Guard:
 
 
 class _Hold:
-    """One acquisition of a lock. It lasts as long as its `Guard` or its `Lock` is alive."""
+    """One acquisition of a lock, shared by its `Guard` and its `Lock`."""
 
-    def __init__(self, guard: Guard) -> None:
-        self._native = guard._native
-        self.guard = ref(guard)
+    def __init__(self, native: _native.Guard) -> None:
+        self._native = native
         self.is_released = False
         self.is_released_by_another = False
         # Monotonic time at which the `acquire` call started.
@@ -87,8 +87,8 @@ class _Hold:
 
     def __del__(self) -> None:
         if not sys.is_finalizing() and self.is_held():
-            name = self._native.name
-            warn(f"the lock {name!r} is released, since nothing refers to it; keep it until you call release()")
+            keep_while_active(self.is_held)
+            warn("nothing refers to a held lock, so it stays held until its client closes; keep it and call release()")
 
 
 class Lock:
@@ -112,8 +112,6 @@ class Lock:
         self._in_blocks: list[object] = []
         # For each caller, when its last `acquire` failed or, for a task, when its lock passed to another caller.
         self._losses: WeakKeyDictionary[object, float] = WeakKeyDictionary()
-        # Whether the application holds the lock through this object, as in `threading`, rather than through guards.
-        self._is_used_as_holder = False
 
     @overload
     def acquire(self) -> Guard: ...
@@ -138,10 +136,8 @@ class Lock:
         if len(waits) > 1:
             raise Invalid("blocking=False, timeout and blocking_timeout are mutually exclusive; give only one")
 
-        if waits:
-            self._is_used_as_holder = True
-        elif self.owned():
-            self._avoid_own_guard()
+        if not waits and self.owned():
+            warn("the caller waits for a lock that it has acquired itself; call release() first")
 
         try:
             guard = self._contend(waits[0] if waits else self._wait)
@@ -172,20 +168,6 @@ class Lock:
         guard._hold.began = began
         return guard
 
-    def _avoid_own_guard(self) -> None:
-        """Warns that the caller already holds the lock, and releases the lock if the caller dropped its guard.
-
-        A caller that dropped the guard in order to release the lock would otherwise wait for itself.
-        """
-        is_dropped = caller() in self._holds and self._holds[caller()].guard() is None
-        if not is_dropped or self._is_used_as_holder or caller() in self._in_blocks:
-            warn(f"the caller waits for the lock {self._name!r}, which it has acquired itself; call release() first")
-            return
-
-        warn(f"the lock {self._name!r} is released and acquired anew, since its guard was dropped; call release()")
-        with suppress(Conflict):
-            self._holds[caller()].release()
-
     def release(self) -> None:
         """Releases the lock. Raises `Conflict` if it was lost, or `Invalid` if it wasn't acquired through this object.
 
@@ -198,8 +180,6 @@ class Lock:
 
         If the call fails during an outage, don't retry it. Renewal has stopped, so the lock expires after its `ttl`.
         """
-        self._is_used_as_holder = True
-
         # Some of the recorded acquisitions may have been lost, so fall back to one that is still held.
         holds = self._holds.copy()
         hold = holds.get(caller()) or max(holds.values(), key=_Hold.is_held, default=None)

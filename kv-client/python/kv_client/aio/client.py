@@ -243,9 +243,8 @@ class Client:
         With `ttl`, the key expires after that time: never early, and up to 2 s late. With neither `ttl` nor `keep_ttl`,
         the key becomes permanent.
 
-        `if_revision=None` writes unconditionally and emits a warning, because `None` may have come from an async
-        write's receipt, or from `Conflict.current` for a missing key. Pass 0 to require that the key doesn't exist, or
-        `ANY_REVISION` to write unconditionally.
+        Pass `if_revision=0` to require that the key doesn't exist, or `ANY_REVISION` to write unconditionally. `None`
+        raises `TypeError`.
 
         With `fence`, the put raises `Conflict` unless that guard still holds its lock. A fenced put is always sync. It
         raises `Invalid` with `durability="async"`, or if `key` is the lock's own key.

@@ -8,6 +8,7 @@ from typing import Self
 
 from kv_client import _native
 from kv_client._asyncio import run
+from kv_client._exit import keep_while_active
 from kv_client._report import warn
 from kv_client.arguments import Data, Time
 from kv_client.errors import Invalid, KvError
@@ -19,8 +20,8 @@ class Registration:
     A background thread renews the key, even while Python code holds the GIL. If the key expires during an outage, or
     someone deletes it, the thread writes it again. If another writer replaces the value, the thread leaves it alone.
 
-    Closing the client ends the registration, and so does garbage collection, which also emits a warning. A forked child
-    process neither renews nor deletes its parent's key.
+    Closing the client ends the registration, but garbage collection does not. A forked child process neither renews nor
+    deletes its parent's key.
     """
 
     def __init__(self, client: _native.Client, key: Data, value: Data, ttl: Time | None, timeout: Time | None) -> None:
@@ -72,6 +73,7 @@ class Registration:
         if sys.is_finalizing():
             return
         if not self._is_used:
-            warn(f"the key {self._key!r} was never registered; use register() in a `with` block, or call start()")
+            warn("a key was never registered; use register() in a `with` block, or call start()")
         elif self._is_active():
-            warn(f"the registration of {self._key!r} ends, since nothing refers to it; keep it until you call end()")
+            keep_while_active(self._is_active)
+            warn("nothing refers to a registration, so its key stays until its client closes; keep it and call end()")

@@ -53,7 +53,7 @@ def test_only_an_explicit_end_commits(kv, name):
     bucket.put("a", "old")
     with pytest.raises(OSError, match="has gone"):
         bucket.put("a", broken())
-    with pytest.warns(RuntimeWarning, match="stored nothing"), bucket.upload("a") as upload:
+    with pytest.raises(Invalid, match="stored nothing"), bucket.upload("a") as upload:
         upload.write(CONTENT)
 
     with pytest.raises(Invalid, match="has ended"):

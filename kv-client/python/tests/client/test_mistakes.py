@@ -1,6 +1,7 @@
 """Ordinary lines that could lose a condition, a lock or data. Each works, raises an error, or warns."""
 
 import asyncio
+import gc
 import io
 import pickle
 import time
@@ -25,12 +26,11 @@ from kv_client import Conflict, Invalid, Transaction
         lambda kv: kv.blobs("b").delete("a", if_revision=None),
     ],
 )
-def test_a_missing_revision_warns_at_the_callers_line(kv_memory, write):
-    kv = kv_memory.client()
-    kv.put("a", "1")
-    with pytest.warns(RuntimeWarning, match="without a condition") as caught:
-        write(kv)
-    assert [one.filename for one in caught if "if_revision" in str(one.message)] == [__file__]
+def test_a_missing_revision_is_refused(faulty, write):
+    faulty.put("a", "1")
+    with pytest.raises(TypeError, match="ANY_REVISION"):
+        write(faulty)
+    assert faulty.get("a").value == b"1"
 
 
 def test_an_async_write_in_memory_has_no_revision(faulty):
@@ -74,12 +74,38 @@ def test_a_block_that_has_released_its_lock_leaves_the_next_holder_alone(kv_memo
     asyncio.run(main())
 
 
-def test_a_caller_does_not_wait_for_a_guard_that_it_has_dropped(kv_memory):
-    lock = kv_memory.client().lock("a", wait=0)
+@pytest.mark.parametrize("way", ["blocking", "asyncio"])
+@pytest.mark.parametrize(
+    "begin",
+    [
+        lambda kv: kv.lock("secret").acquire(),
+        lambda kv: kv.lock("secret").acquire(blocking=False),
+        lambda kv: kv.election("secret").campaign("ada").acquire(),
+        lambda kv: kv.register("secret", "address").start(),
+    ],
+)
+def test_garbage_collection_ends_no_lock_or_registration(kv_memory, way, begin):
+    def finish(call):
+        return call if way == "blocking" else asyncio.run(call)
+
+    kv = kv_memory.client() if way == "blocking" else kv_memory.aio_client()
+    with pytest.warns(RuntimeWarning, match="nothing refers to") as caught:
+        finish(begin(kv))
+        gc.collect()
+    assert not kv_memory.client().lock("secret").acquire(timeout=0.2)
+    assert "secret" not in str(caught[0].message)
+
+    finish(kv.close())
+    assert kv_memory.client().get("secret") is None
+
+
+def test_a_second_acquire_never_releases_the_first(kv_memory):
+    kv = kv_memory.client()
+    lock = kv.lock("a", wait=0)
     token = lock.acquire().token
-    with pytest.warns(RuntimeWarning, match="acquired anew"):
-        assert lock.acquire().token > token
-    assert lock.acquire(blocking=False) is False
+    with pytest.warns(RuntimeWarning, match="acquired itself"), pytest.raises(Conflict):
+        lock.acquire()
+    assert kv.get("a").revision == token
     lock.release()
 
 
@@ -226,7 +252,8 @@ def test_a_lost_lock_is_logged(faulty, kv_memory, caplog):
     kv_memory.advance(3)
     guard.wait_lost(PATIENCE)
     until(lambda: faulty.get("chief") is None and "a lock is lost" in caplog.text)
-    assert "chief" in caplog.text
+    assert f"token: {guard.token}" in caplog.text
+    assert "chief" not in caplog.text
 
 
 def test_a_closed_stream_never_seems_complete(faulty):

@@ -33,11 +33,7 @@ def test_a_registration_is_not_a_fence(kv, name):
             kv.put(f"{name}/a", "1", fence=registration)
 
 
-def test_garbage_collection_and_closing_the_client_delete_the_key(kv, connect, name):
-    with pytest.warns(RuntimeWarning, match="nothing refers to it"):
-        kv.register(name, "address", ttl=600).start()
-        until(lambda: kv.get(name) is None)
-
+def test_closing_the_client_deletes_the_key(kv, connect, name):
     with connect() as other:
         registration = other.register(name, "address", ttl=600).start()
     assert kv.get(name) is None

@@ -1,7 +1,7 @@
 import threading
 
 import pytest
-from support import PATIENCE, until
+from support import PATIENCE
 
 from kv_client import Conflict, Invalid, OutcomeUnknown, Transaction
 
@@ -161,11 +161,7 @@ def test_threads_share_one_lock_object(kv, name):
     assert kv.get(name).number() == 4
 
 
-def test_a_collected_guard_and_a_closed_client_release_their_locks(kv, connect, name):
-    with pytest.warns(RuntimeWarning, match="nothing refers to it"):
-        kv.lock(name, ttl=600).acquire()
-        until(lambda: kv.get(name) is None)
-
+def test_a_closed_client_releases_its_locks(kv, connect, name):
     with connect() as other:
         guard = other.lock(name, ttl=600).acquire()
     assert kv.get(name) is None
