@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     model::{
-        error::{ErrorKind, Outcome, Result, shown},
+        error::{ErrorKind, Outcome, Result},
         types::{Consistency, Durability, Revision},
         value::IntoValue,
     },
@@ -274,7 +274,6 @@ async fn keep_alive(
     sent: Moment,
     mut stopped: oneshot::Receiver<()>,
 ) -> Option<Revision> {
-    let key = shown(&record.key);
     let mut since = sent;
     let mut delay = record.ttl / 3;
     let mut is_failing = false;
@@ -293,7 +292,7 @@ async fn keep_alive(
         };
         if let Ok(KeyState::Absent) = result {
             result = record.put().if_absent().await.map(|receipt| {
-                tracing::info!(key, "a registered key was missing, and has been written again");
+                tracing::info!("a registered key was missing, and has been written again");
                 revision = receipt.revision;
                 KeyState::Renewed
             });
@@ -303,7 +302,7 @@ async fn keep_alive(
             Ok(state) => {
                 let was_superseded = std::mem::replace(&mut is_superseded, matches!(state, KeyState::Superseded));
                 if is_superseded && !was_superseded {
-                    tracing::warn!(key, "another writer has replaced a registered key; its value is left in place");
+                    tracing::warn!("another writer has replaced a registered key; its value is left in place");
                 }
                 is_failing = false;
                 delay = record.ttl / 3;
@@ -311,7 +310,7 @@ async fn keep_alive(
             Err(error) => {
                 // A conflict is not an outage: the key changed after it was read, and the retry reads it again.
                 if error.kind() != ErrorKind::Conflict && !std::mem::replace(&mut is_failing, true) {
-                    tracing::warn!(key, %error, "a registration could not be renewed; retrying until it succeeds");
+                    tracing::warn!(%error, "a registration could not be renewed; retrying until it succeeds");
                 }
                 since = Moment::now();
                 delay = (record.ttl / 20).min(BACKOFF_MAX);

@@ -242,7 +242,7 @@ fn a_registration_can_end_after_its_runtime_has_shut_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_outage_and_each_successor_causes_one_warning() {
+async fn each_outage_and_each_successor_causes_one_warning_and_no_warning_names_a_key() {
     // Register a second subscriber. With only one, `tracing` lets another test's thread disable an event globally.
     let _second = Dispatch::new(NoSubscriber::new());
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -251,8 +251,10 @@ async fn each_outage_and_each_successor_causes_one_warning() {
 
     let case = Case::new(0);
     let _registration = register(&case.client).await;
+    let _guard = case.client.lock("secret").ttl(TTL).await.unwrap();
     for _ in 0..2 {
         case.kv.fail(Failure::new(ErrorKind::Unavailable).always());
+        case.client.lock("secret").wait(TTL).await.unwrap_err();
         sleep(2 * TTL).await;
         case.supersede();
         sleep(2 * TTL).await;
@@ -261,6 +263,12 @@ async fn each_outage_and_each_successor_causes_one_warning() {
     }
 
     let log = fs::read_to_string(file.path()).unwrap();
-    assert_eq!(log.matches("could not be renewed").count(), 2, "{log}");
+    assert_eq!(log.matches("a registration could not be renewed").count(), 2, "{log}");
     assert_eq!(log.matches("has replaced").count(), 2, "{log}");
+    for warning in ["a lock could not be renewed", "a lock is lost", "could not acquire a lock"] {
+        assert!(log.contains(warning), "{log}");
+    }
+    for key in [KEY, "secret"] {
+        assert!(!log.contains(key), "{log}");
+    }
 }

@@ -149,11 +149,11 @@ async fn keep_alive(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
             }
             Err(error) if error.kind() == ErrorKind::Conflict => break,
             Err(error) => {
-                tracing::warn!(lock = shown(&claim.name), %error, "a lock could not be renewed");
+                tracing::warn!(token = claim.token.0, %error, "a lock could not be renewed");
                 sleep((claim.ttl / 20).min(BACKOFF_MAX)).await;
             }
         }
     }
-    tracing::warn!(lock = shown(&claim.name), "a lock is lost, and another client may hold it now");
+    tracing::warn!(token = claim.token.0, "a lock is lost, and another client may hold it now");
     claim.end();
 }

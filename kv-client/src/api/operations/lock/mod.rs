@@ -265,7 +265,8 @@ impl Lock {
                 Err(error)
             }
             Err(error) => {
-                tracing::warn!(lock = shown(&self.name), %error, "could not acquire a lock, and will try again");
+                // Log only the kind, because the message of a conflict quotes the lock's key.
+                tracing::warn!(error = ?error.kind(), "could not acquire a lock, and will try again");
                 sleep(Duration::from_millis(fastrand::u64(BACKOFF_MILLIS_MAX / 4..=BACKOFF_MILLIS_MAX))).await;
                 Ok(())
             }
