@@ -67,9 +67,6 @@ export class Topic {
   /**
    * Publishes a message. The message is stored only once, even if the connection is lost. A client's publishes to a
    * topic stay in order, unless `key` or `spread` sends them to different partitions.
-   *
-   * Queued messages without an `id` are sent as a batch. A batch that exceeds the topic's limits can be stored twice if
-   * those limits are raised while it is being resent. Setting an `id` prevents this.
    */
   async publish(value: Bytes, options: PublishOptions = {}): Promise<Published> {
     const params = {

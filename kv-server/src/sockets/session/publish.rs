@@ -213,16 +213,11 @@ impl Batch {
     /// Decides what to do after publishing a batch of messages in a single write failed. Returns whether the client
     /// should resend the messages one by one, under new deduplication ids.
     ///
-    /// New ids are only safe if no earlier attempt at the batch can still succeed. If the batch was invalid, any
-    /// earlier attempt is invalid too. If the topic was full, an earlier attempt could still be in flight, so the batch
-    /// must not be a resend.
+    /// New ids are only safe if no earlier attempt at the batch can still succeed. An earlier attempt may still be in
+    /// flight when the topic gains space or its limits are raised, so the batch must not be a resend.
     fn may_succeed_individually(&self, failure: &Failure) -> bool {
-        let is_too_much = match failure.kind {
-            ErrorKind::Invalid => true,
-            ErrorKind::Full => !self.attempt.is_resend,
-            _ => false,
-        };
-        is_too_much && failure.outcome == Outcome::NotApplied
+        let is_too_much = matches!(failure.kind, ErrorKind::Invalid | ErrorKind::Full);
+        is_too_much && failure.outcome == Outcome::NotApplied && !self.attempt.is_resend
     }
 }
 

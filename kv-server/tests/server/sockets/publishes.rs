@@ -120,6 +120,21 @@ fn a_batch_that_fails_in_one_partition_is_resent_whole_or_in_part_and_stored_onc
 }
 
 #[test]
+fn a_resent_batch_that_exceeds_the_limits_is_unknown_because_its_first_attempt_may_still_fit() {
+    paused(async {
+        let server = TestServer::start().await;
+        server.room.create(TopicOptions::default().max_messages(1)).await.unwrap();
+        let mut socket = server.login(ADA).await;
+        let messages = [json!({"value": "1"}), json!({"value": "2"})];
+
+        let first = json!({"id": "x", "messages": messages});
+        assert_eq!(send_batch(&mut socket, first).await, ["untried"; 2]);
+        let resend = json!({"id": "x", "resend": true, "messages": messages});
+        assert_eq!(send_batch(&mut socket, resend).await, ["Invalid Unknown"; 2]);
+    });
+}
+
+#[test]
 fn no_message_of_a_batch_overtakes_one_that_has_failed() {
     paused(async {
         let server = TestServer::with_room().await;
