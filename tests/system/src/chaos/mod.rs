@@ -61,7 +61,8 @@ pub(crate) fn main(options: &Options) -> ExitCode {
     match ran {
         Ok(outcome) => {
             // Scripts expect the reason for exit status 2 on stderr.
-            if let Some(problem) = outcome.problems.iter().rfind(|problem| problem.kind == Kind::Incomplete) {
+            let is_reason = |kind| matches!(kind, Kind::Incomplete | Kind::NotTested);
+            if let Some(problem) = outcome.problems.iter().rfind(|problem| is_reason(problem.kind)) {
                 eprintln!("chaos: {}", problem.what);
             }
             ExitCode::from(verdict::status(&outcome))

@@ -16,7 +16,7 @@ use crate::{
 /// Inject faults into a local cluster, and check every response that its clients receive.
 ///
 /// Exit status: 0 no violations, 1 a guarantee was violated or your command failed, 2 no verdict: the run was
-/// incomplete, a guarantee could not be checked, or the machine was too slow.
+/// incomplete, your command saw no fault, a guarantee could not be checked, or the machine was too slow.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     /// Comma-separated kinds of faults (nemeses) to inject. Use `all` for every cluster fault that can run on this

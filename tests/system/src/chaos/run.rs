@@ -277,7 +277,7 @@ async fn run_in(
         let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
         match application.verify().await {
             Err(how) => world.record_problem(Kind::Application, how),
-            Ok(()) if has_met_fault || options.command.is_empty() => {}
+            Ok(()) if has_met_fault || options.command.is_empty() || nemeses.is_empty() => {}
             Ok(()) => {
                 let why = "the command succeeded, but no fault occurred while it ran; add --min-faults to repeat it";
                 world.record_problem(Kind::NotTested, why.to_owned());

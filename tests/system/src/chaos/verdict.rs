@@ -169,9 +169,9 @@ impl Report {
 /// Returns the process exit status for `outcome`.
 pub(super) fn status(outcome: &Outcome) -> u8 {
     match outcome.worst() {
-        None | Some(Kind::NotTested) => 0,
+        None => 0,
         Some(Kind::Violation | Kind::Application) => 1,
-        Some(Kind::Undecided | Kind::Slow | Kind::Incomplete) => 2,
+        Some(Kind::NotTested | Kind::Undecided | Kind::Slow | Kind::Incomplete) => 2,
     }
 }
 
@@ -240,7 +240,7 @@ mod tests {
 
         // The problems accumulate, so this also checks that each kind takes precedence over the earlier ones.
         for (kind, expected, class, headline) in [
-            (Kind::NotTested, 0, "undecided", "The application was not tested"),
+            (Kind::NotTested, 2, "undecided", "The application was not tested"),
             (Kind::Undecided, 2, "undecided", "Undecided"),
             (Kind::Slow, 2, "undecided", "The machine was too slow"),
             (Kind::Incomplete, 2, "undecided", "The run is incomplete"),

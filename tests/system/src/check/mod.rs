@@ -50,7 +50,7 @@ use kv_judge::{
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("live").multiple(true))]
 pub(crate) struct Arguments {
-    /// The history file to check.
+    /// The history file to check. With --cluster, --context or --generate, it must be a new or empty file.
     file: PathBuf,
     /// The initial value of each register, such as 0, nil or '"none"'. Defaults to nil. If you omit this option and the
     /// history would only be valid with an initial value of 0, the result is undecided.
@@ -146,6 +146,13 @@ pub(crate) fn main(arguments: &Arguments) -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<Outcome, String> {
     let shown = arguments.file.display();
+    let is_live = arguments.cluster.is_some() || arguments.context.is_some();
+    if (is_live || arguments.generate.is_some()) && arguments.file.metadata().is_ok_and(|file| file.len() > 0) {
+        return Err(format!(
+            "{shown} already exists; name a new file, or leave out --cluster, --context and --generate to check it"
+        ));
+    }
+
     if let Some(operations) = arguments.generate {
         let Arguments { seed, clients, keys, unknown: unknown_percent, .. } = *arguments;
         let made_up = generate::run(generate::RunParams { operations, clients, keys, unknown_percent, seed });
@@ -153,7 +160,6 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
         made_up.write(BufWriter::new(file)).map_err(|fault| format!("{shown}: {fault}"))?;
     }
 
-    let is_live = arguments.cluster.is_some() || arguments.context.is_some();
     let mut outcome = if is_live { record(arguments)? } else { Outcome::default() };
 
     let began = Instant::now();

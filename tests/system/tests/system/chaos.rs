@@ -33,6 +33,10 @@ fn real_processes_give_no_wrong_answer_under_kills_pauses_and_partitions() {
     assert!(runs[0].faults.values().sum::<u64>() >= FAULTS, "{report}");
 }
 
+/// A script that waits for the workload's writes. A run stops when its command exits, and fails if none of them was
+/// acknowledged by then. One write's response may be lost, so it waits for more keys than a single transaction writes.
+const AWAITS_WRITES: &str = r#"until [ "$("$KV" scan transactions/ -o json | wc -l)" -gt 4 ]; do sleep 1; done"#;
+
 /// Starts a small `kv-test chaos` run in `directory`, redirecting its output to the file `log` there.
 fn start(directory: &Path, arguments: &[&str]) -> Process {
     let mut run = Command::new(env!("CARGO_BIN_EXE_kv-test"));
@@ -48,13 +52,10 @@ fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
     let outlives_a_node = r#"nodes=$(grep -ls kv-server $(grep -ls "^$(grep PPid /proc/$PPID/status)$" /proc/*/status))
         [ "$nodes" ] && "$KV" put a b && while ls $nodes > /dev/null; do sleep 1; done"#;
     let needs_its_token = r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#;
-    // A run stops when its command exits, and fails if none of the workload's writes was acknowledged by then. One
-    // write's response may be lost, so wait for more keys than a single transaction writes.
-    let awaits_writes = r#"until [ "$("$KV" scan transactions/ -o json | wc -l)" -gt 4 ]; do sleep 1; done"#;
 
     for (command, every_ms, status, said) in [
-        (format!("{outlives_a_node} && {awaits_writes}").as_str(), "2000", 0, "application passed"),
-        (format!("{needs_its_token} && {awaits_writes}").as_str(), "3600000", 0, "APPLICATION NOT TESTED"),
+        (format!("{outlives_a_node} && {AWAITS_WRITES}").as_str(), "2000", 0, "application passed"),
+        (format!("{needs_its_token} && {AWAITS_WRITES}").as_str(), "3600000", 2, "APPLICATION NOT TESTED"),
         ("true", "2000", 1, "APPLICATION --verify failed: exit status: 3"),
         ("exit 7", "2000", 1, "APPLICATION the command failed: exit status: 7"),
     ] {
@@ -67,6 +68,16 @@ fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
         assert!(log.contains(said), "{log}");
         assert_eq!(is_green(directory.path()), said == "application passed", "{log}");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_command_needs_no_fault_if_none_was_requested() {
+    let directory = tempfile::tempdir().unwrap();
+    let ended = start(directory.path(), &["--nemesis=none", "--", "sh", "-c", AWAITS_WRITES]).wait();
+
+    let log = fs::read_to_string(directory.path().join("log")).unwrap();
+    assert_eq!(ended.unwrap().code(), Some(0), "{log}");
 }
 
 #[test]

@@ -49,6 +49,24 @@ async fn the_model_is_inferred_from_the_file_and_its_text_cannot_control_the_ter
 }
 
 #[tokio::test]
+async fn a_saved_history_is_never_overwritten() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    let history = directory.join("history");
+
+    // An empty file, as from `mktemp`, holds nothing that could be lost.
+    fs::write(&history, "").unwrap();
+    expect_status(start(directory, &["--generate", "10"]), directory, 0).await;
+    let saved = fs::read(&history).unwrap();
+
+    for arguments in [&["--generate", "20"][..], &["--cluster"], &["--context", "staging"]] {
+        let log = expect_status(start(directory, arguments), directory, 3).await;
+        assert!(log.contains("history already exists"), "{log}");
+        assert_eq!(fs::read(&history).unwrap(), saved);
+    }
+}
+
+#[tokio::test]
 async fn registers_and_transactions_in_one_file_get_one_verdict() {
     for (value, list, status, verdict) in
         [("nil", "[]", 0, "ok"), ("7", "[]", 1, "VIOLATED"), ("nil", "[7]", 1, "VIOLATED")]
