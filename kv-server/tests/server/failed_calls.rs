@@ -125,17 +125,36 @@ async fn a_request_that_is_no_grpc_call_is_refused_by_its_http_status() {
     let (client, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
 
-    let cases =
-        [("GET", "application/grpc", 405), ("POST", "application/json", 415), ("POST", "application/grpc+proto", 200)];
+    let cases = [
+        ("GET", Some("application/grpc"), 405),
+        ("POST", Some("application/json"), 415),
+        ("POST", None, 415),
+        ("POST", Some("application/grpc+proto"), 200),
+    ];
     for (method, content_type, status) in cases {
-        let request = Request::builder().method(method).uri("http://kv/kv.v1.Kv/Put");
-        let request = request.header("content-type", content_type).body(()).unwrap();
+        let mut request = Request::builder().method(method).uri("http://kv/kv.v1.Kv/Put");
+        if let Some(content_type) = content_type {
+            request = request.header("content-type", content_type);
+        }
+        let request = request.body(()).unwrap();
         let (answer, mut sender) = client.clone().ready().await.unwrap().send_request(request, false).unwrap();
         sender.send_data(put(1), true).unwrap();
 
         assert_eq!(answer.await.unwrap().status(), status);
         assert_eq!(store.get("k").await.unwrap().is_some(), status == 200);
     }
+}
+
+#[tokio::test]
+async fn the_peer_port_requires_the_content_type_too() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let stream = TcpStream::connect(cluster.addresses(1).unwrap().peer).await.unwrap();
+    let (client, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+
+    let request = Request::post("http://kv/kv.v1.Peer/Join").body(()).unwrap();
+    let (answer, _sender) = client.ready().await.unwrap().send_request(request, true).unwrap();
+    assert_eq!(answer.await.unwrap().status(), 415);
 }
 
 #[tokio::test]

@@ -68,12 +68,13 @@ impl Router {
 }
 
 /// Returns an error response if the request is not a gRPC call. Proxies retry a GET freely, and a plain HTTP client
-/// would mistake the 200 status of a failed gRPC call for success.
+/// would mistake the 200 status of a failed gRPC call for success. The content type is required because any web page
+/// can make a browser send a POST without one, along with the user's client certificate.
 fn refuse_plain_http(call: &http::Request<Body>) -> Option<http::Response<Body>> {
     let content_type = call.headers().get(CONTENT_TYPE);
     let status = if call.method() != http::Method::POST {
         StatusCode::METHOD_NOT_ALLOWED
-    } else if content_type.is_some_and(|name| !name.as_bytes().starts_with(b"application/grpc")) {
+    } else if content_type.is_none_or(|name| !name.as_bytes().starts_with(b"application/grpc")) {
         StatusCode::UNSUPPORTED_MEDIA_TYPE
     } else {
         return None;
