@@ -17,8 +17,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// The channel calls the nodes in turn, and leaves out those that are not ready. It also retries PublishWith, so every
-// such call needs an id.
+// The channel calls the nodes in turn, and leaves out those that are not ready. It also retries PublishWith, which a
+// node accepts only if the call has an id.
 const serviceConfig = `{
   "loadBalancingConfig": [{"round_robin": {}}],
   "healthCheckConfig": {"serviceName": ""},

@@ -20,7 +20,7 @@ from grpc_tools import protoc
 
 PROTOS = pathlib.Path(__file__).resolve().parents[2] / "proto"
 DEADLINE_SECONDS = 5
-# The retry policy resends PublishWith, so every such call needs an id.
+# The retry policy resends PublishWith. A node accepts such a retry only if the call has an id.
 SERVICE_CONFIG = """{
   "loadBalancingConfig": [{"round_robin": {}}],
   "healthCheckConfig": {"serviceName": ""},

@@ -20,7 +20,7 @@ use crate::{
     api::gateway::Gateway,
     convert::error_to_status,
     net::{
-        accept::call_errors::timeout_in,
+        accept::call_errors::{PREVIOUS_ATTEMPTS, timeout_in},
         limits::connection_state::{ConnectionState, OpenCall},
     },
     shared::Shared,
@@ -98,6 +98,17 @@ pub(super) fn allow_retries<T>(request: &Request<T>) {
     if let Some(call) = request.extensions().get::<Arc<OpenCall>>() {
         call.is_idempotent.store(true, Ordering::Relaxed);
     }
+}
+
+/// Rejects a request that the client's retry policy has resent. Use this for writes that would take effect a second
+/// time. The outcome is unknown, because an earlier attempt may have been applied.
+pub(super) fn forbid_retries<T>(request: &Request<T>) -> Result<(), Status> {
+    if request.metadata().as_ref().contains_key(PREVIOUS_ATTEMPTS) {
+        let message = "an automatic retry could apply this write twice; publish with a deduplication id, use a \
+                       session for other writes, or remove the method from the channel's retry policy";
+        return Err(error_to_status(&Error::unknown(ErrorKind::Invalid, message)));
+    }
+    Ok(())
 }
 
 /// Returns the status for a result whose type doesn't match the request. The outcome is unknown, because whatever the
@@ -206,6 +217,9 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::IncrementRequest>,
     ) -> Result<Response<v1::IncrementResponse>, Status> {
+        if request.get_ref().session.is_none() {
+            forbid_retries(&request)?;
+        }
         match self.call(request.map(Operation::Increment)).await? {
             Answered::Increment(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
@@ -226,6 +240,8 @@ impl KvService {
         let action = request.get_ref().topic.as_ref().and_then(|command| command.action.as_ref());
         if matches!(action, Some(v1::topic_command::Action::Publish(publish)) if !publish.id.is_empty()) {
             allow_retries(&request);
+        } else if request.get_ref().transaction.as_ref().is_none_or(|transaction| transaction.session.is_none()) {
+            forbid_retries(&request)?;
         }
         transact_response(self.call(request.map(|request| Operation::Execute(Box::new(request)))).await?)
     }

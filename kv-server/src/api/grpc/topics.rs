@@ -16,7 +16,7 @@ use kv_proto::{
 };
 use tonic::{Code, Request, Response, Status};
 
-use super::kv::{KvService, allow_retries, timeout_of};
+use super::kv::{KvService, allow_retries, forbid_retries, timeout_of};
 use crate::{
     access::Caller,
     api::gateway::{
@@ -97,7 +97,9 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::PublishWithRequest>,
     ) -> Answer<v1::PublishResponse> {
-        if !request.get_ref().id.is_empty() {
+        if request.get_ref().id.is_empty() {
+            forbid_retries(&request)?;
+        } else {
             allow_retries(&request);
         }
         let (gateway, caller, time) = self.request_context(&request)?;

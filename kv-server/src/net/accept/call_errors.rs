@@ -41,7 +41,7 @@ use crate::{
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// gRPC libraries add this header when their retry policy resends a call.
-const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
+pub(crate) const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
 /// How long before its deadline an unfinished call gets a timeout response, so that the response still reaches a
 /// distant client in time. This margin is capped at a tenth of the call's timeout.
 ///

@@ -364,10 +364,47 @@ async fn a_rejected_retry_keeps_its_code_but_has_an_unknown_outcome() {
     let first = node.publish_with(with_deadline(publish_with_id("a"))).await.unwrap_err();
     assert_eq!((first.code(), outcome_and_veto(&first)), (Code::NotFound, (v1::Outcome::NotApplied, false)));
 
-    let mut retry = with_deadline(publish_with_id("a"));
-    retry.metadata_mut().insert("grpc-previous-rpc-attempts", 1.into());
-    let retry = node.publish_with(retry).await.unwrap_err();
+    let retry = node.publish_with(retried(publish_with_id("a"))).await.unwrap_err();
     assert_eq!((retry.code(), outcome_and_veto(&retry)), (Code::NotFound, (v1::Outcome::Unknown, false)));
+}
+
+/// Builds a request as a gRPC library's retry policy resends it.
+fn retried<T>(message: T) -> tonic::Request<T> {
+    let mut request = with_deadline(message);
+    request.metadata_mut().insert("grpc-previous-rpc-attempts", 1.into());
+    request
+}
+
+#[tokio::test]
+async fn an_automatic_retry_is_rejected_if_it_could_be_applied_twice() {
+    let (cluster, client) = cluster(1, 1, |_| {}).await;
+    client.topic("t").create(TopicOptions::default()).await.unwrap();
+    let mut topics = topics(&cluster, 1).await;
+    let mut kv = node(&cluster, 1).await;
+    let increment = |session| v1::IncrementRequest { key: "n".into(), by: 1, session, ..Default::default() };
+    let execute = |session| v1::ExecuteRequest {
+        transaction: Some(v1::TransactRequest { session, ..Default::default() }),
+        increments: vec![v1::Addition { key: "n".into(), by: 1 }],
+        topic: None,
+    };
+
+    let rejections = [
+        topics.publish(retried(publish(vec!["job".into()]).into_inner())).await.unwrap_err(),
+        topics.publish_with(retried(publish_with_id(""))).await.unwrap_err(),
+        kv.increment(retried(increment(None))).await.unwrap_err(),
+        kv.execute(retried(execute(None))).await.unwrap_err(),
+    ];
+    for rejection in rejections {
+        assert_eq!((rejection.code(), outcome_and_veto(&rejection)), (Code::Unknown, (v1::Outcome::Unknown, true)));
+        assert!(rejection.message().contains("retry policy"), "{rejection}");
+    }
+
+    assert_eq!(topics.publish_with(retried(publish_with_id("a"))).await.unwrap().into_inner().offset, 0);
+    let opened = kv.open_session(retried(v1::OpenSessionRequest { key: "n".into() })).await.unwrap().into_inner();
+    let stamp = |sequence| Some(v1::SessionStamp { session: opened.session, sequence, floor: 1 });
+    assert_eq!(kv.increment(retried(increment(stamp(1)))).await.unwrap().into_inner().value, 1);
+    kv.execute(retried(execute(stamp(2)))).await.unwrap();
+    assert_eq!(client.get("n").await.unwrap().unwrap().value, "2");
 }
 
 /// Returns the total number of successful gets served by nodes 1 to 3.
