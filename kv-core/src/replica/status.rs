@@ -40,6 +40,8 @@ pub struct ShardStatus {
     pub replica: ReplicaId,
     /// The replica's current Raft role.
     pub role: Role,
+    /// Whether the replica has no vote in its Raft group, according to the latest configuration that it knows.
+    pub is_learner: bool,
     /// The replica's current Raft term.
     pub term: Term,
     /// The replica that this replica voted for in the current term, or 0 if it has not voted.
@@ -238,6 +240,7 @@ impl Replica {
                 StateRole::Candidate => Role::Candidate,
                 StateRole::PreCandidate => Role::PreCandidate,
             },
+            is_learner: !consensus.configuration().all_voters().any(|voter| voter == self.id()),
             term: consensus.term(),
             vote: consensus.vote(),
             leader: self.leader(),

@@ -134,6 +134,7 @@ fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
     let role = match shard.role {
         _ if shard.quarantined => v1::ReplicaRole::Quarantined,
         Role::Leader => v1::ReplicaRole::Leader,
+        Role::Follower if shard.is_learner => v1::ReplicaRole::Learner,
         Role::Follower => v1::ReplicaRole::Follower,
         Role::Candidate | Role::PreCandidate => v1::ReplicaRole::Candidate,
     };

@@ -1605,10 +1605,9 @@ pub enum ReplicaRole {
     Unspecified = 0,
     /// The replica is the shard's leader.
     Leader = 1,
-    /// The replica is a follower. The server also reports non-voting learners with this role.
+    /// The replica is a follower.
     Follower = 2,
-    /// The replica is a non-voting learner. The server currently does not send this value, and reports learners as
-    /// followers.
+    /// The replica is a non-voting learner.
     Learner = 3,
     /// The replica is a candidate in an election or a pre-vote.
     Candidate = 4,
@@ -4521,7 +4520,8 @@ pub mod kv_client {
     /// applied, except for a publish with a deduplication id. A broken connection delivers no trailer, however. Therefore,
     /// enable automatic retries only for methods that have an `idempotency_level`, writes that belong to a session (see
     /// OpenSession and SessionStamp), and publishes with a deduplication id. If an automatic retry of a write fails, the
-    /// status code describes only that attempt, and the detail's outcome is unknown unless the error is a conflict.
+    /// status code describes only that attempt, and the detail's outcome is unknown unless the error is a conflict. A node
+    /// rejects an automatic retry of a publish without a deduplication id, and of an Increment or Execute without a session.
     ///
     /// # Client-side routing for streams
     ///
@@ -5120,7 +5120,8 @@ pub mod kv_server {
     /// applied, except for a publish with a deduplication id. A broken connection delivers no trailer, however. Therefore,
     /// enable automatic retries only for methods that have an `idempotency_level`, writes that belong to a session (see
     /// OpenSession and SessionStamp), and publishes with a deduplication id. If an automatic retry of a write fails, the
-    /// status code describes only that attempt, and the detail's outcome is unknown unless the error is a conflict.
+    /// status code describes only that attempt, and the detail's outcome is unknown unless the error is a conflict. A node
+    /// rejects an automatic retry of a publish without a deduplication id, and of an Increment or Execute without a session.
     ///
     /// # Client-side routing for streams
     ///

@@ -21,6 +21,7 @@ fn leader() -> ShardStatus {
         shard: ShardId(3),
         replica: ReplicaId(1),
         role: Role::Leader,
+        is_learner: false,
         term: Term(2),
         vote: ReplicaId(1),
         leader: Some(NodeId(1)),
