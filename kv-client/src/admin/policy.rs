@@ -83,8 +83,9 @@ impl Admin {
     /// value. Lowering `replication` deletes replicas.
     ///
     /// # Errors
-    /// Fails with `Invalid` for an unknown name or an invalid value, and suggests the closest valid one. If the outcome
-    /// is unknown, retry the call.
+    /// Fails with `Invalid` for an unknown name or an invalid value, and suggests the closest valid one. Lowering
+    /// `replication` also fails with `Invalid` while a replica is damaged. If the outcome is unknown, check the setting,
+    /// and retry the call if necessary.
     pub async fn set(&self, name: &str, value: &str) -> Result<()> {
         let change = SettingChange { name: name.to_owned(), value: Some(value.to_owned()) };
         self.change_policy(Some(Change::Setting(change))).await.map(drop)

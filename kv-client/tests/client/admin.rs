@@ -219,8 +219,7 @@ async fn an_operation_that_is_not_accepted_yet_is_retried_while_its_caller_waits
     let admin = cluster.client().await.admin();
     let operation = admin.drain(NodeId(2)).deadline(Duration::from_millis(200));
     let error = operation.clone().await.unwrap_err();
-    // The deadline may have interrupted the last attempt.
-    assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied), "{error}");
     assert!(error.to_string().contains("agreeing on what they all can do"), "{error}");
     let mut reasons = Vec::new();
     let waited = operation.wait(LONG).on_progress(|progress| {
@@ -229,6 +228,24 @@ async fn an_operation_that_is_not_accepted_yet_is_retried_while_its_caller_waits
     });
     assert!(waited.await.unwrap().is_done());
     assert!(matches!(&reasons[0], Reason::NotTaken(why) if why.contains("agreeing")), "{reasons:?}");
+}
+
+#[tokio::test]
+async fn a_change_is_not_resent_after_an_unknown_outcome() {
+    let cluster = four_node_cluster();
+    let admin = cluster.client().await.admin();
+    let unknown = v1::ErrorDetail { outcome: v1::Outcome::Unknown.into(), ..refusal(v1::ErrorKind::Timeout, "late") };
+    let changes = [
+        admin.remove([NodeId(4)]).wait(LONG),
+        admin.drain(NodeId(2)).wait(LONG),
+        admin.cancel_drain(NodeId(2)).wait(LONG),
+        admin.move_replica(ShardId(2), NodeId(3), NodeId(4)).wait(LONG),
+    ];
+    for (earlier, change) in changes.into_iter().enumerate() {
+        cluster.store.lock().members.refusals.push_back(unknown.clone());
+        assert_eq!(change.await.unwrap_err().outcome(), Outcome::Unknown);
+        assert_eq!(operations(&cluster).len(), earlier + 1);
+    }
 }
 
 #[tokio::test]

@@ -99,7 +99,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         return Err(Error::invalid(message));
     }
 
-    let node = match execute(shared, AdminOperation::Join(request)).await {
+    let node = match execute(shared, AdminOperation::Join(request), None).await {
         Ok(AdminOutcome::Joined(response)) => return Ok(*response),
         Ok(AdminOutcome::Local(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster did not assign an id to the new node")),
@@ -162,7 +162,7 @@ pub(crate) async fn apply_to_user_store(
     is_forwarded: bool,
 ) -> Result<v1::LedgerResponse, Error> {
     let operation = AdminOperation::UserStore { command: Box::new(command), wants_acts, is_forwarded };
-    if let AdminOutcome::UserStore(response) = execute(shared, operation).await? {
+    if let AdminOutcome::UserStore(response) = execute(shared, operation, None).await? {
         return Ok(response);
     }
 
@@ -193,19 +193,23 @@ pub(super) async fn apply_to_policy(
     shared: &Arc<Shared>,
     request: v1::ChangePolicyRequest,
 ) -> Result<v1::ChangePolicyResponse, Error> {
-    if let AdminOutcome::Policy(response) = execute(shared, AdminOperation::Policy(request)).await? {
+    if let AdminOutcome::Policy(response) = execute(shared, AdminOperation::Policy(request), None).await? {
         return Ok(response);
     }
     let policy = shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.policy).ok_or_else(no_answer)?;
     Ok(v1::ChangePolicyResponse { holds_level: policy.holds_level, invited: Vec::from_iter(policy.invited) })
 }
 
-/// Executes an admin operation that returns no data.
+/// Executes an admin operation that returns no data. `wait` is the caller's timeout, if it has one.
 ///
 /// # Errors
 /// Fails if the operation is rejected or may not have been applied.
-pub(crate) async fn change(shared: &Arc<Shared>, operation: AdminOperation) -> Result<(), Error> {
-    execute(shared, operation).await.map(|_| ())
+pub(crate) async fn change(
+    shared: &Arc<Shared>,
+    operation: AdminOperation,
+    wait: Option<Duration>,
+) -> Result<(), Error> {
+    execute(shared, operation, wait).await.map(|_| ())
 }
 
 /// Returns whether this node supports membership operations. This is only false if the node is emulating an older
@@ -214,7 +218,11 @@ pub(crate) fn is_supported(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
 
-async fn execute(shared: &Arc<Shared>, operation: AdminOperation) -> Result<AdminOutcome, Error> {
+async fn execute(
+    shared: &Arc<Shared>,
+    operation: AdminOperation,
+    wait: Option<Duration>,
+) -> Result<AdminOutcome, Error> {
     let command = command(&operation)?;
     let (kind, is_forwarded) = match &operation {
         AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
@@ -233,6 +241,11 @@ async fn execute(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Admi
     let deadline = clock::now().plus_micros(OPERATION_TIMEOUT.as_micros() as u64);
     let leader = shared.view.leaders.leader_of(META_SHARD);
     let mut relay = Relay::new(shared.identity.node(), deadline, kind, is_forwarded).with_leader_hint(leader);
+
+    // Stop retrying well before the caller's timeout. If that interrupted an attempt, the outcome would be unknown even
+    // though every attempt was rejected, and the caller could not retry either.
+    let retry_until = wait.map(|wait| Instant::now() + wait / 2);
+    let has_time = || retry_until.is_none_or(|until| Instant::now() < until);
 
     loop {
         let map = shared.view.known_map().map_err(|error| relay.give_up(error))?;
@@ -257,8 +270,8 @@ async fn execute(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Admi
 
         match relay.failed(node, &error, clock::now()) {
             Retry::Immediately => {}
-            Retry::AfterBackoff(micros) => sleep(Duration::from_micros(micros)).await,
-            Retry::No => return Err(relay.give_up(error)),
+            Retry::AfterBackoff(micros) if has_time() => sleep(Duration::from_micros(micros)).await,
+            Retry::AfterBackoff(_) | Retry::No => return Err(relay.give_up(error)),
         }
     }
 }

@@ -4,12 +4,13 @@
 //! * [`user_store`] does the same for user changes, and records who did what. [`cluster_events`] records events that no
 //!   user caused.
 //! * [`policy`] changes the persistent decisions of administrators, including the cluster [`settings`].
-//! * [`status`] reports this node's status. [`topic_metrics`] collects statistics for the topics in the shards that
-//!   this node leads.
+//! * [`status`] reports this node's status, and [`member_status`] fetches that of other nodes. [`topic_metrics`]
+//!   collects statistics for the topics in the shards that this node leads.
 //! * [`socket`] creates a new administrator for an operator who lost all tokens.
 //! * [`recovery`] recovers a cluster that permanently lost its quorum.
 
 pub(crate) mod cluster_events;
+pub(crate) mod member_status;
 pub(crate) mod membership;
 pub(crate) mod policy;
 pub mod recovery;

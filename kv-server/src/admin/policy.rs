@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use kv_client::transport::host_of;
-use kv_core::{cluster_settings::Setting, error::Error, level::Level, policy::PolicyChange};
+use kv_core::{cluster_settings::Setting, error::Error, level::Level, policy::PolicyChange, types::META_SHARD};
 use kv_proto::v1::{self, change_policy_request::Change};
 
-use super::{membership, settings};
+use super::{member_status::poll_node, membership, settings};
 use crate::{shared::Shared, support::clock};
 
 /// Describes a policy change for the audit log. Returns `None` if the request only reads the policy.
@@ -27,9 +28,9 @@ pub(crate) fn describe(shared: &Shared, request: &v1::ChangePolicyRequest) -> Re
 }
 
 /// Rejects a replication factor or leader zone that the cluster's current nodes can't satisfy.
-pub(crate) fn check(shared: &Shared, request: &v1::ChangePolicyRequest) -> Result<(), Error> {
+pub(crate) async fn check(shared: &Arc<Shared>, request: &v1::ChangePolicyRequest) -> Result<(), Error> {
     match (membership::policy_change(request)?, &request.change) {
-        (PolicyChange::Set(Setting::Replication, Some(wanted)), _) => check_replication(shared, wanted),
+        (PolicyChange::Set(Setting::Replication, Some(wanted)), _) => check_replication(shared, wanted).await,
         (
             PolicyChange::Set(Setting::LeaderZone, _),
             Some(Change::Setting(v1::SettingChange { value: Some(zone), .. })),
@@ -38,16 +39,32 @@ pub(crate) fn check(shared: &Shared, request: &v1::ChangePolicyRequest) -> Resul
     }
 }
 
-/// Rejects a replication factor greater than the number of nodes that can hold replicas.
-fn check_replication(shared: &Shared, wanted: u64) -> Result<(), Error> {
+/// Rejects a replication factor greater than the number of nodes that can hold replicas, or one that would delete
+/// replicas while any is known to be damaged. The planner doesn't know which are damaged, and might keep only those.
+async fn check_replication(shared: &Arc<Shared>, wanted: u64) -> Result<(), Error> {
     let map = shared.view.known_map()?;
     let nodes = map.map().nodes.iter().filter(|node| map.map().members.standing(node.node).takes_replicas()).count();
-    if wanted <= nodes as u64 {
+    if wanted > nodes as u64 {
+        return Err(Error::invalid(format!(
+            "{wanted} replicas need as many active nodes, and the cluster has {nodes}; add nodes first"
+        )));
+    }
+    if map.map().shards.iter().all(|row| row.shard == META_SHARD || row.replicas.len() as u64 <= wanted) {
         return Ok(());
     }
-    Err(Error::invalid(format!(
-        "{wanted} replicas need as many active nodes, and the cluster has {nodes}; add nodes first"
-    )))
+
+    let is_damaged = |status: &v1::StatusResponse| {
+        status.shards.iter().any(|replica| !replica.trouble.is_empty())
+            || status.vitals.as_ref().is_some_and(|vitals| vitals.lacks_files)
+    };
+    let polls = map.map().nodes.iter().map(|node| async move { poll_node(shared, node, &mut None).await });
+    match join_all(polls).await.iter().find(|(_, answer)| answer.as_ref().is_ok_and(|(status, _)| is_damaged(status))) {
+        Some((node, _)) => Err(Error::invalid(format!(
+            "node {node} has a damaged replica, so lowering `replication` could delete the healthy ones; \
+             repair it as `kv doctor` advises, or remove the node, and then try again"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Executes an administrator's request to read or change the cluster policy.

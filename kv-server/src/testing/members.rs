@@ -156,7 +156,7 @@ impl TestCluster {
             let Some(server) = running.next() else {
                 return Err(Failure::new(Trouble::Configuration, "no node is running to handle the operation"));
             };
-            match membership::change(server.shared(), AdminOperation::ChangeNode(request)).await {
+            match membership::change(server.shared(), AdminOperation::ChangeNode(request), None).await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     return Err(Failure::new(Trouble::Configuration, error.message().to_owned()));

@@ -8,14 +8,17 @@ use kv_core::{
     level::Level,
     types::NodeId,
 };
-use kv_proto::v1::{self, cluster_client::ClusterClient};
+use kv_proto::{
+    status::from_details,
+    v1::{self, cluster_client::ClusterClient},
+};
 use kv_server::{
     Config, Ending, Failure, Trouble,
     disk::RealFiles,
     testing::{TestCluster, until},
 };
 use tokio::time::{sleep, timeout};
-use tonic::{Code, transport::Channel};
+use tonic::{Code, Request, Status, transport::Channel};
 
 use crate::support::{read_all, scrape, start_cluster, write_all};
 
@@ -176,6 +179,68 @@ async fn an_unresponsive_older_node_may_be_left_out_and_must_upgrade_when_it_ret
         Some(ending) => panic!("{ending:?}"),
     }
     read_all(&client, 0..10).await;
+}
+
+#[tokio::test]
+async fn a_node_does_not_resend_a_change_that_a_hanging_leader_may_still_apply() {
+    fn request<T>(message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(Duration::from_secs(5));
+        request
+    }
+    let is_unknown =
+        |status: Status| from_details(status.details()).is_none_or(|it| it.outcome() == v1::Outcome::Unknown);
+    let cluster = cluster(3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+
+    // A resent change would succeed at the next leader. So does one that is first sent after the election, in which
+    // case the test starts over.
+    until(async || {
+        let leader = until(async || client.admin().layout().await.unwrap().shards[0].leader).await.0;
+        let mut follower = admin(&cluster, leader % 3 + 1).await;
+        let mut other = follower.clone();
+        let hold = Some(v1::change_policy_request::Change::HoldLevel(true));
+
+        cluster.faults(leader).unwrap().pause();
+        let (member, policy) = tokio::join!(
+            follower.change_node(request(change(leader, v1::Standing::Active))),
+            other.change_policy(request(v1::ChangePolicyRequest { change: hold, forwarded: false })),
+        );
+        cluster.faults(leader).unwrap().resume();
+        member.is_err_and(is_unknown) && policy.is_err_and(is_unknown)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_change_that_no_leader_accepts_is_reported_as_not_applied() {
+    let mut cluster = cluster(3, |_| {}).await;
+    let admin = cluster.client().await.unwrap().admin();
+    (2..=3).for_each(|node| cluster.kill(node).unwrap());
+
+    // The first attempts may still reach a leader that is about to step down.
+    until(async || {
+        let error = admin.drain(NodeId(2)).deadline(Duration::from_secs(1)).await.unwrap_err();
+        if error.is_retryable() { Ok(()) } else { Err(error) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_replica_without_a_vote_is_reported_as_a_learner() {
+    let mut cluster = cluster(3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    let roles = async |cluster: &TestCluster, node| -> Vec<_> {
+        let status = admin(cluster, node).await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+        status.shards.iter().map(v1::ShardStatus::role).collect()
+    };
+    assert!(!roles(&cluster, 2).await.contains(&v1::ReplicaRole::Learner));
+
+    // A node that can't sync its log never catches up, so its replicas get no vote.
+    let new = join(&mut cluster).await;
+    cluster.faults(new).unwrap().stall_log();
+    until(async || client.admin().drain(NodeId(2)).await).await;
+    until(async || roles(&cluster, new).await.contains(&v1::ReplicaRole::Learner).then_some(())).await;
 }
 
 #[tokio::test]

@@ -23,6 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// cluster has recorded it. Use [`Order::wait`] to wait for completion instead.
 ///
 /// Operations are idempotent, except for splits: resubmitting a split that has finished splits the shard again.
+///
+/// An operation that fails with an [unknown outcome](crate::Outcome::Unknown) may still take effect, even after a later
+/// one. Check [`Admin::layout`], and resubmit the operation if it is missing.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is submitted until it is awaited"]
 pub struct Order {
@@ -36,7 +39,8 @@ impl Order {
         Self { admin: admin.clone(), request, deadline: None }
     }
 
-    /// Sets the timeout for the cluster to accept the operation. Defaults to the client's deadline for other calls.
+    /// Sets the timeout for the cluster to accept the operation. Defaults to the client's deadline for other calls. An
+    /// attempt that is sent just before the timeout gets another second to finish.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -148,7 +152,8 @@ impl Wait<'_> {
             }
         };
 
-        // A split with an unknown outcome is not retried, because the shard could be split twice.
+        // An operation whose outcome is unknown is not resubmitted. A shard could be split twice, or the first attempt
+        // could arrive after this call has succeeded, and override a later operation.
         let (submitter, goal) = loop {
             let given = async {
                 let submitter = self.order.submitter().await?;
@@ -157,7 +162,7 @@ impl Wait<'_> {
             };
             match given.await {
                 Ok(given) => break given,
-                Err(error) if error.is_transient() && has_time() && self.order.request.may_retry(&error) => {
+                Err(error) if error.is_retryable() && has_time() => {
                     on_progress(&Progress::not_accepted(&error));
                 }
                 Err(error) => return Err(error),

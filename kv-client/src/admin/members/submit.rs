@@ -41,14 +41,6 @@ pub(crate) enum Request {
     TransferLeadership { shard: ShardId, to: NodeId },
 }
 
-impl Request {
-    /// Returns whether the operation can safely be resubmitted after `error`. A split can only be resubmitted if it
-    /// certainly wasn't applied, because the shard could otherwise be split twice.
-    pub(crate) fn may_retry(&self, error: &Error) -> bool {
-        !matches!(self, Self::Split(_)) || error.outcome() == Outcome::NotApplied
-    }
-}
-
 /// Submits admin operations to a cluster, with a timeout for the cluster to accept them.
 ///
 /// Each submission starts with a status query, which doesn't count towards the timeout. The query has to wait for any

@@ -16,13 +16,13 @@ use kv_proto::{
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Status, transport::Channel};
 
-use super::{Execution, Failure, Next, PlannedAttempt};
+use super::{Execution, Failure, Next, PlannedAttempt, RESPONSE_TIMEOUT_MIN};
 use crate::{
     model::error::{Error, ErrorKind, Result},
     net::{cluster::Cluster, convert, dial::dialer::Dialer},
 };
 
-/// An admin operation, such as a shard split or a leadership transfer. Every admin operation is safe to execute twice.
+/// An admin operation, such as a shard split or a leadership transfer.
 #[derive(Clone, Debug)]
 pub(crate) enum AdminOperation {
     /// Changes a node's member state.
@@ -44,6 +44,16 @@ impl AdminOperation {
         match self {
             Self::SetMemberState { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
             Self::TransferLeadership { shard, .. } => *shard,
+        }
+    }
+
+    /// Returns the kind that tells the router whether it may resend the operation after an unknown outcome.
+    fn kind(&self) -> OperationKind {
+        match self {
+            // If a retry reported success, the first attempt could still arrive and override a later change.
+            Self::SetMemberState { .. } | Self::Plan { .. } => OperationKind::Write,
+            // A late duplicate is harmless. The router resends a `SessionWrite`, although no session is used here.
+            Self::Split { .. } | Self::Accept | Self::TransferLeadership { .. } => OperationKind::SessionWrite,
         }
     }
 
@@ -85,15 +95,14 @@ impl AdminOperation {
 
 impl Cluster {
     /// Submits an admin operation, retrying until it is accepted, it is permanently rejected, or the deadline expires.
+    /// An operation that is [not safe to resend](AdminOperation::kind) also fails once an attempt's outcome is unknown.
     ///
     /// # Errors
     /// Returns the last attempt's error, with an outcome that covers all attempts. Returns `Unsupported` if the node
     /// runs a version that doesn't implement the operation.
     pub(crate) async fn administer(self: &Arc<Self>, operation: &AdminOperation, deadline: Instant) -> Result<()> {
         let destination = Destination::Shard(operation.shard());
-        // `SessionWrite` is the operation kind that can be retried and whose outcome is tracked. No session is actually
-        // used.
-        let mut execution = Execution::new(self, OperationKind::SessionWrite, destination, deadline);
+        let mut execution = Execution::new(self, operation.kind(), destination, deadline);
         let mut refusal = None;
         loop {
             let next = execution.next().await.map_err(|error| with_refusal(error, refusal.as_deref()))?;
@@ -132,12 +141,13 @@ impl Execution {
     /// [`next`](Self::next) decides how to proceed.
     async fn submit(&mut self, operation: &AdminOperation, sending: &PlannedAttempt) -> Option<Result<()>> {
         let node = sending.node;
-        let until = (Instant::now() + sending.response_timeout).min(self.deadline);
+        // Leave time to try another node if this one hangs before the operation is sent.
+        let connect_until = Instant::now() + (sending.response_timeout / 2).max(RESPONSE_TIMEOUT_MIN);
         let Some(address) = self.cluster.routing.address(node) else {
             self.record_unreachable("it has not announced an address for clients yet".into());
             return None;
         };
-        let channel = match timeout_at(until, self.cluster.dialer.channel(&address)).await {
+        let channel = match timeout_at(connect_until.min(self.deadline), self.cluster.dialer.channel(&address)).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(reason)) => {
                 let reason = format!("{address}: {reason}").into();
@@ -151,6 +161,9 @@ impl Execution {
             }
         };
 
+        // Give the last attempt time to finish, even past the deadline. Interrupting it would make the outcome unknown.
+        let until = (Instant::now() + sending.response_timeout).min(self.deadline);
+        let until = until.max(Instant::now() + RESPONSE_TIMEOUT_MIN);
         self.unreachable = None;
         self.leaderless = None;
         match timeout_at(until, operation.send(&self.cluster.dialer, channel, until)).await {

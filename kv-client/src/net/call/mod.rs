@@ -352,8 +352,7 @@ impl Execution {
     }
 
     fn outcome(&self) -> Outcome {
-        let is_write = self.kind == OperationKind::SessionWrite;
-        if is_write && self.attempt.is_uncertain() { Outcome::Unknown } else { Outcome::NotApplied }
+        if self.attempt.is_uncertain() { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
     /// Creates an error for a failure that the router didn't report, with the operation's current outcome.

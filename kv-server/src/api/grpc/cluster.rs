@@ -19,6 +19,7 @@ use kv_proto::v1;
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
+use super::kv::timeout_of;
 use crate::{
     access::Caller,
     admin::{
@@ -108,12 +109,10 @@ impl ClusterService {
         self: Arc<Self>,
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
-        let caller = Caller::of(request.extensions());
-        let request = request.into_inner();
-        let is_forwarded = request.forwarded;
-        let member_state = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
-        let what = format!("make node {} {member_state}", request.node);
-        self.change(&caller, Some(&what), AdminOperation::ChangeNode(request), is_forwarded).await?;
+        let change = *request.get_ref();
+        let member_state = change.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
+        let what = format!("make node {} {member_state}", change.node);
+        self.change(request.map(AdminOperation::ChangeNode), Some(&what), change.forwarded).await?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -121,12 +120,11 @@ impl ClusterService {
         self: Arc<Self>,
         request: Request<v1::PlanReplicasRequest>,
     ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
-        let caller = Caller::of(request.extensions());
-        let request = request.into_inner();
-        let is_forwarded = request.forwarded;
-        let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
-        let is_audited = !self.shared.view.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
-        self.change(&caller, is_audited.then_some(&what), AdminOperation::PlanReplicas(request), is_forwarded).await?;
+        let plan = request.get_ref();
+        let is_forwarded = plan.forwarded;
+        let what = format!("place shard {} on nodes {:?}", plan.shard, plan.nodes);
+        let is_audited = !self.shared.view.known_map().is_ok_and(|map| follows_removal(map.map(), plan));
+        self.change(request.map(AdminOperation::PlanReplicas), is_audited.then_some(&what), is_forwarded).await?;
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
@@ -134,9 +132,8 @@ impl ClusterService {
         self: Arc<Self>,
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
-        let caller = Caller::of(request.extensions());
-        let request = request.into_inner();
-        self.change(&caller, Some("accept the plan"), AdminOperation::AcceptPlan(request), request.forwarded).await?;
+        let is_forwarded = request.get_ref().forwarded;
+        self.change(request.map(AdminOperation::AcceptPlan), Some("accept the plan"), is_forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
@@ -168,7 +165,7 @@ impl ClusterService {
         }
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        let what = policy::check(&self.shared, &request).and_then(|()| policy::describe(&self.shared, &request));
+        let what = policy::check(&self.shared, &request).await.and_then(|()| policy::describe(&self.shared, &request));
         let what = what.map_err(|error| error_to_status(&error))?;
         let is_forwarded = request.forwarded;
         let mut response = v1::ChangePolicyResponse::default();
@@ -181,16 +178,9 @@ impl ClusterService {
         self: Arc<Self>,
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
-        let caller = Caller::of(request.extensions());
-        let request = request.into_inner();
-        let is_forwarded = request.forwarded;
-        self.change(
-            &caller,
-            Some(&format!("split shard {}", request.shard)),
-            AdminOperation::SplitShard(request),
-            is_forwarded,
-        )
-        .await?;
+        let split = *request.get_ref();
+        let what = format!("split shard {}", split.shard);
+        self.change(request.map(AdminOperation::SplitShard), Some(&what), split.forwarded).await?;
         Ok(Response::new(v1::SplitShardResponse {}))
     }
 }
@@ -200,15 +190,16 @@ impl ClusterService {
     /// it responds as if the gRPC method didn't exist.
     async fn change(
         &self,
-        caller: &Caller,
+        request: Request<AdminOperation>,
         what: Option<&str>,
-        operation: AdminOperation,
         is_forwarded: bool,
     ) -> Result<(), Status> {
         if !membership::is_supported(&self.shared) {
             return Err(unknown_call());
         }
-        self.change_with_audit(caller, what, is_forwarded, membership::change(&self.shared, operation)).await
+        let (metadata, extensions, operation) = request.into_parts();
+        let change = membership::change(&self.shared, operation, timeout_of(&metadata));
+        self.change_with_audit(&Caller::of(&extensions), what, is_forwarded, change).await
     }
 
     /// Records an admin operation in the audit log, then runs `work`. `what` describes the operation, or is `None` if

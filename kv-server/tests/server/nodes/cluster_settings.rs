@@ -8,7 +8,10 @@ use kv_core::level::Level;
 use kv_server::testing::until;
 
 use super::*;
-use crate::support::{read_all, until_layout, write_all};
+use crate::{
+    doctor::wait_for_finding,
+    support::{read_all, until_layout, write_all},
+};
 
 /// Checks whether the setting `name` is in effect with `value` on every node.
 fn all_have(layout: &Layout, name: &str, value: &str) -> bool {
@@ -56,6 +59,24 @@ async fn a_value_reaches_all_nodes_survives_restarts_and_is_overridden_by_flags(
     until(async || cluster.server(6).unwrap().log_levels().next().await == Some(Some("warn"))).await;
     until(async || admin.unset("split-bytes").await).await;
     until_layout(&admin, |layout| all_have(layout, "split-bytes", "1GiB") && planned(layout) == Some(1 << 30)).await;
+}
+
+#[tokio::test]
+async fn replication_is_not_lowered_while_a_replica_is_damaged() {
+    let mut cluster = start(3, |_| {}).await;
+    let client = client(&cluster).await;
+    let admin = client.admin();
+    cluster.faults(2).unwrap().panic_in_lookup();
+    client.put("key", "1").if_absent().await.unwrap();
+    wait_for_finding(&client, "replica-damaged", "node 2").await;
+
+    let refused = admin.set("replication", "1").await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Invalid, "{refused}");
+    assert!(refused.to_string().contains("node 2 has a damaged replica"), "{refused}");
+    until(async || admin.set("replication", "3").await).await;
+
+    restart(&mut cluster, 2).await;
+    until(async || admin.set("replication", "1").await).await;
 }
 
 #[tokio::test]

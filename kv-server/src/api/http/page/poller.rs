@@ -3,37 +3,21 @@
 //! The cost of a poll grows with the number of replicas, so a large cluster is polled less often. Whatever the
 //! cluster's size, a peer that connects or disconnects triggers a few quick polls.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::{
-    FutureExt,
-    future::{self, BoxFuture, join_all},
-};
-use kv_client::admin::{ADDRESS_TAKEN, doctor::Answer};
-use kv_core::{
-    shard_map::{CheckedMap, NodeDescription},
-    types::NodeId,
-};
-use kv_proto::{
-    limits::MESSAGE_BYTES_MAX,
-    v1::{self, cluster_client::ClusterClient},
-};
+use futures_util::future::join_all;
+use kv_core::{shard_map::CheckedMap, types::NodeId};
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
     time::{Instant, sleep, sleep_until, timeout},
 };
-use tonic::{Code, transport::Channel};
 
-use super::{
-    journal::reachable_peers,
-    view::{TOO_OLD, View},
+use super::{journal::reachable_peers, view::View};
+use crate::{
+    admin::member_status::{Connection, poll_node},
+    shared::Shared,
 };
-use crate::{admin::status, convert::id_to_wire, net::dial::PingFrequency, shared::Shared};
 
 /// Minimum interval at which the web UI polls the nodes for their status. In a large cluster, the interval grows to
 /// `PERIOD_PER_REPLICA` times the number of replicas.
@@ -42,15 +26,9 @@ const PERIOD_PER_REPLICA: Duration = Duration::from_micros(600);
 /// Number of status polls that run at the minimum interval after a peer connects or disconnects. This is enough for any
 /// resulting elections to finish.
 const QUICK_POLLS: u32 = 4;
-/// Timeout for one node's status response, so that a hung node doesn't hide the others.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long the web UI's connections to other nodes and its chart history are kept after the last viewer disconnects. A
 /// viewer also disconnects briefly whenever they switch screens.
 const LINGER: Duration = Duration::from_secs(2);
-
-/// A connection to a node, possibly still being opened. Successive status polls share it, because connecting may take
-/// longer than one poll.
-type Connection = future::Shared<BoxFuture<'static, Result<Channel, String>>>;
 
 #[derive(Default)]
 pub(super) struct StatusPoller {
@@ -118,43 +96,4 @@ impl StatusPoller {
             self.views.send_replace(Some(Arc::new(view)));
         }
     }
-}
-
-async fn poll_node(
-    shared: &Arc<Shared>,
-    node: &NodeDescription,
-    connection: &mut Option<Connection>,
-) -> (NodeId, Answer) {
-    let began = SystemTime::now();
-    let status = match timeout(RESPONSE_TIMEOUT, ask(shared, node, connection)).await {
-        Ok(status) => status.inspect_err(|_| *connection = None),
-        Err(_) => Err(format!("timed out after {} ms", RESPONSE_TIMEOUT.as_millis())),
-    };
-    (node.node, status.map(|status| (status, began..SystemTime::now())))
-}
-
-async fn ask(
-    shared: &Arc<Shared>,
-    node: &NodeDescription,
-    connection: &mut Option<Connection>,
-) -> Result<v1::StatusResponse, String> {
-    if node.node == shared.identity.node() {
-        return status::node_status(shared).await.map_err(|error| error.message().to_owned());
-    }
-    let channel = connection.get_or_insert_with(|| connect(shared, node)).clone().await?;
-    let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    match client.status(v1::StatusRequest {}).await.map(tonic::Response::into_inner) {
-        Ok(status) if status.incarnation == id_to_wire(node.incarnation.0) => Ok(status),
-        Ok(_) => Err(ADDRESS_TAKEN.to_owned()),
-        Err(refusal) if refusal.code() == Code::Unimplemented => Err(TOO_OLD.to_owned()),
-        Err(refusal) => Err(refusal.message().to_owned()),
-    }
-}
-
-fn connect(shared: &Arc<Shared>, node: &NodeDescription) -> Connection {
-    let dialer = Arc::clone(&shared.dialer);
-    let peers = shared.view.peer_addresses(node.node);
-    let address = node.client_address.clone();
-    let task = tokio::spawn(async move { dialer.connect_member(peers, &address, PingFrequency::Frequent).await });
-    task.map(|ended| ended.map_err(|error| error.to_string())?.map_err(|reason| reason.to_string())).boxed().shared()
 }

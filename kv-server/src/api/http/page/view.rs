@@ -18,11 +18,7 @@ use kv_core::{
 use kv_proto::v1;
 
 use super::charts::{self, POINTS_MAX, RingSegment, State};
-use crate::support::clock;
-
-/// The error shown instead of a node's status if the node runs an older release and uses TLS. Such a node only reports
-/// its status to clients, so the node that serves the web UI can't poll it.
-pub(super) const TOO_OLD: &str = "its version is too old";
+use crate::{admin::member_status::TOO_OLD, support::clock};
 
 pub(super) struct View {
     /// The node that collected this cluster status. The next field, `seconds`, is the Unix time at which it did so.
