@@ -19,19 +19,18 @@ pub(crate) struct Sites {
 }
 
 impl Sites {
-    /// Builds the allowed hosts and origins from a validated configuration. Returns `None` if the HTTP port serves
-    /// neither the key-value API nor the web UI.
-    pub(crate) fn of(config: &Config) -> Option<Self> {
+    /// Builds the allowed hosts and origins from a validated configuration.
+    pub(crate) fn of(config: &Config) -> Self {
         let own = [config.http_listen.as_deref(), config.own_address(), config.client_address.as_deref()];
         let own = own.into_iter().flatten().chain([config.client_listen.as_str(), "localhost"]);
         let hosts = own.chain(config.http_hosts.iter().map(String::as_str)).filter_map(authority);
-        (config.http_data || config.ui).then(|| Self {
+        Self {
             has_keys: config.http_data,
             has_page: config.ui,
             has_editor: config.ui_write,
             hosts: hosts.map(|(host, _)| host).collect(),
             origins: config.http_origins.iter().filter_map(|text| origin(text)).collect(),
-        })
+        }
     }
 
     /// Validates the settings for the HTTP API and the web UI. The error message says what to change.
@@ -131,7 +130,7 @@ mod tests {
 
     #[test]
     fn only_whole_names_and_origins_match() {
-        let sites = Sites::of(&config("KV.example.com", "HTTPS://App.example.com:443/")).unwrap();
+        let sites = Sites::of(&config("KV.example.com", "HTTPS://App.example.com:443/"));
         for host in
             ["kv.example.com", "kv.EXAMPLE.com:80", "own", "peer:1", "localhost:7", "10.0.0.1:7", "[::1]", "[::1]:7"]
         {

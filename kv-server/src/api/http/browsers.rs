@@ -9,6 +9,9 @@
 //! * `Origin` is absent, the port's own origin, or a configured origin.
 //! * If `Sec-Fetch-Site` is `cross-site`, `Origin` is a configured origin. Links, images and scripts send no `Origin`.
 //!
+//! Metrics contain topic names, so the `Host` rule also applies to a browser's request for `/metrics`. Scrapers are
+//! exempt, because they reach nodes under arbitrary names.
+//!
 //! Pages from configured origins may send `traceparent` and `tracestate`.
 //!
 //! Invariant: only configured origins get CORS headers, and browsers never execute or cache a response under `/v1/`.
@@ -57,14 +60,13 @@ const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
 
 /// State of the [`enforce_origin_policy`] middleware.
 pub(super) struct OriginPolicy {
-    /// The `Host` and `Origin` values that the HTTP port accepts, or `None` if the port serves neither the key-value
-    /// API nor the web UI.
-    pub(super) sites: Option<Sites>,
+    /// The `Host` and `Origin` values that the HTTP port accepts.
+    pub(super) sites: Sites,
     pub(super) metrics: Arc<Metrics>,
 }
 
 /// Middleware that validates the `Host` and `Origin` headers, and adds security and CORS headers to the response. It
-/// applies to the key-value API and the web UI's event stream.
+/// applies to the key-value API and the web UI's event stream. For metrics, it only validates a browser's `Host`.
 ///
 /// It runs before authorization, because a CORS preflight request carries no credentials.
 pub(super) async fn enforce_origin_policy(
@@ -72,17 +74,26 @@ pub(super) async fn enforce_origin_policy(
     request: Request,
     next: Next,
 ) -> Response {
+    if request.uri().path() == "/metrics"
+        && is_from_browser(request.headers())
+        && let Err(error) = check_host(&rules.sites, &request)
+    {
+        rules.metrics.denied(Port::Http.name());
+        return (StatusCode::FORBIDDEN, format!("{error}\n")).into_response();
+    }
+
     let is_for_page = request.uri().path() == PAGE_EVENTS;
     if !is_for_page && !request.uri().path().starts_with(HTTP_DATA) {
         return next.run(request).await;
     }
-    let origin_check =
-        match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
-            Some(sites) => check_origin(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
-            None if is_for_page => Err(Error::denied("this node does not serve the web UI; start it with --ui")),
-            // Don't return 404, which a script would take to mean that every key is absent.
-            None => Err(Error::denied("this node does not serve data over HTTP; start it with --http-data")),
-        };
+    let origin_check = if is_for_page && !rules.sites.has_page {
+        Err(Error::denied("this node does not serve the web UI; start it with --ui"))
+    } else if !is_for_page && !rules.sites.has_keys {
+        // Don't return 404, which a script would take to mean that every key is absent.
+        Err(Error::denied("this node does not serve data over HTTP; start it with --http-data"))
+    } else {
+        check_origin(&rules.sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name()))
+    };
     let is_preflight =
         request.method() == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     let (mut response, origin) = match origin_check {
@@ -98,12 +109,20 @@ pub(super) async fn enforce_origin_policy(
     response
 }
 
-/// Rejects a request whose host or origin is not allowed. Returns the `Origin` header if it is listed in
-/// `--http-origins`, in which case the response needs CORS headers.
-fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error> {
-    let headers = request.headers();
+/// Returns whether a request may come from a web page.
+///
+/// Some browsers let a page replace `User-Agent`, but a page can't remove `Accept-Language`. The `fetch` of Node.js
+/// sends that header too, but together with `Sec-Fetch-Mode`, which browsers omit for a plaintext request to a foreign
+/// name.
+fn is_from_browser(headers: &HeaderMap) -> bool {
+    headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
+        || (headers.contains_key(header::ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode"))
+}
+
+/// Returns the host that a request is addressed to, or an error if that is not a known name of this node.
+fn check_host<'a>(sites: &Sites, request: &'a Request) -> Result<&'a str, Error> {
     // A host in the request target takes precedence over the `Host` header, as in HTTP/2 and in proxy requests.
-    let host = request.uri().authority().map(|host| host.as_str()).or_else(|| header_text(headers, "host"));
+    let host = request.uri().authority().map(|host| host.as_str()).or_else(|| header_text(request.headers(), "host"));
     let host = host.ok_or_else(|| Error::denied("the request has no Host header; send one"))?;
     if !sites.has_host(host) {
         let host = quoted(host.as_bytes());
@@ -111,7 +130,14 @@ fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>,
             "the host {host} is not a known name of this node; use its IP address, or add the name to --http-hosts"
         )));
     }
+    Ok(host)
+}
 
+/// Rejects a request whose host or origin is not allowed. Returns the `Origin` header if it is listed in
+/// `--http-origins`, in which case the response needs CORS headers.
+fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error> {
+    let host = check_host(sites, request)?;
+    let headers = request.headers();
     let origin = header_text(headers, "origin");
     if origin.is_some_and(|origin| sites.has_origin(origin)) {
         return Ok(headers.get(header::ORIGIN).cloned());

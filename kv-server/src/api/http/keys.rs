@@ -225,6 +225,14 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         return Err(Problem::invalid("an increment takes no condition; leave If-Match and If-None-Match out"));
     }
 
+    // HTTP libraries retry a POST that has this header, assuming that the server deduplicates it.
+    if call.head.headers.contains_key("idempotency-key") {
+        return Err(Problem::invalid(
+            "Idempotency-Key does not keep an increment from counting twice; leave the header out, or increment in a \
+             transaction that `require`s a key with your id to be absent and `put`s that key",
+        ));
+    }
+
     // The `+` in `increment=+5` is decoded as a space.
     let number = |text: &str| {
         text.trim().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())

@@ -68,9 +68,9 @@ const KEEP_ALIVE: &str = "timeout=5";
 
 /// Serves the HTTP port until the node shuts down. During shutdown, drops the `serves_data` guard to signal that all
 /// key-value API requests have completed.
-pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
+pub(crate) async fn serve(listener: PortListener, sites: Sites, shared: Arc<Shared>, serves_data: DropGuard) {
     let slots = Slots::new(listener.connections_max(), &shared.clients.memory);
-    let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
+    let page = sites.has_page.then(|| Page::start(&sites, &shared));
     let files = page.as_ref().map_or_else(page::disabled_routes, Page::files);
     let api = Arc::new(Api { gateway: Gateway::new(&shared), slots, page });
 

@@ -23,7 +23,6 @@ use kv_client::{
     topics::{BATCH_MAX, Delivery, DeliveryId, Message, Received, Start, TopicOptions, Verdict},
 };
 use kv_core::{
-    level::Level,
     topic::{ID_BYTES_MAX, Name, TOPICS, Tuning},
     types::{KEY_BYTES_MAX, Ttl},
 };
@@ -164,15 +163,10 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
 
 /// Returns the deduplication id of a publish request, from the `id` parameter or else the `Idempotency-Key` header.
 ///
-/// The header must never make a publish fail, because HTTP libraries send it automatically and release 0.1.2 accepted
-/// such requests by ignoring it. It is therefore ignored below cluster feature level 4, and hashed if it is too long
-/// for an id.
+/// HTTP libraries may generate the header themselves, so it is hashed instead of rejected if it is too long for an id.
 fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     call.query.bytes("id").or_else(|| {
-        let header = call.head.headers.get("idempotency-key")?.as_bytes();
-        if header.is_empty() || call.gateway.level() < Level::TOPIC_TIMERS {
-            return None;
-        }
+        let header = call.head.headers.get("idempotency-key").filter(|header| !header.is_empty())?.as_bytes();
         let hash = || ring::digest::digest(&ring::digest::SHA256, header).as_ref().to_vec();
         Some(if header.len() > ID_BYTES_MAX { hash() } else { header.to_vec() }.into())
     })

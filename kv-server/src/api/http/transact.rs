@@ -7,6 +7,8 @@
 //! Any `Content-Type` is accepted, because `curl -d` sends the one for forms. A cross-origin page therefore needs no
 //! preflight, and [`browsers`](super::browsers) rejects it by its `Origin`.
 
+use std::collections::HashSet;
+
 use axum::{
     http::{HeaderMap, Method, StatusCode, header},
     response::Response,
@@ -61,11 +63,18 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Rejects a write transaction that has an `Idempotency-Key` header but no preconditions in its `require` list. HTTP
 /// libraries retry requests that have this header, and only a precondition can keep a transaction from being applied
-/// twice.
+/// twice. Increments and publishes add up if repeated, so their precondition must be on a key that is written.
 fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result<(), Problem> {
-    let has = |list: &str| fields.get(list).and_then(Value::as_array).is_some_and(|steps| !steps.is_empty());
-    let writes = ["put", "delete", "increment", "publish"].into_iter().any(has);
-    if headers.contains_key("idempotency-key") && writes && !has("require") {
+    let steps = |list: &str| fields.get(list).and_then(Value::as_array).into_iter().flatten();
+    let has = |list: &str| steps(list).next().is_some();
+    let keys = |list: &str| steps(list).filter_map(|step| step.get("key").or(step.get("key64"))?.as_str());
+    let written: HashSet<_> = ["put", "delete", "increment"].into_iter().flat_map(keys).collect();
+    let may_run_twice = if has("increment") || has("publish") {
+        !keys("require").any(|key| written.contains(key))
+    } else {
+        !written.is_empty() && !has("require")
+    };
+    if headers.contains_key("idempotency-key") && may_run_twice {
         return Err(Problem::invalid(
             "Idempotency-Key does not keep a transaction from running twice; `require` that a key with your id is \
              absent and `put` that key, or leave the header out",

@@ -21,6 +21,27 @@ async fn no_data_is_served_unless_it_is_switched_on() {
 }
 
 #[tokio::test]
+async fn a_browser_reads_the_metrics_only_under_a_known_name() {
+    let (_cluster, caller) = start_with(1, |config| {
+        config.http_data = false;
+        config.ui = false;
+        config.http_hosts = vec!["kv.example.com".to_owned()];
+    })
+    .await;
+    let rebound = caller.with("host: other.example.com");
+
+    for browser in ["user-agent: Mozilla/5.0", "user-agent: Prometheus/3.0\r\naccept-language: en"] {
+        let refusal = rebound.with(browser).ask("GET /metrics").await.expect(403);
+        assert!(refusal.text().contains("--http-hosts"), "{}", refusal.text());
+        caller.with(browser).ask("GET /metrics").await.expect(200);
+        caller.with(browser).with("host: kv.example.com").ask("GET /metrics").await.expect(200);
+    }
+    for scraper in ["user-agent: Prometheus/3.0", "user-agent: node\r\naccept-language: *\r\nsec-fetch-mode: cors"] {
+        rebound.with(scraper).ask("GET /metrics").await.expect(200);
+    }
+}
+
+#[tokio::test]
 async fn only_known_names_and_origins_are_served() {
     let (_cluster, caller) = start_with(1, |config| {
         config.http_hosts = vec!["kv.example.com".to_owned()];

@@ -55,6 +55,7 @@ async fn a_post_adds_to_a_counter_and_a_refused_one_changes_nothing() {
     caller.ask("POST /v1/keys/n?increment=-9223372036854775807&timeout=60").await.expect(400);
     caller.send("POST /v1/keys/n?increment=1", "5").await.assert_refused(400, "no body");
     caller.with("if-none-match: *").ask("POST /v1/keys/n?increment=1").await.assert_refused(400, "no condition");
+    caller.with("idempotency-key: 7").ask("POST /v1/keys/n?increment=1").await.assert_refused(400, "Idempotency-Key");
     // A form on any web page can send a POST without a CORS preflight.
     caller.with("origin: https://other.example.com").ask("POST /v1/keys/n?increment=1").await.expect(403);
     let read = caller.ask("GET /v1/keys/n").await.expect(200);

@@ -5,19 +5,20 @@ use kv_client::{
     admin::{Limits, Rights},
     topics::TopicOptions,
 };
+use kv_core::level::Level;
 use kv_server::testing::{TestCluster, until};
 use serde_json::{Value, json};
 
 use crate::http::{
     page::{open, read_until_shown},
-    support::{Caller, Connection, MIB, TIMEOUT, start, with_data},
+    support::{Caller, Connection, MIB, TIMEOUT, start, start_with, with_data},
     users::add_user,
 };
 
 /// Connects a client, and waits until the cluster's feature level supports all topic commands.
 async fn client_of(cluster: &TestCluster) -> Client {
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(TIMEOUT).connect().await.unwrap();
-    until(async || client.admin().layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
+    until(async || client.admin().layout().await.unwrap().level == Level::NEWEST.0).await;
     client
 }
 
@@ -210,6 +211,20 @@ async fn a_claim_may_need_more_operations_than_its_user_has_in_a_second() {
     let user = add_user(&cluster, "slow", Rights::default().write("topics/t/")).await;
     client.admin().limit_user("slow", Limits { operations: Some(30), ..Limits::default() }).await.unwrap();
     assert_eq!(post(&user, "/claim?group=g&count=40", "").await["deliveries"][39]["offset"], 39);
+}
+
+#[tokio::test]
+async fn an_idempotency_key_is_rejected_by_a_cluster_that_cannot_deduplicate() {
+    let (_cluster, caller) = start_with(2, |config| {
+        config.settings.raise_ticks = 20;
+        if config.node.0 == 2 {
+            config.settings.level = Level::TOPICS;
+        }
+    })
+    .await;
+    caller.ask("PUT /v1/topics/t?timeout=60").await.expect(201);
+    caller.with("idempotency-key: a").send("POST /v1/topics/t?timeout=60", "job").await.assert_refused(400, "upgrade");
+    assert_eq!(post(&caller, "?", "job").await["offset"], 0);
 }
 
 #[tokio::test]

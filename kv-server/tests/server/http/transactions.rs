@@ -114,6 +114,19 @@ async fn bad_input_is_named_and_writes_nothing() {
 }
 
 #[tokio::test]
+async fn an_idempotency_key_needs_a_requirement_that_stops_a_second_increment() {
+    let (_cluster, caller) = start(1).await;
+    let caller = caller.with("idempotency-key: 7");
+    let require = json!([{"key": "stop", "revision": "0"}]);
+    for (list, step) in [("increment", json!({"key": "n", "by": "1"})), ("publish", json!({"topic": "t", "value": ""}))]
+    {
+        transact(&caller, json!({"require": require, list: [step]})).await.assert_refused(400, "Idempotency-Key");
+    }
+    transact(&caller, json!({"require": require, "put": [{"key": "a", "value": ""}]})).await.expect(200);
+    transact(&caller, json!({"get": [{"key": "a"}]})).await.expect(200);
+}
+
+#[tokio::test]
 async fn steps_bodies_and_answers_have_limits() {
     let (_cluster, caller) = start(1).await;
     let of_keys = |count: usize| {
