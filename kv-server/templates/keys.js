@@ -45,6 +45,29 @@ function reason(error) {
   return error instanceof Error && error.cause ? error.message : "The node did not respond.";
 }
 
+/**
+ * Returns why the editor must not change a key that is part of a topic or a blob, or `undefined` for any other key.
+ * @param {string} key
+ */
+function refusal(key) {
+  const topic = key.match(/^topics\/([\w.-]+)\/(?:settings$|\{\1\/\d+\})/)?.[1];
+  if (topic) return `This key is part of a topic, and changing it would corrupt the topic. To delete the topic, run: kv topic delete ${topic}`;
+  const bucket = key.match(/^blobs\/([\w.-]+)\/[ocut]\//)?.[1];
+  if (bucket) return `This key is part of a blob, and changing it would corrupt the blob. To delete a blob, run: kv blob rm ${bucket}/NAME`;
+}
+
+/**
+ * Shows the result of a write at the top of the page, where it stays on every screen until it is dismissed.
+ * @param {string} text
+ * @param {boolean} isFailure
+ */
+function announce(text, isFailure) {
+  const banner = Object.assign(document.createElement("p"), { className: `banner ${isFailure ? "warning" : "ok"}` });
+  banner.append(text, Object.assign(document.createElement("button"), { textContent: "Dismiss", onclick: () => banner.remove() }));
+  element("results", HTMLElement).append(banner);
+  if (isFailure) banner.scrollIntoView({ block: "nearest" });
+}
+
 /** @param {Ask} ask */
 export function startKeys(ask) {
   if (!document.getElementById("search")) return;
@@ -98,39 +121,95 @@ function startEditor(ask) {
   const dialog = element("entry", HTMLDialogElement);
   const form = dialog.getElementsByTagName("form")[0];
   form.leave.onclick = () => dialog.close();
+  /** Number of times that the dialog was opened. A write uses it to detect that the dialog now shows another draft. */
+  let openings = 0;
 
   /**
+   * Returns whether a save must ask the cluster to keep an existing key's TTL. The listing can't tell, because a TTL
+   * can be set without changing the revision. If the cluster can't keep TTLs, only keys without one can be saved.
+   * @param {URLSearchParams} key
+   */
+  async function mustKeepTtl(key) {
+    if ("keepsTtl" in dialog.dataset) return true;
+    return (await ask(`v1/keys?${key}&with_ttl`)).headers.get("kv-ttl-ms") !== "none";
+  }
+
+  /**
+   * Sends a write. Returns the reason for its failure, or an empty string if it succeeded.
    * @param {"PUT" | "DELETE"} method
    * @param {Entry} [entry]
    */
-  async function write(method, entry) {
+  async function send(method, entry) {
     const query = new URLSearchParams(entry?.key64 ? { key64: entry.key64 } : { key: entry?.key ?? form.key.value });
-    if (method === "PUT" && entry?.ttl_ms !== undefined) query.set("keep_ttl", "true");
     const headers = { "if-match": `"${entry?.revision ?? 0}"` };
+    const body = method === "PUT" ? form.value.value : null;
     try {
-      await ask(`v1/keys?${query}`, { method, headers, body: method === "PUT" ? form.value.value : null });
-      dialog.close();
+      if (method === "PUT" && entry && (await mustKeepTtl(query))) query.set("keep_ttl", "true");
+      await ask(`v1/keys?${query}`, { method, headers, body });
+      return "";
     } catch (error) {
       // The write may still have succeeded: the browser may have sent the request twice, or the error may have come
       // from a proxy instead of the node.
       const isConflict = error instanceof Error && error.cause === 412;
-      form.told.value = `${isConflict ? "The key has changed, or already exists." : reason(error)} Reopen it to see its current value.`;
+      return `${isConflict ? "The key has changed, or already exists." : reason(error)} Reopen it to see its current value.`;
+    }
+  }
+
+  /**
+   * Saves or deletes the key in the dialog. The result appears in the dialog only if that has stayed open since.
+   * @param {"PUT" | "DELETE"} method
+   * @param {Entry} [entry]
+   */
+  async function write(method, entry) {
+    const refused = refusal(form.key.value);
+    if (refused) return void (form.told.value = refused);
+
+    const opening = openings;
+    const action = `${method === "PUT" ? "Saving" : "Deleting"} ${form.key.value}`;
+    form.told.value = `${action}…`;
+    setEditable(entry, false);
+    const failure = await send(method, entry);
+
+    if (!dialog.open || opening !== openings) announce(`${action}: ${failure || "done."}`, Boolean(failure));
+    else if (!failure) dialog.close();
+    else {
+      form.told.value = `${action}: ${failure}`;
+      setEditable(entry, true);
     }
     listKeys();
   }
 
+  /**
+   * Enables the dialog's controls as far as the entry allows, or disables them all.
+   * @param {Entry | undefined} entry
+   * @param {boolean} isEditable
+   */
+  function setEditable(entry, isEditable) {
+    form.key.readOnly = !isEditable || Boolean(entry);
+    form.value.readOnly = !isEditable || !form.save || !isText(entry);
+    if (form.save) [form.save.disabled, form.drop.disabled] = [form.value.readOnly, !isEditable || !entry];
+  }
+
   return (/** @type {Entry | undefined} */ entry = undefined) => {
-    // A textarea would alter carriage returns, so values that contain them are read-only.
-    const isText = !entry || (entry.value !== undefined && !entry.value.includes("\r"));
+    openings++;
+    const refused = entry && form.save && refusal(entry.key ?? atob(entry.key64 ?? ""));
     form.key.value = entry ? shown(entry.key, entry.key64) : "";
-    form.value.value = isText ? (entry?.value ?? "") : shown(entry.value, entry.value64);
-    [form.key.readOnly, form.value.readOnly] = [Boolean(entry), !form.save || !isText];
-    form.told.value = entry ? `Revision ${entry.revision}${isText ? "" : ". The page can't edit these bytes."}` : "";
+    form.value.value = isText(entry) ? (entry?.value ?? "") : shown(entry?.value, entry?.value64);
+    const note = refused ?? (isText(entry) ? "" : "The page can't edit these bytes.");
+    form.told.value = entry ? `Revision ${entry.revision}${note && `. ${note}`}` : "";
+    setEditable(entry, !refused);
     if (form.save) {
-      [form.save.disabled, form.drop.disabled] = [!isText, !entry];
       form.onsubmit = () => void write("PUT", entry);
       form.drop.onclick = () => confirm(`Delete ${form.key.value}?`) && write("DELETE", entry);
     }
     dialog.showModal();
   };
+}
+
+/**
+ * Returns whether a textarea can hold the entry's value unchanged. It would alter carriage returns.
+ * @param {Entry | undefined} entry
+ */
+function isText(entry) {
+  return !entry || (entry.value !== undefined && !entry.value.includes("\r"));
 }

@@ -2,11 +2,12 @@
 
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from browser import SCREENS, tab, visit
 from launcher import Cluster, Failure
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 MARKUP = "<script>alert(1)</script>\"'><img src=x>"
 
@@ -94,7 +95,7 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         expect(page.locator("output")).to_contain_text("has changed")
         page.keyboard.press("Escape")
         expect(page.locator("#entries")).to_contain_text("theirs")
-        page.get_by_text(key).click()
+        page.get_by_role("button", name=key).click()
         save("mine\nü")
         cluster.until(lambda: cluster.kv("get", key)["value"] == "mine\nü")
 
@@ -107,6 +108,98 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         save("")
         expect(page.locator("#entries button")).to_have_text([key, "new"])
         expect(page.locator("#entries td:last-child")).to_have_text(["4.9 h", "never"])
+
+
+@pytest.mark.parametrize("keeps_ttl", [True, False])
+def test_an_edit_keeps_a_deadline_that_was_set_after_the_listing(page: Page, keeps_ttl: bool) -> None:
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        for key in ("late", "permanent"):
+            cluster.kv("put", key, "first")
+        page.goto(cluster.url(1) + "/#keys")
+        expect(page.locator("#entries td:last-child")).to_have_text(["never", "never"])
+        if not keeps_ttl:
+            # This is the page of a cluster below level 3.
+            page.locator("dialog").evaluate("dialog => dialog.removeAttribute('data-keeps-ttl')")
+        cluster.kv("ttl", "late", "--set", "5h")
+        for key in ("late", "permanent"):
+            page.get_by_role("button", name=key).click()
+            page.get_by_label("Value").fill("second")
+            page.get_by_text("Save").click()
+            expect(page.locator("dialog")).to_be_hidden()
+        expect(page.locator("#entries td:nth-child(2)")).to_have_text(["second", "second"])
+        expect(page.locator("#entries td:last-child")).to_have_text(["4.9 h", "never"])
+
+
+def test_a_slow_save_names_its_key_and_leaves_another_draft_alone(page: Page) -> None:
+    held: list[Route] = []
+
+    def save_and_close(key: str) -> None:
+        page.get_by_role("button", name=key).click()
+        page.get_by_label("Value").fill("saved")
+        with page.expect_request(lambda request: request.method == "PUT"):
+            page.get_by_role("button", name="Save").click()
+        expect(page.locator("output")).to_have_text(f"Saving {key}…")
+        expect(page.get_by_role("button", name="Save")).to_be_disabled()
+        page.keyboard.press("Escape")
+
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        for key in ("u/1", "u/2", "u/3"):
+            cluster.kv("put", key, "first")
+        page.goto(cluster.url(1) + "/#keys")
+        page.route("**/v1/keys?key=*", lambda route: held.append(route))
+        save_and_close("u/1")
+        save_and_close("u/3")
+        page.get_by_role("button", name="u/2").click()
+        page.get_by_label("Value").fill("draft")
+
+        held[0].continue_()
+        expect(page.locator("#results")).to_contain_text("Saving u/1: done.")
+        expect(page.get_by_label("Value")).to_be_visible()
+        expect(page.get_by_label("Value")).to_have_value("draft")
+        expect(page.locator("output")).not_to_contain_text("u/1")
+
+        page.keyboard.press("Escape")
+        visit(page, "nodes")
+        held[1].abort()
+        failure = page.locator("#results .warning")
+        expect(failure).to_be_visible()
+        expect(failure).to_contain_text("Saving u/3: The node did not respond.")
+        failure.get_by_text("Dismiss").click()
+        expect(failure).to_have_count(0)
+
+
+def test_the_editor_does_not_change_the_keys_of_topics_and_blobs(page: Page, tmp_path: Path) -> None:
+    with Cluster("a", "--ui --http-data --ui-write") as cluster:
+        cluster.kv("topic", "create", "jobs")
+        cluster.kv("publish", "jobs", "job")
+        (tmp_path / "film").write_text("film")
+        cluster.kv("blob", "put", "films/trailer", str(tmp_path / "film"))
+        cluster.kv("put", b"topics/jobs/{jobs/0}i/\xff", "")
+        cluster.kv("put", "topics/of/an/application", "first")
+        page.goto(cluster.url(1) + "/#keys")
+        for key, advice in [
+            ("topics/jobs/settings", "kv topic delete jobs"),
+            ("topics/jobs/{jobs/0}head", "kv topic delete jobs"),
+            ("base64:", "kv topic delete jobs"),
+            ("blobs/films/o/trailer", "kv blob rm films/"),
+            ("blobs/films/c/", "kv blob rm films/"),
+        ]:
+            page.get_by_role("button", name=key).click()
+            expect(page.locator("output")).to_contain_text(advice)
+            expect(page.get_by_role("button", name="Save")).to_be_disabled()
+            expect(page.get_by_role("button", name="Delete")).to_be_disabled()
+            page.keyboard.press("Escape")
+
+        page.get_by_text("New key").click()
+        page.get_by_label("Key").fill("topics/jobs/{jobs/0}extra")
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator("output")).to_contain_text("part of a topic")
+        page.keyboard.press("Escape")
+
+        page.get_by_role("button", name="topics/of/an/application").click()
+        page.get_by_label("Value").fill("second")
+        page.get_by_role("button", name="Save").click()
+        expect(page.locator("#entries")).to_contain_text("second")
 
 
 def test_it_asks_for_a_token_and_shows_only_what_its_user_may_see(page: Page) -> None:
