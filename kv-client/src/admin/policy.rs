@@ -84,8 +84,8 @@ impl Admin {
     ///
     /// # Errors
     /// Fails with `Invalid` for an unknown name or an invalid value, and suggests the closest valid one. Lowering
-    /// `replication` also fails with `Invalid` while a replica is damaged. If the outcome is unknown, check the setting,
-    /// and retry the call if necessary.
+    /// `replication` also fails with `Invalid` while a replica is damaged. If the outcome is unknown, check the
+    /// setting, and retry the call if necessary.
     pub async fn set(&self, name: &str, value: &str) -> Result<()> {
         let change = SettingChange { name: name.to_owned(), value: Some(value.to_owned()) };
         self.change_policy(Some(Change::Setting(change))).await.map(drop)
