@@ -21,6 +21,7 @@ from kv_client.celery.channel import Channel
 from kv_client.celery.clients import is_patient, worker_app
 from kv_client.celery.declarations import Declarations
 from kv_client.celery.options import check_broker_options
+from kv_client.celery.pools import separate_tls_pools
 from kv_client.celery.queues import FULL_DISK_PAUSE_SECS, Queues
 from kv_client.celery.shutdown import add_shutdown_step
 
@@ -32,6 +33,7 @@ _TICK_SECS = 1.0
 _TURN_SECS = 0.02
 
 signals.worker_init.connect(add_shutdown_step)
+separate_tls_pools()
 
 
 class Transport(virtual.Transport):

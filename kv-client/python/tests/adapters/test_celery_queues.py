@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import kombu
 import pytest
+from celery import Celery
 from celery.worker import state
 from kombu.common import Broadcast
 from support import PATIENCE, run_script, until
@@ -132,6 +133,15 @@ def test_a_setting_for_isolation_or_encryption_is_never_ignored(app, app_kv, set
     with pytest.raises(Invalid, match=text), app.connection() as connection:
         app.send_task("work", connection=connection)
     assert app_kv.topics() == []
+
+
+def test_an_application_that_asks_for_tls_does_not_use_the_plaintext_connections_of_another(app, app_kv):
+    app.send_task("work", queue="plain")
+    with Celery(broker=app.conf.broker_url, set_as_current=False) as secure:
+        secure.conf.update(broker_use_ssl=True, broker_transport_options=app.conf.broker_transport_options)
+        with pytest.raises(Invalid, match="broker_use_ssl"):
+            secure.send_task("work", queue="plain")
+    assert depth(app_kv, "plain") == 1
 
 
 @pytest.mark.filterwarnings("error::RuntimeWarning")
