@@ -6,7 +6,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -15,12 +15,12 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kv_client import Client, Denied, DiskFull, Entry, Invalid, KvError, events
+from kv_client import Client, DiskFull, Entry, Invalid, KvError, events
 from kv_client._shared import check_tls, masked
 from kv_client.celery.chords import Chords, tasks_of
 from kv_client.celery.clients import current_client, is_in_workers_loop, patient_in_worker
 from kv_client.celery.options import BACKEND_OPTIONS, namespace_of, warn_of_ignored
-from kv_client.celery.queues import Queues, repeatable
+from kv_client.celery.queues import repeatable
 
 logger = logging.getLogger("kv_client.celery")
 
@@ -163,7 +163,7 @@ class Backend(KeyValueStoreBackend):
         self._forget_earlier_run(header)
 
         # `max_retries` limits how often Celery's `chord_unlock` task polls, so only that task can honour it.
-        if options.get("max_retries") is not None or not tasks_of(header) or self._has_older_worker():
+        if options.get("max_retries") is not None or not tasks_of(header):
             self.fallback_chord_unlock(header, body, **options)
             return
 
@@ -185,12 +185,6 @@ class Backend(KeyValueStoreBackend):
 
         for task_id in earlier:
             self._cache.pop(task_id, None)
-
-    def _has_older_worker(self) -> bool:
-        # The broker may be a different system, in which case this user may only have permission to access results.
-        with suppress(Denied):
-            return Queues(self.url or "", self.app.conf.broker_transport_options).has_older_worker()
-        return False
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._forget_earlier_run(result)

@@ -133,7 +133,7 @@ class Chords:
             self.end_part(task_id, self.places_of(task_id), states.FAILURE, error)
 
     def sweep(self, queues: Queues) -> bool:
-        """Counts parts that have a result but were never counted, because their worker died or runs release 0.1.3.
+        """Counts parts that have a result but were never counted, because their worker died.
 
         Returns whether there are more parts to check.
         """

@@ -52,7 +52,7 @@ _SWEPT_MAX = 16
 # How long a full disk is assumed to stay full. After that, a probe write with a short timeout checks again.
 FULL_DISK_PAUSE_SECS = 5
 _PROBE_SECS = 0.5
-# Prefix of a lease's value, showing that the holder counts chord parts. Leases from release 0.1.3 don't have it.
+# Prefix of a lease's value. Publishers of release 0.1.7 poll for a chord's results if a worker's lease doesn't have it.
 _COUNTS_CHORDS = "counts chords "
 
 
@@ -264,14 +264,6 @@ class Queues:
             lease = run(_native.lock(self.kv._native, name, ttl=self.lease, wait=0, value=_COUNTS_CHORDS + holder))
             self.kv.put(self._row(queue), b"")
         return lease
-
-    def has_older_worker(self) -> bool:
-        """Returns whether any running worker is too old to count chord parts."""
-        for entry in self.kv.scan(self._register):
-            is_workers_lease = re.search(rb"%40[^/]*\.pidbox/.", entry.key)
-            if is_workers_lease and not entry.value.startswith(_COUNTS_CHORDS.encode()):
-                return True
-        return False
 
     def sweep(self) -> bool:
         """Cleans up temporary queues on which nobody holds a lease. Returns whether more remain to be cleaned up."""

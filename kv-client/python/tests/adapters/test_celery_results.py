@@ -127,16 +127,11 @@ def test_a_wait_for_a_chord_raises_the_error_of_its_part(app, work, take):
         result.get(PATIENCE, on_interval=fail_parts)
 
 
-@pytest.mark.parametrize("has_older_worker", [False, True])
-def test_a_chord_is_polled_only_beside_a_worker_of_0_1_3(app, app_kv, producer, work, take, has_older_worker):
-    app.control.mailbox.get_queue("new@test")(producer.channel).declare()
-    if has_older_worker:
-        app_kv.put("celery/{temporary}/old%40test.celery.pidbox/7", "a lease")
-
+def test_a_chord_is_not_polled(app, work, take):
     chord([work.s(1)], app=app)(work.s())
     *polls, part = take()
     succeed(app, part)
-    assert (len(polls), len(take())) == ((1, 0) if has_older_worker else (0, 1))
+    assert (len(polls), len(take())) == (0, 1)
 
 
 @pytest.mark.parametrize("is_group", [False, True])
