@@ -41,7 +41,7 @@ use super::{
         failure::Failure,
         files::Search,
         lock::StoreLock,
-        manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard, format_for},
+        manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard},
         predecessor::Predecessor,
         prune::PruneOptions,
         retention::Retention,
@@ -142,8 +142,6 @@ struct State {
     /// The earliest time at which the backup's rate limit allows the next read from a node.
     next_read: Option<Instant>,
     sent_bytes: u64,
-    /// The highest manifest format required by any file that was read from a node.
-    manifest_format: Option<u32>,
 }
 
 /// The replica from which a backup copies a shard. Includes a summary of the shard's state at the backed-up log index,
@@ -428,7 +426,6 @@ impl BackupRun<'_> {
         const CALL_BYTES: usize = BACKUP_READS_MAX * CHUNK_BYTES_MAX;
         let mut upload = self.uploads.begin(source.shard, file)?;
         let mut check = FileHashVerifier::new(file);
-        let mut needed_format: Option<u32> = None;
 
         for start in (0..file.bytes).step_by(CALL_BYTES) {
             let end = file.bytes.min(start + CALL_BYTES as u64);
@@ -437,7 +434,6 @@ impl BackupRun<'_> {
             self.wait_for_rate(end - start).await;
             for piece in self.read(source.cut, calls).await? {
                 check.update(&piece);
-                needed_format = needed_format.or_else(|| Some(format_for(&piece)));
                 self.store.tracker.add(piece.len());
                 if let Err(failure) = upload.write(piece).await {
                     return Ok(Err(failure));
@@ -449,13 +445,7 @@ impl BackupRun<'_> {
             let what = format!("the file {} of shard {} is corrupt on node {}", file.name, source.shard, source.node);
             return Err(CoreError::not_applied(ErrorKind::Corrupt, what).into());
         }
-        self.raise_manifest_format(needed_format);
         Ok(upload.finish().await)
-    }
-
-    fn raise_manifest_format(&self, needed: Option<u32>) {
-        let mut state = lock(&self.state);
-        state.manifest_format = state.manifest_format.max(needed);
     }
 
     /// Reads chunks of a checkpoint file from a node, retrying after failures. Without retries, one lost response would
@@ -509,13 +499,9 @@ impl BackupRun<'_> {
             files: offer.files.iter().map(|file| copy_of(*shard, file)).collect(),
         });
 
-        // Derive the format from the files, because the shard map may predate a feature level increase. Reused files
-        // don't need checking: each shard's last file ends at this cut's checkpoint mark, so it was read, and no
-        // earlier file has a newer format.
-        let format = lock(&self.state).manifest_format.unwrap_or(FORMAT_NEWEST);
         let millis = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         Manifest {
-            format,
+            format: FORMAT_NEWEST,
             cluster: Hex(self.nodes.cluster_id().0),
             millis: millis(span.start),
             // Round up, so that this remains an upper bound.

@@ -1,9 +1,7 @@
 //! Backup manifests: one JSON object per backup. A backup's id is a prefix of its manifest's SHA-256.
 //!
-//! Format 2 has the same fields as format 1. It indicates that the backup has level 4 checkpoint files, which `kv`
-//! release 0.1.2 would report as corrupt. Given format 2, that release instead reports that a newer version is
-//! required, and prunes nothing. It labels its own backups as format 1 regardless of their files, so readers rely on
-//! each file's header.
+//! New manifests have format 2. Format 1 has the same fields, and is read in the same way. The manifest's format says
+//! nothing about the format of the backup's files, so readers rely on each file's header.
 //!
 //! Invariant: every future build can read formats 1 and 2. A new field must be optional or come with a new format.
 
@@ -36,8 +34,6 @@ use crate::backup::error::{Error, Result};
 
 const FORMAT_FIRST: u32 = 1;
 pub(crate) const FORMAT_NEWEST: u32 = 2;
-/// The header of the only checkpoint file format that `kv` release 0.1.2 can read.
-const FIRST_FORMAT_FILE_HEADER: &[u8] = b"kvckpt\x01";
 /// Maximum size of a manifest in bytes. Larger manifests are treated as corrupt. A manifest for 16,384 shards with 64
 /// files each fits within this limit.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
@@ -98,11 +94,6 @@ pub struct Backup {
     pub(crate) manifest: Arc<Manifest>,
     /// The path of the backup's manifest in the store.
     object: Path,
-}
-
-/// Returns the lowest manifest format version that supports a checkpoint file, given the first bytes of that file.
-pub(crate) fn format_for(first_bytes: &[u8]) -> u32 {
-    if first_bytes.starts_with(FIRST_FORMAT_FILE_HEADER) { FORMAT_FIRST } else { FORMAT_NEWEST }
 }
 
 impl Store {
@@ -299,18 +290,5 @@ impl TryFrom<String> for Hex {
 
     fn try_from(text: String) -> std::result::Result<Self, Self::Error> {
         u128::from_str_radix(&text, 16).map(Self)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_files_of_the_first_format_leave_a_manifest_at_format_1() {
-        assert_eq!(format_for(b"kvckpt\x01b and its blocks"), 1);
-        assert_eq!(format_for(b"kvckpt\x01d and its blocks"), 1);
-        assert_eq!(format_for(b"kvckpt\x02b and its blocks"), 2);
-        assert_eq!(format_for(b"kvckpt\x02d and its blocks"), 2);
     }
 }

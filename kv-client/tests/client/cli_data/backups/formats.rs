@@ -1,4 +1,4 @@
-//! Tests the manifest's format version, which an older `kv` uses to decide whether it can read the backup's files.
+//! Tests the format versions of a backup's manifest and files.
 
 use std::fs;
 
@@ -81,23 +81,23 @@ fn relabel(url: &str, format: u32) {
 }
 
 #[test]
-fn a_cluster_held_at_level_3_gets_format_1_also_if_the_level_rises_behind_the_cut() {
+fn a_cluster_held_at_level_3_gets_files_of_format_1_also_if_the_level_rises_behind_the_cut() {
     let s3 = S3::start();
     let cluster = held_at_level_3(&s3);
     cluster.ok(&format!("backup {URL}"));
-    assert_eq!(formats(&s3), (1, 1));
+    assert_eq!(formats(&s3), (2, 1));
 
     let backup = spawn_until_stalled(&s3, &cluster, "backup", "PUT files/", 0);
     cluster.ok("upgrade finish");
     until(|| has_level(&cluster, Level::NEWEST));
     s3.heal();
     assert_exits_with(backup, 0, "");
-    assert_eq!(formats(&s3), (1, 1));
+    assert_eq!(formats(&s3), (2, 1));
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
+fn a_backup_has_files_of_format_2_if_the_level_rises_before_the_cut() {
     let s3 = S3::start();
     let cluster = held_at_level_3(&s3);
     cluster.ok(&format!("backup {URL}"));
@@ -108,13 +108,11 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
     until(|| has_level(&cluster, Level::NEWEST));
     s3.heal();
     assert_exits_with(backup, 0, "");
-    let (of_manifest, of_files) = formats(&s3);
-    assert_eq!(of_files, 2);
-    assert_eq!(of_manifest, of_files);
+    assert_eq!(formats(&s3), (2, 2));
 
     // With no writes in between, this backup reuses every file it can.
     cluster.ok(&format!("backup {URL}"));
-    assert_eq!(formats(&s3), (of_files, of_files));
+    assert_eq!(formats(&s3), (2, 2));
     assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 3);
 }
 
