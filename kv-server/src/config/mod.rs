@@ -27,7 +27,6 @@ pub(crate) use self::{
 };
 use crate::{
     config::memory_budget::MEMORY_BYTES_MIN,
-    disk::Engine,
     net::{
         accept::listener,
         limits::memory::UNREAD_BYTES_MIN,
@@ -147,13 +146,6 @@ pub struct Config {
     /// Maximum number of connections to the HTTP port. `None` means 256 or, with `http_data`, one per 128 KiB of the
     /// memory budget, up to 10,000.
     pub http_connections_max: Option<usize>,
-    /// Has no effect, because there is only one storage engine.
-    pub engine: Engine,
-    /// Has no effect, because the key index always reads from the checkpoint files.
-    pub index_on_files: bool,
-    /// Has no effect, because a node always has one event loop. To use more cores, run several nodes in a
-    /// [`Host`](crate::Host).
-    pub loops: usize,
     /// Timeouts, intervals and limits for the node's core.
     pub settings: Settings,
     /// Controls which nodes can communicate with each other, for simulating network partitions.
@@ -205,9 +197,6 @@ impl Config {
             unread_bytes_max: 0,
             connections_max: CONNECTIONS_MAX,
             http_connections_max: None,
-            engine: Engine::default(),
-            index_on_files: false,
-            loops: 1,
             settings: Settings::default(),
             links: Links::default(),
             faults: Faults::default(),

@@ -52,7 +52,7 @@ pub use self::{
     directory::{DataDirectory, DirectoryError},
     files::RealFiles,
     log::RealLog,
-    stored::{Engine, IndexStore},
+    stored::IndexStore,
 };
 
 /// Converts an I/O error into a `DiskError` whose message names the attempted operation and the path, and adds advice

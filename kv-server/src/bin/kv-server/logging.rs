@@ -8,52 +8,6 @@ use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt, reload, util
 
 use crate::output;
 
-/// Modules that write log lines and were moved after release 0.1.1. Each pair holds the old path and the current path.
-const MOVED_MODULES: &[(&str, &str)] = &[
-    ("access", "shared::security"),
-    ("audit", "telemetry::audit"),
-    ("connections::call_errors", "net::accept::call_errors"),
-    ("connections::listener", "net::accept::listener"),
-    ("connections::memory", "net::limits::memory"),
-    ("connections::serve", "net::accept::serve"),
-    ("connections::socket", "net::accept::socket"),
-    ("dial", "net::dial"),
-    ("http", "api::http"),
-    ("memory_budget", "config::memory_budget"),
-    ("metrics", "telemetry::metrics"),
-    ("node::contact_list", "node::tasks::contact_list"),
-    ("node::disk_space", "node::tasks::disk_space"),
-    ("node::entry::founding", "node::entry::bootstrap"),
-    ("node::founding", "node::entry::bootstrap"),
-    ("node::joining", "node::entry::joining"),
-    ("node::log_thread", "node::threads::log_thread"),
-    ("node::notice_log", "node::event_loop::notice_log"),
-    ("node::slow_operations", "node::event_loop::slow_requests"),
-    ("node::slow_operations", "support::slow_steps"),
-    ("rescue", "admin::socket"),
-    ("services::cluster", "api::grpc::cluster"),
-    ("shared::directory_starts", "shared::peering::directory_starts"),
-    ("shared::peer_contacts", "shared::peering::contacts"),
-    ("shared::refused_messages", "shared::peering::refused_messages"),
-    ("shared::users", "shared::security::users"),
-    ("stop", "support::stop"),
-    ("tls", "net::tls"),
-];
-
-/// Extends a log filter so that directives written for a module's old path still apply after the module was moved. The
-/// user's original directives come last, so they take precedence over the added ones.
-fn with_moved_modules(filter: &str) -> String {
-    let mut named: Vec<_> =
-        filter.split(',').filter_map(|word| word.trim().strip_prefix("kv_server::")?.rsplit_once('=')).collect();
-    // If two directives match the same module, the one with the longer path wins.
-    named.sort_by_key(|(path, _)| path.len());
-    let added = named.into_iter().flat_map(|(path, level)| {
-        let moved = MOVED_MODULES.iter().filter(move |(old, _)| old.starts_with(path));
-        moved.map(move |(_, new)| format!("kv_server::{new}={level},"))
-    });
-    added.collect::<String>() + filter
-}
-
 /// Checks whether one item of a log filter is a level, or sets a level for a target or span.
 fn is_directive(word: &str) -> bool {
     let is_level =
@@ -74,9 +28,8 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
         return Err(config_error(&format!("`{word}` is not a log level")));
     }
-    let flag_filter = with_moved_modules(level);
     let (filter, handle) =
-        reload::Layer::new(EnvFilter::try_new(&flag_filter).map_err(|error| config_error(&error.to_string()))?);
+        reload::Layer::new(EnvFilter::try_new(level).map_err(|error| config_error(&error.to_string()))?);
     let filtered = Registry::default().with(filter);
     let logs = tracing_subscriber::fmt::layer().with_writer(|| output::Log);
     if std::io::stderr().is_terminal() {
@@ -84,7 +37,7 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     } else {
         filtered.with(logs.json().flatten_event(true).with_span_list(false)).init();
     }
-    Ok(Logger { flag_filter, handle })
+    Ok(Logger { flag_filter: level.to_owned(), handle })
 }
 
 /// A handle for changing the process's log filter at runtime.
@@ -117,23 +70,5 @@ impl Logger {
                 }
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::*;
-
-    #[test]
-    fn a_filter_for_an_old_module_path_applies_to_its_new_path() {
-        assert_eq!(with_moved_modules("info,kv_server=debug"), "info,kv_server=debug");
-        assert_eq!(with_moved_modules("info,kv_server::tls=off"), "kv_server::net::tls=off,info,kv_server::tls=off");
-        assert!(with_moved_modules("kv_server::connections=off").contains("kv_server::net::limits::memory=off,"));
-        for (_, new) in MOVED_MODULES {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(new.replace("::", "/"));
-            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{new} has moved again");
-        }
     }
 }

@@ -38,9 +38,6 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let config = keys.config()?;
 
     raise_file_limit();
-    if config.loops > 1 {
-        tracing::warn!("--loops has no effect; --members uses more cores");
-    }
 
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     let ending = runtime.block_on(async {

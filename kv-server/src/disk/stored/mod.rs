@@ -26,8 +26,8 @@ use kv_core::{
 };
 
 use self::directories::names;
+pub use self::sled_store::IndexStore;
 pub(crate) use self::sled_store::SLED_CACHE_BYTES;
-pub use self::sled_store::{Engine, IndexStore};
 use super::{bytes_below, permissions::create_private};
 use crate::support::log_rate_limit::LogRateLimit;
 
@@ -46,11 +46,7 @@ pub(super) struct StoredIndexes {
 impl StoredIndexes {
     /// Opens a node's `index` directory, and removes the databases that older builds left there.
     pub(super) fn open(root: &Path) -> Self {
-        Self {
-            small: IndexStore::open(root, Engine::Sled),
-            large_directory: root.join("bulky"),
-            failures: LogRateLimit::default(),
-        }
+        Self { small: IndexStore::open(root), large_directory: root.join("bulky"), failures: LogRateLimit::default() }
     }
 
     /// Returns the approximate memory needed to load all stored checkpoint file indexes. The estimate counts only the

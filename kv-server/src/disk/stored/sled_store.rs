@@ -6,8 +6,6 @@
 //! descriptors.
 
 use std::{
-    convert::Infallible,
-    fmt,
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
     sync::{Arc, Mutex},
@@ -38,31 +36,6 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// stored under the prefix `RECORDS`.
 const TREES: u8 = b'T';
 const RECORDS: u8 = b'r';
-
-/// The storage engine names that earlier releases accepted. All of them now select the same engine: checkpoint files,
-/// with their indexes in sled.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Engine {
-    /// The engine name `sled`.
-    #[default]
-    Sled,
-    /// The engine name `redb`, which now behaves the same as `sled`.
-    Redb,
-}
-
-impl Engine {
-    /// Returns the engine with the given name, or `None` if the name is unknown.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        [Self::Sled, Self::Redb].into_iter().find(|engine| engine.to_string() == name)
-    }
-}
-
-impl fmt::Display for Engine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Sled { "sled" } else { "redb" })
-    }
-}
 
 /// A sled database in which a node persists the indexes of its small checkpoint files, with one ordered key-value tree
 /// per replica. Clones share the same database.
@@ -112,24 +85,12 @@ impl State {
 impl IndexStore {
     /// Opens the index store under `root`, or starts with an empty store if the existing one is unusable. This never
     /// fails: if the database can't be opened, every later call retries.
-    pub fn open(root: impl Into<PathBuf>, _engine: Engine) -> Self {
+    pub fn open(root: impl Into<PathBuf>) -> Self {
         let root = root.into();
         let state = State { generation: newest_generation(&root), root, database: None };
         let store = Self { state: Arc::new(Mutex::new(state)) };
         let _tried_again_later = store.ready();
         store
-    }
-
-    /// Does nothing. Kept for compatibility with programs written for release 0.1.1.
-    #[doc(hidden)]
-    pub fn begin_proof(&self, _tree: ReplicaId) {}
-
-    /// Always returns `None`, since this store has no file-backed trees. Kept for compatibility with programs written
-    /// for release 0.1.1.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn file_trees(&self) -> Option<Infallible> {
-        None
     }
 
     pub(super) fn flush(&self) -> Result<(), StoreError> {
@@ -243,7 +204,7 @@ mod tests {
     fn trees_are_isolated_survive_a_full_disk_and_are_replaced_after_a_panic() {
         let root = tempfile::tempdir().unwrap();
         let [one, two] = [1, 2].map(ReplicaId);
-        let store = IndexStore::open(root.path(), Engine::Redb);
+        let store = IndexStore::open(root.path());
         for tree in [one, two] {
             store.reset(tree).unwrap();
             store.write(tree, &[(b"a", Some(b"1")), (b"b", Some(b"2")), (b"c", Some(b"3")), (b"c", None)]).unwrap();

@@ -458,8 +458,6 @@ fn the_manual_lists_exactly_the_options_of_serve() {
         .filter(|line| line.starts_with("      --"))
         .filter_map(|it| it.split_whitespace().next())
         .collect();
-    // These two options have no effect, and are hidden from `--help`.
-    options.extend(["--engine", "--loops"]);
 
     listed.sort_unstable();
     options.sort_unstable();

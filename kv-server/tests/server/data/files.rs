@@ -31,16 +31,15 @@ async fn read_all(client: &Client, keys: &[Bytes], value_bytes: usize) {
 }
 
 #[tokio::test]
-async fn a_killed_node_serves_from_its_files_and_verifies_them_with_any_engine_setting() {
+async fn a_killed_node_serves_from_its_files_and_verifies_them() {
     let (mut cluster, client) = cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let mut keys = Vec::new();
-    for (round, on_files) in [true, true, false].into_iter().enumerate() {
+    for round in 0..3 {
         let before = data_files(&cluster, 1);
         keys.extend(fill(&client, &format!("{round}/"), 20, 12_000).await);
         client.delete(keys.remove(0)).await.unwrap();
         until(async || data_files(&cluster, 1).iter().any(|path| !before.contains(path))).await;
         cluster.kill(1).unwrap();
-        cluster.configure(1, |config| config.index_on_files = on_files).unwrap();
         cluster.restart(1).unwrap();
         cluster.ready().await.unwrap();
         read_all(&client, &keys, 12_000).await;

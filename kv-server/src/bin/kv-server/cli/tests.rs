@@ -141,16 +141,6 @@ fn missing_and_invalid_settings_are_reported() {
     assert!(message(&["--data", "d", "--join", " , "]).contains("is empty; pass --"));
     let one = ["--node", "1", "--cluster", "1=a:1", "--data", "d", "--durability", "maybe"];
     assert!(message(&one).contains("sync or async"));
-    let one = ["--node", "1", "--cluster", "1=a:1", "--data", "d", "--engine", "rocks"];
-    assert!(message(&one).contains("files, sled or redb"));
-}
-
-#[test]
-fn the_engine_and_the_loops_are_still_accepted() {
-    let config =
-        |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\ndata = 'd'\n{text}")).unwrap().config().unwrap();
-    let chosen = |text| Some(config(text)).map(|config| (config.index_on_files, config.loops));
-    assert_eq!((chosen(""), chosen("engine = 'files'\nloops = 3")), (Some((false, 1)), Some((true, 3))));
 }
 
 #[test]
@@ -180,7 +170,7 @@ fn a_configuration_file() {
     let full = "join = \"f:1,g:2\"\npeer = \"h:3\"\nnode = 2\ncluster = \"1=a:1,2=b:2\"\npeer_listen = 'x:1'\nclient = \"c:1\"\nclient_address = \"d:2\"\n\
                 http = \"e:3\"\ndata = \"/data\"\nshards = 6\nreplication = 3\ndurability = \"async\"\nzone = \"z\"\n\
                 weight = 2\ninsecure = true\nlog_level = \"info\"\ntick_ms = 20\nheartbeat_ticks = 2\n\
-                election_ticks = 10\ncheckpoint_ticks = 1_200\ndisk_reserve_bytes = 0x1000\nengine = \"redb\"\nunread_bytes_max = 0x1000_0000\nmemory_bytes = 1_000_000_000\n";
+                election_ticks = 10\ncheckpoint_ticks = 1_200\ndisk_reserve_bytes = 0x1000\nunread_bytes_max = 0x1000_0000\nmemory_bytes = 1_000_000_000\n";
     let nested = format!("node = {}", "[".repeat(500));
     // Maximum values, none of which may be multiplied or used as a size without a check.
     let huge = "node = 9223372036854775807\ncluster = '9223372036854775807=a:1'\nshards = 4294967295\nweight = 4294967295\n\
@@ -231,7 +221,6 @@ fn values_mean_the_same_however_they_were_typed_or_pasted() {
         ("--data", ["/no/such dir", "/no/such dir\r", "\"/no/such dir\""]),
         ("--zone", ["eu west-1", "eu\u{a0}west\u{2013}1\u{a0}", "“eu  west-1”"]),
         ("--durability", ["async", "ASYNC", " Async "]),
-        ("--engine", ["redb", "Redb", "REDB\r"]),
         ("--tls-mode", ["off", "OFF", "Off"]),
         ("--insecure", ["true", "TRUE\r", "1"]),
         ("--read-lease", ["false", "No", "off"]),
@@ -243,7 +232,7 @@ fn values_mean_the_same_however_they_were_typed_or_pasted() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kv.toml");
     let text = "node = 1\ncluster = ['1=a-1:1', '2=b:2']\nclient = 'a:3 '\ndata = '/no/such dir'\nzone = 'eu\u{a0}west-1'\n\
-                durability = 'ASYNC'\nengine = 'Redb'\ninsecure = 'yes'\nread_lease = 0\nsplit_bytes = 1_000_000";
+                durability = 'ASYNC'\ninsecure = 'yes'\nread_lease = 0\nsplit_bytes = 1_000_000";
     std::fs::write(&file, text).unwrap();
     assert_eq!(config(&[["--config", file.to_str().unwrap()], ["--zone", ""]]), clean);
 

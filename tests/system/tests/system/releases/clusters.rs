@@ -1,6 +1,6 @@
 //! Compatibility tests for clusters written by release 0.1.1 and later (see `tests/system/releases/make-cluster`), one
 //! per storage engine. All data must be intact when the cluster is opened, after it has upgraded to this build's level
-//! and accepted writes, and after it is killed again and restarted on another engine.
+//! and accepted writes, and after it is killed again and restarted.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -8,7 +8,7 @@ use kv_client::{
     Client, ClientBuilder, ErrorKind, Event, NodeId, Revision, Transaction,
     admin::{Limits, Rights, Standing},
 };
-use kv_server::{Config, disk::Engine, testing::TestCluster};
+use kv_server::{Config, testing::TestCluster};
 use kv_tests::harness::until;
 use serde_json::Value;
 
@@ -132,14 +132,12 @@ async fn write(client: &Client, folder: &Path) {
     client.transact((0..40).fold(transaction, |all, number| all.put(format!("app/{number}"), "since"))).await.unwrap();
 }
 
-async fn start(folder: &Path, engine: &str) -> TestCluster {
+async fn start(folder: &Path) -> TestCluster {
     let configure = |config: &mut Config| {
         let (zone, weight) = [("a", 1), ("b", 1), ("c", 1), ("d", 2)][usize::try_from(config.node.0).unwrap() - 1];
         config.shards = 4;
         config.zone = zone.to_owned();
         config.weight = weight;
-        config.engine = if engine == "redb" { Engine::Redb } else { Engine::Sled };
-        config.index_on_files = engine == "files";
         // Ensure that checkpoints are written at the new level during the test, and that no shard is split.
         config.settings.checkpoint_ticks = 20;
         config.settings.raise_ticks = 20;
@@ -148,18 +146,18 @@ async fn start(folder: &Path, engine: &str) -> TestCluster {
     TestCluster::start_secure_with(3, Some(folder.to_owned()), configure).await.unwrap()
 }
 
-async fn assert_opens_intact(release: &str, engine: &str, other: &str) {
+async fn assert_opens_intact(release: &str, engine: &str) {
     let folder = unpack(&format!("{release}/{engine}-cluster"));
     let folder = folder.path();
     let whole = async {
-        let cluster = start(folder, engine).await;
+        let cluster = start(folder).await;
         let client = check_all(&cluster, folder).await;
         until_newest_level(&client).await;
         write(&client, folder).await;
         until(WAIT, async || client.get("soon").await.unwrap().map_or(Ok(()), Err)).await.expect("the key expires");
         check_all(&cluster, folder).await;
         drop(cluster);
-        let cluster = start(folder, other).await;
+        let cluster = start(folder).await;
         let client = check_all(&cluster, folder).await;
         assert_eq!(client.scan_prefix("app/").await.unwrap().len(), 41);
         assert_eq!(client.increment("counter", 1).await.unwrap(), 43);
@@ -170,52 +168,52 @@ async fn assert_opens_intact(release: &str, engine: &str, other: &str) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_1_on_sled_opens_intact() {
-    assert_opens_intact("0.1.1", "sled", "redb").await;
+    assert_opens_intact("0.1.1", "sled").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_1_on_redb_opens_intact() {
-    assert_opens_intact("0.1.1", "redb", "files").await;
+    assert_opens_intact("0.1.1", "redb").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_1_on_files_opens_intact() {
-    assert_opens_intact("0.1.1", "files", "sled").await;
+    assert_opens_intact("0.1.1", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_2_opens_intact() {
-    assert_opens_intact("0.1.2", "files", "files").await;
+    assert_opens_intact("0.1.2", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_3_opens_intact() {
-    assert_opens_intact("0.1.3", "files", "files").await;
+    assert_opens_intact("0.1.3", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_4_opens_intact() {
-    assert_opens_intact("0.1.4", "files", "files").await;
+    assert_opens_intact("0.1.4", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_5_opens_intact() {
-    assert_opens_intact("0.1.5", "files", "files").await;
+    assert_opens_intact("0.1.5", "files").await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_cluster_of_0_1_6_opens_intact() {
-    assert_opens_intact("0.1.6", "files", "files").await;
+    assert_opens_intact("0.1.6", "files").await;
 }
 
 #[tokio::test]
 async fn a_cluster_of_0_1_7_opens_intact() {
-    assert_opens_intact("0.1.7", "files", "files").await;
+    assert_opens_intact("0.1.7", "files").await;
 }

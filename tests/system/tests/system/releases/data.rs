@@ -11,7 +11,7 @@ use std::{
 use flate2::read::GzDecoder;
 use kv_client::Client;
 use kv_core::level::Level;
-use kv_server::{disk::Engine, testing::TestCluster};
+use kv_server::testing::TestCluster;
 use kv_tests::harness::until;
 use tempfile::TempDir;
 
@@ -52,15 +52,12 @@ pub(super) async fn check(client: &Client, told: &str) {
 }
 
 #[tokio::test]
-async fn data_of_0_1_0_opens_intact_on_either_engine_and_rises_to_the_newest_level() {
+async fn data_of_0_1_0_opens_intact_and_rises_to_the_newest_level() {
     for name in ["sled-stopped", "sled-killed", "redb-stopped", "redb-killed"] {
         let folder = unpack(&format!("0.1.0/{name}"));
         fs::rename(folder.path().join(name), folder.path().join("1")).unwrap();
-        let (own, other) =
-            if name.starts_with("sled") { (Engine::Sled, Engine::Redb) } else { (Engine::Redb, Engine::Sled) };
-        for engine in [own, other] {
+        for start in 1..=2 {
             let mut cluster = TestCluster::start_with(1, Some(folder.path().to_owned()), |config| {
-                config.engine = engine;
                 config.shards = 2;
                 config.replication = 1;
                 config.settings.raise_ticks = 4;
@@ -68,10 +65,10 @@ async fn data_of_0_1_0_opens_intact_on_either_engine_and_rises_to_the_newest_lev
             .await
             .unwrap();
             let client = cluster.client().await.unwrap();
-            check(&client, &format!("{name} on {engine:?}")).await;
+            check(&client, &format!("{name}, start {start}")).await;
             until_newest_level(&client).await;
             client.put("since", "then").await.unwrap();
-            check(&client, &format!("{name} on {engine:?}, raised")).await;
+            check(&client, &format!("{name}, start {start}, raised")).await;
             cluster.kill(1).unwrap();
         }
     }

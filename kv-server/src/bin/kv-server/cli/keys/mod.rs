@@ -11,7 +11,7 @@ use kv_core::{
     bootstrap::IDENTITY_PATH,
     types::{ClusterId, Durability, NodeId},
 };
-use kv_server::{Config, Failure, Trouble, disk::Engine};
+use kv_server::{Config, Failure, Trouble};
 use serde::Deserialize;
 
 use super::{flag_values, toml_values};
@@ -225,9 +225,6 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_SHARDS_PER_NODE", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards_per_node: Option<usize>,
-    /// Has no effect: the values sled, redb and files all select the same storage engine [default: sled].
-    #[arg(long, env = "KV_ENGINE", hide = true)]
-    engine: Option<String>,
     /// Number of nodes to run in this process, from 1 to 64. Raise it only if a node's event loop saturates one core
     /// while others are idle [default: 1].
     ///
@@ -236,10 +233,6 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = flag_values::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     members: Option<u16>,
-    /// This option has no effect [default: 1]. To use more cores, set --members instead.
-    #[arg(long, env = "KV_LOOPS", hide = true, value_parser = flag_values::number::<usize>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
-    loops: Option<usize>,
     /// Approximate memory budget of the process, for example 512MiB [default: half of the memory of the cgroup or the
     /// machine].
     ///
@@ -287,7 +280,7 @@ impl Keys {
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, ui, ui_write, traces, http_hosts, http_origins, http_connections_max, watch_history_bytes,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes, merge_room, no_compression,
-            move_bytes_per_second, split_bytes, shards_per_node, engine, members, loops, memory_bytes, unread_bytes_max, connections_max)
+            move_bytes_per_second, split_bytes, shards_per_node, members, memory_bytes, unread_bytes_max, connections_max)
     }
 
     /// Normalizes the text, keyword and path settings, removing artefacts of typing and pasting such as stray quotes
@@ -308,7 +301,7 @@ impl Keys {
         }
 
         let tls = [&mut self.tls_mode, &mut self.client_certificates];
-        for key in [&mut self.durability, &mut self.engine, &mut self.audit].into_iter().chain(tls) {
+        for key in [&mut self.durability, &mut self.audit].into_iter().chain(tls) {
             *key = key.as_deref().map(flag_values::word);
         }
 
@@ -417,16 +410,7 @@ impl Keys {
             Some("async") => Durability::Async,
             Some(other) => return Err(config_error(format!("durability is `{other}`; it must be sync or async"))),
         };
-        match self.engine.as_deref() {
-            None => {}
-            Some("files") => config.index_on_files = true,
-            Some(name) => {
-                let unknown = || config_error(format!("the engine is `{name}`; it must be files, sled or redb"));
-                config.engine = Engine::named(name).ok_or_else(unknown)?;
-            }
-        }
 
-        config.loops = self.loops.unwrap_or(config.loops);
         config.zone = self.zone.unwrap_or_default();
         config.weight = self.weight.unwrap_or(config.weight);
         config.sets_weight = self.weight.is_some();
