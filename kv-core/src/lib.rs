@@ -67,10 +67,6 @@ pub use self::{
     turn::{inbox, io, message, settings},
 };
 
-// Alias for compatibility with released code that uses the old module name.
-#[doc(hidden)]
-pub use self::membership::bootstrap as founding;
-
 /// Backups and restores: their requests, the consistent cut across shards, and the reader for backup files.
 pub mod backup {
     #[cfg(feature = "files")]

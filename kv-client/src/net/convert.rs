@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_core::{
-    command::{Action, Condition, explain_older_refusal},
+    command::{Action, Condition},
     error::{Error as CoreError, ErrorKind as CoreKind, Outcome},
     scan::Found,
     snapshot::SnapshotAnswer,
@@ -170,9 +170,7 @@ fn items_in(request: &v1::ExecuteRequest) -> usize {
 pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
     use v1::result::Result as Wire;
     let answer = match (result.ok_or_else(mismatch)?, asked) {
-        // The client already validated keys and TTLs, so a complaint about them means that the node runs an older
-        // version.
-        (Wire::Error(detail), _) => return Err(explain_older_refusal(error_from_wire(detail))),
+        (Wire::Error(detail), _) => return Err(error_from_wire(detail)),
         (Wire::Get(response), Operation::Get { read: KeyRead::Entry, .. }) => Some(Answer::Read(Read {
             entry: response.entry.map(entry),
             revision: Revision(response.revision),

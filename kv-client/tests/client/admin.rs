@@ -193,20 +193,12 @@ async fn a_leadership_transfer_is_permanent_if_the_version_supports_it() {
 }
 
 #[tokio::test]
-async fn nodes_of_an_older_version_are_named() {
+async fn a_node_that_does_not_know_an_operation_is_named() {
     let cluster = four_node_cluster();
-    cluster.store.lock().map.level = 1;
-    cluster.store.lock().members.released = [2, 3].into();
-    let admin = cluster.client().await.admin();
-    let error = admin.drain(NodeId(1)).await.unwrap_err();
-    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied));
-    assert!(error.to_string().starts_with("nodes 2 and 3 run an older version"), "{error}");
-
-    // The map's level may be too new for a node that was restarted with its old version.
-    cluster.store.lock().map.level = 2;
     cluster.store.lock().members.released = [1].into();
+    let admin = cluster.client().await.admin();
     let error = admin.drain(NodeId(2)).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied));
     assert!(error.to_string().starts_with("node 1 runs an older version"), "{error}");
 }
 

@@ -479,11 +479,6 @@ fn invalid_membership_commands_report_their_cause() {
         assert_eq!(code(&output), 2, "{output:?}");
         assert!(text(&output.stderr).contains(cause), "{output:?}");
     }
-    cluster.store.lock().map.level = 1;
-    cluster.store.lock().members.released = [3].into();
-    let old = kv(&cluster, &["node", "drain", "2"]);
-    assert_eq!(code(&old), 1, "{old:?}");
-    assert!(text(&old.stderr).contains("node 3 runs an older version"), "{old:?}");
 }
 
 #[test]

@@ -213,17 +213,6 @@ async fn ready_needs_only_permission_to_read_its_prefix() {
 }
 
 #[tokio::test]
-async fn ready_reads_from_every_shard_of_nodes_without_scans() {
-    let cluster = fake::Cluster::start(1);
-    connect(&cluster.url()).await.ready().await.unwrap();
-
-    let store = cluster.store.lock();
-    let gets = store.seen.iter().filter(|seen| matches!(seen.op.operation, Some(v1::op::Operation::Get(_))));
-    let shards: std::collections::BTreeSet<_> = gets.map(|seen| seen.op.shard).collect();
-    assert_eq!(shards, [1, 2, 3].into());
-}
-
-#[tokio::test]
 async fn ready_reports_the_failures_of_an_in_memory_store_and_writes_nothing() {
     let kv = MemoryKv::new();
     kv.fail(Failure::new(ErrorKind::Internal).writes().always());

@@ -61,10 +61,6 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// The name of [`Self::NotLeader`] in release 0.1.0, kept for source compatibility.
-    #[allow(non_upper_case_globals, reason = "it was a variant")]
-    pub const NotOwner: Self = Self::NotLeader;
-
     /// All error kinds.
     pub const ALL: [Self; 13] = [
         Self::NotLeader,

@@ -13,17 +13,13 @@ use kv_proto::{
     v1::{self, cluster_client::ClusterClient},
 };
 use tokio::time::timeout;
-use tonic::{Code, transport::Channel};
+use tonic::transport::Channel;
 
 use super::status;
 use crate::{convert::id_to_wire, net::dial::PingFrequency, shared::Shared};
 
 /// Timeout for one node's status response, so that a hung node doesn't hide the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
-
-/// The error shown instead of a node's status if the node runs an older release and uses TLS. Such a node only reports
-/// its status to clients, so other nodes can't poll it.
-pub(crate) const TOO_OLD: &str = "its version is too old";
 
 /// A connection to a node, possibly still being opened. Successive status polls share it, because connecting may take
 /// longer than one poll.
@@ -56,7 +52,6 @@ async fn ask(
     match client.status(v1::StatusRequest {}).await.map(tonic::Response::into_inner) {
         Ok(status) if status.incarnation == id_to_wire(node.incarnation.0) => Ok(status),
         Ok(_) => Err(ADDRESS_TAKEN.to_owned()),
-        Err(refusal) if refusal.code() == Code::Unimplemented => Err(TOO_OLD.to_owned()),
         Err(refusal) => Err(refusal.message().to_owned()),
     }
 }

@@ -26,8 +26,8 @@ pub(crate) use self::{
     error::{UNKNOWN_CALL, bounded_status, error_from_status, error_to_status, refused_call, unknown_call},
     heartbeats::HeartbeatRow,
     operation::{
-        UNKNOWN_OPERATION, answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire,
-        position_of, read_bytes, stamp_of,
+        answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire, position_of, read_bytes,
+        stamp_of,
     },
     peer::{FromPeer, batch_from_wire, bootstrap_to_wire, message_count, message_to_wire, slow_reason_to_wire},
     read::{ScanConsistency, page_request_to_wire, scan_from_wire},

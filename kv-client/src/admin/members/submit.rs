@@ -55,10 +55,6 @@ impl Submitter<'_> {
     /// Submits an operation, and returns the cluster state in which it will be complete.
     pub(crate) async fn submit(&self, what: &Request) -> Result<Goal> {
         let layout = fetch_cluster_detail(self.cluster).await?.layout;
-        // All versions support leadership transfers.
-        if !matches!(what, Request::TransferLeadership { .. }) {
-            layout.check_level()?;
-        }
         self.submit_with_layout(&layout, what).await.map_err(|error| {
             if !error.is_transient()
                 || layout.supports_membership_changes()

@@ -299,24 +299,6 @@ impl Layout {
         self.level >= MEMBERSHIP_CHANGE_LEVEL
     }
 
-    /// Checks that no outdated node prevents membership changes.
-    ///
-    /// # Errors
-    /// Fails with `Unsupported` if nodes must be upgraded before the membership can change.
-    pub(crate) fn check_level(&self) -> Result<()> {
-        let old: Vec<_> = self.nodes.iter().filter(|node| node.is_too_old == Some(true)).collect();
-        if self.supports_membership_changes() || old.is_empty() {
-            return Ok(());
-        }
-        let nodes: Vec<_> = old.iter().map(|node| node.node).collect();
-        let (run, them) = if nodes.len() == 1 { ("runs", "it") } else { ("run", "them") };
-        let message = format!(
-            "{} {run} an older version, which does not support membership changes; upgrade {them} first",
-            node_names(&nodes)
-        );
-        Err(Error::not_applied(ErrorKind::Unsupported, message))
-    }
-
     /// Returns the cluster member with the given id.
     ///
     /// # Errors

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_core::{
     range::{KeyRange, successor},
-    ring,
     scan::{PageRequest, Scan},
     shard_map::{Arc, ShardMap},
     types::ShardId,
@@ -24,13 +23,9 @@ use crate::{
     api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Result},
-        operation::{KeyRead, Operation, key_of},
         types::Consistency,
     },
 };
-
-/// Maximum number of candidates to hash when searching for a key in a given shard.
-const KEY_CANDIDATES_MAX: u32 = 100_000;
 
 /// A readiness check, created by [`Client::ready`](crate::Client::ready).
 #[derive(Clone, Debug)]
@@ -83,23 +78,12 @@ impl ReadyCheck {
 
     /// Reads from the shard that owns the start of `arc`, and returns the part of `arc` that this shard owns.
     async fn read(&self, arc: Arc, deadline: Instant) -> Result<Arc> {
-        let time_left = || Some(deadline.saturating_duration_since(Instant::now()));
-        let consistency = Consistency::Linearizable;
-
         // The range holds at most one key, so the cost doesn't depend on the shard's data.
         let range = KeyRange { from: self.prefix.clone(), to: Some(successor(&self.prefix)) };
         let scan = Scan { range, reverse: false, keys_only: true };
         let request = PageRequest { scan, arc, count_max: 1, bytes_max: 1, entry_bytes_max: None, totals: None };
-        let unsupported = match read_page(&self.backend, request, consistency, time_left()).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => error,
-            page => return page.map(|page| page.arc),
-        };
-
-        // Release 0.1.0 has no scans. It has no splits either, so a get of any key in the arc covers the whole arc.
-        let mut keys = (0..KEY_CANDIDATES_MAX).map(|number| [&self.prefix[..], number.to_string().as_bytes()].concat());
-        let key = keys.find(|key| arc.contains(ring::position(key))).ok_or(unsupported)?;
-        self.backend.run(Operation::Get { key: key_of(&key)?, consistency, read: KeyRead::Entry }, time_left()).await?;
-        Ok(arc)
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        Ok(read_page(&self.backend, request, Consistency::Linearizable, Some(time_left)).await?.arc)
     }
 }
 

@@ -46,7 +46,7 @@ impl Cluster {
 
         let mut refusal = None;
         loop {
-            let next = execution.next().await.map_err(|error| explain_opening(error, refusal.as_deref()))?;
+            let next = execution.next().await.map_err(|error| with_refusal(error, refusal.as_deref()))?;
             let Next::Send(sending) = next else { continue };
             if is_abandoned() {
                 return Err(execution.failure(ErrorKind::Timeout, "the caller is no longer waiting for the snapshot"));
@@ -138,15 +138,5 @@ impl Cluster {
                 congested("too many operations are queued for one node").into()
             }
         })
-    }
-}
-
-fn explain_opening(error: Error, refusal: Option<&str>) -> Error {
-    match error.kind() {
-        ErrorKind::Unsupported => {
-            let message = "snapshots need level 5, and a node runs an older version; upgrade all nodes first";
-            Error::not_applied(ErrorKind::Unsupported, message)
-        }
-        _ => with_refusal(error, refusal),
     }
 }

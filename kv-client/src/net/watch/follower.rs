@@ -17,7 +17,7 @@ use kv_proto::{
     v1::{self, kv_client::KvClient},
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::connections::{Connection, Connections};
 use crate::{
@@ -125,9 +125,6 @@ struct FailureState {
     /// The nodes with which the TLS handshake failed because a certificate was rejected. Failures are tracked per node,
     /// because one node's certificate may have expired while the other nodes still work.
     failed_handshakes: BTreeSet<NodeId>,
-    /// Whether any attempt to start the watch failed with an error other than `Unsupported`. If so, the cluster may
-    /// support watches, and retrying is worthwhile.
-    is_supported: bool,
     /// Whether a node cancelled the watch during the current series of failures.
     ///
     /// If so, the resumed watch must run for `SERVER_CANCEL_TIMEOUT` before it counts as healthy. Receiving events is
@@ -172,7 +169,6 @@ impl Follower {
     fn record_failure(&mut self, error: Error) -> Result<()> {
         let failures = &mut self.failures;
         failures.denials += u32::from(error.kind() == ErrorKind::Denied);
-        failures.is_supported |= error.kind() != ErrorKind::Unsupported;
         // The node may have an outdated user table, so retry once after a denial.
         if error.kind() == ErrorKind::Invalid || failures.denials > 1 {
             return Err(error);
@@ -195,11 +191,6 @@ impl Follower {
         loop {
             if let Some(connection) = self.connections.take(&self.cluster, &self.failures.tried) {
                 return Ok(connection);
-            }
-            // All nodes were tried and none supports watches, so another round wouldn't help.
-            if let Some(last) = self.failures.last.as_ref().filter(|_| !self.has_started && !self.failures.is_supported)
-            {
-                return Err(last.clone());
             }
 
             let has_no_node = std::mem::take(&mut self.failures.tried).is_empty();
@@ -268,11 +259,7 @@ impl Follower {
 /// Converts the gRPC status of a failed watch call into an error. Marks the connection as broken after a denial or a
 /// transport failure.
 fn status_error(connection: &Connection, status: &Status) -> Error {
-    if status.code() == Code::Unimplemented {
-        let message =
-            format!("node {} runs an older version, which does not support watches; upgrade it first", connection.node);
-        Error::not_applied(ErrorKind::Unsupported, message)
-    } else if convert::is_denial(status) {
+    if convert::is_denial(status) {
         // Force a new connection, which presents the client certificate again.
         connection.mark_broken();
         Error::not_applied(ErrorKind::Denied, format!("{}: {}", connection.address, status.message()))

@@ -32,7 +32,7 @@ fn failed(kind: v1::ErrorKind, denied: bool) -> v1::WatchResponse {
 }
 
 #[tokio::test]
-async fn nodes_of_the_first_release_are_unsupported() {
+async fn an_operation_that_a_node_does_not_know_is_unsupported() {
     let cluster = Cluster::start(2);
     let client = cluster.client().await;
     let errors = [
@@ -42,7 +42,7 @@ async fn nodes_of_the_first_release_are_unsupported() {
         client.increment("a", 1).await.err(),
         client.transact(Transaction::new().delete("a")).await.err(),
         client.scan(..).await.err(),
-        with_timeout(client.watch(..).deadline(HOUR)).await.err(),
+        client.snapshot(..).await.err(),
         with_timeout(client.lock("a")).await.err(),
     ];
     for error in errors.map(Option::unwrap) {

@@ -64,12 +64,6 @@ async fn skip(time: Duration) {
 }
 
 #[tokio::test]
-async fn an_older_node_gives_an_error_that_names_the_level() {
-    let cluster = Cluster::start(1);
-    assert_fails(cluster.client().await.snapshot(..).await, ErrorKind::Unsupported, "level 5");
-}
-
-#[tokio::test]
 async fn a_scan_keeps_its_snapshot_renewed_and_closes_it_when_dropped() {
     let cluster = answering(|_, action| default_response(action));
     let scan = cluster.client().await.snapshot(..).await.unwrap().scan(..).stream();

@@ -24,9 +24,6 @@ pub use identity_file::{
 };
 pub use joiner_file::{Admittance, JoinerFile, StoredIdentity};
 pub use message::{Announcement, BootstrapMessage, BootstrapRefusal};
-// Alias for compatibility with released code that uses the old type name.
-#[doc(hidden)]
-pub use record::BootstrapRecord as FoundingRecord;
 pub use record::{
     BootstrapRecord, BootstrapSettings, ConfigurationDigest, MEMBERS_MAX, Member, Placement, REPLICATION_DEFAULT,
     REPLICATION_MAX, SHARDS_DEFAULT, SHARDS_MAX, WEIGHT_MAX, configuration,

@@ -48,9 +48,6 @@ pub use self::{
 };
 pub use super::bootstrap::lost_directory_advice;
 pub use crate::membership::identity::incarnation::ClusterIncarnation;
-/// The name of `ClusterIncarnation` in release 0.1.1, kept for compatibility.
-#[doc(hidden)]
-pub use crate::membership::identity::incarnation::ClusterIncarnation as Life;
 
 /// The identity of a node that belongs to a bootstrapped cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

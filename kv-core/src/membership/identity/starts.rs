@@ -126,13 +126,6 @@ impl Starts {
         self.refused_by = Some(by);
     }
 
-    /// The name of [`Self::cluster_incarnation`] in release 0.1.1, kept for compatibility.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn life(&self) -> ClusterIncarnation {
-        self.cluster_incarnation
-    }
-
     /// Returns the cluster incarnation that this data directory belongs to.
     #[must_use]
     pub fn cluster_incarnation(&self) -> ClusterIncarnation {

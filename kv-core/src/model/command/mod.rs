@@ -23,7 +23,6 @@ pub use super::counter;
 pub use super::transaction::{self, Lifetime, Mutation, SessionStamp, Transacted, Transaction};
 use crate::model::{
     backup::{Noted, NotesUpdate},
-    error::{Error, ErrorKind},
     leap::Leap,
     level::Level,
     shard_map::{DroppedChild, NodeDescription, Split},
@@ -286,25 +285,6 @@ impl Action {
     pub fn is_extended(&self) -> bool {
         !matches!(self, Self::Put(_) | Self::Delete)
     }
-}
-
-/// Replaces the misleading "invalid request" error that an older node returns for a newer feature with one that asks
-/// for an upgrade. Other errors are returned unchanged.
-///
-/// Requests that use such a feature are deliberately encoded to look invalid to an older node. If they weren't, the
-/// node would silently ignore the new field.
-#[must_use]
-pub fn explain_older_refusal(error: Error) -> Error {
-    let has_message = |text| error.kind() == ErrorKind::Invalid && error.message().starts_with(text);
-    let missing_feature = if has_message("a time to live is between") || has_message("the key is empty") {
-        "keep or remove a deadline"
-    } else if has_message("the command on a topic has no action that this version knows") {
-        "do this with a topic"
-    } else {
-        return error;
-    };
-    Error::invalid(format!("a node runs an older version that can't {missing_feature}; upgrade all nodes first"))
-        .with_outcome(error.outcome())
 }
 
 /// The precondition of a write, checked when the write is applied.

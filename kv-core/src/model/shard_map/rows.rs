@@ -149,12 +149,6 @@ impl ShardRow {
         self.replicas.first().map(|place| place.node)
     }
 
-    /// The name of [`Self::preferred_leader`] in release 0.1.0, kept for source compatibility.
-    #[must_use]
-    pub fn owner(&self) -> Option<NodeId> {
-        self.preferred_leader()
-    }
-
     /// Returns the nodes that hold the shard's replicas, with the preferred leader first.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {

@@ -130,13 +130,6 @@ pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
 }
 
 impl StateHeader {
-    /// Alias of [`Self::is_leftover`], kept for compatibility with release 0.1.1.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_stray(&self, key: &[u8]) -> bool {
-        self.is_leftover(key)
-    }
-
     /// Returns whether the record with this key is left over from a shard split. Such a record belongs to a child shard
     /// that now serves independently, and remains here until a `Discard` command deletes it.
     #[must_use]

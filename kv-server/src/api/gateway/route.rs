@@ -8,7 +8,6 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use kv_client::forward::Forwarder;
 use kv_core::{
-    command::explain_older_refusal,
     error::{Error, ErrorKind, Outcome, RETRY_IMMEDIATELY_MS},
     io::{Answer, Operation},
     router::{OperationKind, Relay, Remedy, Retry},
@@ -120,7 +119,7 @@ impl<'a> Route<'a> {
         let result = tokio::select! {
             biased;
             error = revoked => Err(error),
-            result = answered => result.map_err(explain_older_refusal),
+            result = answered => result,
         };
 
         if let Some(charge) = charge {

@@ -29,10 +29,6 @@ use kv_proto::{
 
 use super::{read::consistency_from_wire, snapshot::snapshot_request_from_wire};
 
-/// A phrase that every release includes in its error message for an unknown operation. A node looks for it to detect
-/// that a peer's release is too old for the operation.
-pub(crate) const UNKNOWN_OPERATION: &str = "this version knows";
-
 /// Decodes an operation received on a batch stream.
 pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Operation, Error> {
     match operation {
@@ -77,10 +73,11 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
             Ok(Operation::Snapshot(Box::new(snapshot_request_from_wire(*request)?)))
         }
 
-        None => Err(Error::invalid(format!(
-            "an unknown operation; {UNKNOWN_OPERATION} get, put, delete, open_session, wait_durable, page, put_with_ttl, \
+        // Clients recognize the first three words, and report the error as `Unsupported`.
+        None => Err(Error::invalid(
+            "an unknown operation; this version knows get, put, delete, open_session, wait_durable, page, put_with_ttl, \
              renew, get_ttl, increment, transact, changes, execute, await_messages and snapshot",
-        ))),
+        )),
     }
 }
 

@@ -43,7 +43,7 @@ fn keep_ttl_requests_are_rejected_by_a_node_that_ignores_their_fields() {
     };
     for (known, ignored) in requests(true).into_iter().zip(requests(false)) {
         assert_eq!(known.unwrap().level(), kv_core::level::Level::KEPT_DEADLINES);
-        assert!(refused(ignored.map_err(kv_core::command::explain_older_refusal)).contains("older version"));
+        assert!(!refused(ignored).is_empty());
     }
     let both = v1::PutWithTtlRequest { put: Some(put("k")), ttl_ms: 1, keep_ttl: true };
     assert!(refused(put_with_ttl_from_wire(both)).contains("both"));

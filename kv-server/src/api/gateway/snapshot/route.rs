@@ -5,7 +5,6 @@ use std::time::Duration;
 use kv_core::{
     error::{Error, ErrorKind, Outcome, RETRY_SOON_MS},
     io::{Answer, Operation, Request, SnapshotRequest},
-    level::Level,
     snapshot::{Loss, SnapshotAnswer},
     types::{Epoch, NodeId, RequestId, ShardId, Time, UserId},
 };
@@ -14,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::{
     api::gateway::{Gateway, relay::RemoteOperation, route::Reply},
-    convert::{UNKNOWN_OPERATION, snapshot_request_to_wire},
+    convert::snapshot_request_to_wire,
     support::clock,
 };
 
@@ -119,14 +118,9 @@ impl SnapshotRoute {
         let forwarder = self.gateway.forwarder(&call);
         let timeout = Duration::from_micros(self.deadline.micros_since(clock::now()));
         let remote = RemoteOperation { to: node, shard, user: self.user, call, timeout, fails_if_unresponsive: false };
-        match remote.send(epoch.unwrap_or(Epoch(0)), shared, forwarder).await {
-            Ok(v1::result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(SnapshotReply::State),
-            Ok(read) => Ok(SnapshotReply::Read(Reply::Remote(read))),
-            Err(error) if error.message().contains(UNKNOWN_OPERATION) => Err(Error::invalid(format!(
-                "snapshots need level {}, and node {node} runs an older version; upgrade all nodes first",
-                Level::SNAPSHOTS
-            ))),
-            Err(error) => Err(error),
+        match remote.send(epoch.unwrap_or(Epoch(0)), shared, forwarder).await? {
+            v1::result::Result::Snapshot(state) => snapshot_answer_from_wire(state).map(SnapshotReply::State),
+            read => Ok(SnapshotReply::Read(Reply::Remote(read))),
         }
     }
 }

@@ -18,7 +18,7 @@ use kv_core::{
 use kv_proto::v1;
 
 use super::charts::{self, POINTS_MAX, RingSegment, State};
-use crate::{admin::member_status::TOO_OLD, support::clock};
+use crate::support::clock;
 
 pub(super) struct View {
     /// The node that collected this cluster status. The next field, `seconds`, is the Unix time at which it did so.
@@ -126,25 +126,14 @@ impl View {
         self.shards() - self.shards_in(&State::Unserved)
     }
 
-    /// Returns whether the cluster status is incomplete because some nodes run a release that is too old to report
-    /// their status. Without this check, their shards would appear to be lost.
-    pub(super) fn is_partial(&self) -> bool {
-        self.layout().nodes.iter().any(|node| node.report.as_ref().is_err_and(|reason| reason == TOO_OLD))
-    }
-
     /// Returns the CSS class for the cluster's overall health, based on the most severe problem that the health checks
     /// found.
     pub(super) fn class(&self) -> &'static str {
-        if self.is_partial() {
-            "busy"
-        } else {
-            self.checkup.findings.first().map_or("ok", |worst| worst.severity.name())
-        }
+        self.checkup.findings.first().map_or("ok", |worst| worst.severity.name())
     }
 
     pub(super) fn headline(&self) -> String {
         match (self.shards() - self.served(), self.checkup.findings.len() as u64) {
-            _ if self.is_partial() => "Being upgraded".to_owned(),
             (0, 0) => "Healthy".to_owned(),
             _ if self.layout().restoring.is_some() => "Closed for a restore".to_owned(),
             (0, findings) => format!("Serving, with {}", count(findings, "finding")),
