@@ -469,8 +469,12 @@ async fn a_node_that_missed_the_answer_asks_again_and_gets_the_same_id() {
     cluster.kill(2).unwrap();
     let mut files = RealFiles::open(cluster.data(2)).unwrap();
     let Ok(Some(StoredIdentity::Joiner(joined))) = StoredIdentity::load(&mut files) else { panic!("it has joined") };
-    // Simulate a crash before the node stored the join response.
+    // Simulate a crash before the node stored the join response. It marks its directories only after that.
     JoinerFile { admittance: None, ..joined.clone() }.store(&mut files).unwrap();
+    let marker = format!("owner-{}-2", joined.admittance.as_ref().unwrap().record.cluster_id());
+    for part in ["log", "checkpoints"] {
+        fs::remove_file(cluster.data(2).join(part).join(&marker)).unwrap();
+    }
     cluster.restart(2).unwrap();
     ready(&cluster).await;
     assert_eq!(cluster.server(2).unwrap().node(), Some(NodeId(2)));
