@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kv_client::{Client, Consistency};
+use kv_proto::v1;
 
 use crate::fake::Cluster;
 
@@ -18,6 +19,17 @@ fn cluster() -> Cluster {
 async fn in_zone(cluster: &Cluster, zone: &str) -> Client {
     let builder = Client::builder().url(&format!("{}?zone={zone}", cluster.url())).unwrap();
     builder.deadline(Duration::from_secs(20)).connect().await.unwrap()
+}
+
+/// Starts a watch that is rejected as invalid, and returns the node that the client asked first.
+async fn first_node_of_a_watch(cluster: &Cluster, client: &Client) -> u64 {
+    let error = Some(v1::ErrorDetail { kind: v1::ErrorKind::Invalid.into(), ..Default::default() });
+    let rejection = v1::WatchResponse { id: 1, news: v1::WatchNews::Failed.into(), error, ..Default::default() };
+    cluster.store.lock().watches.push_back(vec![rejection]);
+    cluster.store.lock().watched.clear();
+
+    client.watch_prefix("a").await.unwrap_err();
+    cluster.store.lock().watched[0].0
 }
 
 #[tokio::test]
@@ -40,10 +52,8 @@ async fn stale_and_bounded_reads_stay_in_the_zone_while_it_answers() {
 async fn a_watch_tries_its_zone_first() {
     let cluster = cluster();
     for (node, zone) in (1..).zip(["a", "b", "c"]) {
-        cluster.store.lock().watched.clear();
         let client = in_zone(&cluster, zone).await;
-        assert!(client.watch_prefix("a").await.is_err(), "each of these nodes refuses it");
-        assert_eq!(cluster.store.lock().watched[0].0, node);
+        assert_eq!(first_node_of_a_watch(&cluster, &client).await, node);
     }
 }
 
@@ -52,8 +62,7 @@ async fn the_builder_sets_the_zone_like_the_url() {
     let cluster = cluster();
     let builder = Client::builder().url(&cluster.url()).unwrap().zone("c");
     let client = builder.deadline(Duration::from_secs(20)).connect().await.unwrap();
-    assert!(client.watch_prefix("a").await.is_err(), "each of these nodes refuses it");
-    assert_eq!(cluster.store.lock().watched[0].0, 3);
+    assert_eq!(first_node_of_a_watch(&cluster, &client).await, 3);
 }
 
 #[test]

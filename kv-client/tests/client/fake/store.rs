@@ -83,7 +83,7 @@ pub struct Store {
     /// Number of operations in each batch message received.
     pub messages: Vec<usize>,
     /// Scripted responses for upcoming watch streams, one list per stream. Once all lists are used up, the nodes reject
-    /// watches as unimplemented, as release 0.1.0 does.
+    /// watches as unimplemented, and the client keeps retrying.
     pub watches: VecDeque<Vec<v1::WatchResponse>>,
     /// Whether a fake node keeps a watch stream open and idle after sending its scripted responses, instead of closing
     /// it.
