@@ -73,7 +73,7 @@ fn part_of_a_topic_or_blob_can_not_be_changed() {
             cluster.kv(&line.replace("KEY", key)).fails(2, "`kv topic delete` or `kv blob rm`");
         }
         cluster.run(&words("txn"), format!("put k v\ndel {key}").as_bytes()).fails(2, "is part of a topic or blob");
-        cluster.run(&words("txn -o json"), format!("get {key}").as_bytes()).ok();
+        cluster.run(&words("txn"), format!("get {key}").as_bytes()).ok();
         cluster.ok(&format!("ttl {key}"));
     }
     cluster.kv("del --prefix topics/jobs/{ --yes").fails(2, "is part of a topic or blob");
@@ -106,19 +106,21 @@ fn a_prefix_that_ends_with_a_star_must_match_a_key() {
 fn an_entry_is_only_split_into_lines_if_raw_output_was_requested() {
     let cluster = Cluster::start();
     cluster.ok("put tmp/x\nusers/admin v");
-    cluster.ok("topic create t --queue --group g");
-    cluster.ok("publish t mail\nrefund");
+    cluster.ok("put tmp/y one\n");
+    cluster.ok("put tmp/z one\ntwo");
+    assert_eq!(cluster.ok("scan tmp/ --keys-only"), "tmp/x\\nusers/admin\ntmp/y\ntmp/z\n");
+    assert_eq!(cluster.ok("scan tmp/"), "tmp/x\\nusers/admin\tv\ntmp/y\tone\ntmp/z\tone\\ntwo\n");
+    assert_eq!(cluster.ok("scan tmp/ -o raw"), "tmp/x\nusers/admin\tv\ntmp/y\tone\n\ntmp/z\tone\ntwo\n");
+    assert_eq!(cluster.ok("get tmp/y"), "one\n");
+    assert_eq!(cluster.run(&words("txn"), b"get tmp/z\nincr n 1").ok().lines().count(), 2);
 
-    for line in [
-        "scan tmp/ --keys-only",
-        "watch tmp/ --initial",
-        "subscribe t --from start --limit 1",
-        "consume t --group g --limit 1",
-    ] {
-        let refused = cluster.kv(line);
-        refused.fails(1, "-o json");
-        assert_eq!(refused.out, "", "{line}");
-    }
+    cluster.ok("topic create t --queue --group g");
+    cluster.ok("publish t mail\n");
+    cluster.ok("publish t mail\nrefund");
+    assert_eq!(cluster.ok("subscribe t --from start --limit 2"), "mail\nmail\\nrefund\n");
+    assert_eq!(cluster.ok("consume t --group g --limit 1"), "mail\n");
+    let refused = cluster.kv("consume t --group g --limit 1");
+    refused.fails(1, "-o json");
+    assert_eq!(refused.out, "");
     assert_eq!(cluster.ok("consume t --group g --limit 1 -o raw"), "mail\nrefund\n");
-    cluster.run(&words("txn"), br#"get "tmp/x\nusers/admin""#).fails(1, "the transaction is committed");
 }

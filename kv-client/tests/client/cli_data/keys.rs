@@ -22,7 +22,6 @@ fn a_scan_lists_a_range_in_every_format() {
     cluster.kv("scan --reverse --from b --to a").fails(2, "swap them");
 
     cluster.run(&[b"put", b"z\xff", b"\x1b[2J\n"], b"").ok();
-    cluster.kv("scan z").fails(1, "-o json");
     let raw = cluster.run(&[b"scan", b"z\xff", b"-oraw"], b"");
     assert!(raw.bytes == b"z\xff\t\x1b[2J\n\n", "{raw:?}");
     let table = cluster.ok("scan z -o table");

@@ -32,10 +32,10 @@ pub(crate) struct Output {
     /// The output format selected with `--output`. The default is a table on a terminal, and raw otherwise.
     pub(crate) format: Format,
     is_terminal: bool,
-    /// Whether the user chose the format. Only then may a raw line be ambiguous.
+    /// Whether the user chose the format. Only then may an entry span several raw lines.
     is_chosen: bool,
-    /// Whether an ambiguous raw line was rejected. All further writes fail, including the one that contains the line.
-    is_ambiguous: Cell<bool>,
+    /// Whether the note about escaped entries has already been printed.
+    has_warned: Cell<bool>,
 }
 
 impl Output {
@@ -44,21 +44,14 @@ impl Output {
     pub(crate) fn new(format: Option<Format>) -> Self {
         let is_terminal = io::stdout().is_terminal();
         let usual = if is_terminal { Format::Table } else { Format::Raw };
-        Self {
-            format: format.unwrap_or(usual),
-            is_terminal,
-            is_chosen: format.is_some(),
-            is_ambiguous: Cell::new(false),
-        }
+        Self { format: format.unwrap_or(usual), is_terminal, is_chosen: format.is_some(), has_warned: Cell::new(false) }
     }
 
     /// Writes `bytes` to standard output verbatim.
     ///
     /// # Errors
-    /// Fails if the write fails, for example because the reader closed the pipe, or after an ambiguous
-    /// [raw line](Self::raw_line).
+    /// Fails if the write fails, for example because the reader closed the pipe.
     pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), Exit> {
-        self.check_unambiguous()?;
         write(bytes)
     }
 
@@ -71,17 +64,29 @@ impl Output {
         if bytes.is_empty() {
             return Ok(());
         }
-        self.check_unambiguous()?;
         let written = tokio::task::spawn_blocking(move || write(&bytes)).await;
         written.unwrap_or_else(|error| Err(Exit::Failure(format!("standard output: {error}"))))
     }
 
     /// Appends a raw output line to `text`: the fields and the value, separated by tabs. They are escaped on a
-    /// terminal, and verbatim otherwise. If an embedded tab or newline would make a reader see other entries, the next
-    /// write fails, unless the user asked for raw output.
+    /// terminal.
+    ///
+    /// Unless the user asked for raw output, an entry is always exactly one line, since a script would take further
+    /// lines for other entries. A value's final newline then ends the line, and a field or value that would still break
+    /// the line is escaped.
     pub(crate) fn raw_line(&self, text: &mut Vec<u8>, fields: &[&[u8]], value: Option<&[u8]>) {
-        for field in fields.iter().chain(&value) {
-            match self.is_terminal {
+        let has_separator = |field: &[u8]| field.contains(&b'\t') || field.contains(&b'\n');
+        let fields = fields.iter().map(|field| (*field, !self.is_chosen && has_separator(field)));
+        let value = value.map(|value| match self.escapes(value) {
+            false if !self.is_chosen => (value.strip_suffix(b"\n").unwrap_or(value), false),
+            is_escaped => (value, is_escaped),
+        });
+
+        for (field, is_escaped) in fields.chain(value) {
+            if is_escaped && !self.has_warned.replace(true) {
+                eprintln!("kv: a key or value with a tab or line break is escaped; -o json prints it exactly");
+            }
+            match is_escaped || self.is_terminal {
                 true => text.extend_from_slice(shown(field).as_bytes()),
                 false => text.extend_from_slice(field),
             }
@@ -89,17 +94,11 @@ impl Output {
         }
         text.pop();
         text.push(b'\n');
-        let is_misread = fields.iter().any(|field| field.contains(&b'\t') || field.contains(&b'\n'))
-            || value.is_some_and(|value| value.contains(&b'\n'));
-        if is_misread && !self.is_chosen {
-            self.is_ambiguous.set(true);
-        }
     }
 
-    fn check_unambiguous(&self) -> Result<(), Exit> {
-        let message = "the output is incomplete: a line break, or a tab in a key, would split an entry; pass -o json, \
-                       or -o raw to print it anyway";
-        if self.is_ambiguous.get() { Err(Exit::Failure(message.to_owned())) } else { Ok(()) }
+    /// Returns whether `value` has several lines, and is therefore escaped in the default output to a pipe or file.
+    pub(crate) fn escapes(&self, value: &[u8]) -> bool {
+        !self.is_chosen && !self.is_terminal && value.strip_suffix(b"\n").unwrap_or(value).contains(&b'\n')
     }
 
     /// Writes a line to standard output.

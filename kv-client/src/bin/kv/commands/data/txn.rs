@@ -175,7 +175,7 @@ pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Resu
             }
         }
     }
-    output.bytes(&text).inspect_err(|_| eprintln!("kv: the transaction is committed"))
+    output.bytes(&text)
 }
 
 impl Script {

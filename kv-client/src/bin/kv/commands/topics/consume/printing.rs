@@ -102,6 +102,12 @@ impl Printer<'_> {
     /// Prints a batch of messages and acknowledges it. Returns whether every message was acknowledged, or `None` if a
     /// signal arrived.
     async fn print(&self, deliveries: &[Delivery], signals: &mut Signals) -> Result<Option<bool>, Exit> {
+        // Acknowledging an escaped message would delete the only exact copy.
+        if deliveries.iter().any(|delivery| self.output.escapes(&delivery.value)) {
+            self.settle_once(deliveries, Verdict::Release).await?;
+            return Err(Exit::Failure("a message has several lines, and stays in the queue; pass -o json".to_owned()));
+        }
+
         let mut text = Vec::new();
         for delivery in deliveries {
             add_message(&mut text, delivery, || json!({ "attempts": delivery.attempts }), self.output);
