@@ -18,7 +18,7 @@ const silenceMax = 8 * time.Second
 // watch sees each change of the counter once and in order, across any number of streams.
 func watch(stop context.Context, channel *grpc.ClientConn) error {
 	kv := pb.NewKvClient(channel)
-	request := &pb.WatchRequest{Id: 1, Range: &pb.KeyRange{Prefix: counterKey}, Initial: true, Generations: true}
+	request := &pb.WatchRequest{Id: 1, Range: &pb.KeyRange{Prefix: counterKey}, Initial: true}
 
 	for proceed(stop) {
 		failure, err := follow(stop, kv, request)

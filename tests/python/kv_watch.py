@@ -30,7 +30,7 @@ def watch(kv: ModuleType, nodes: list[Any], prefix: bytes, token: bytes = b"") -
     once you have handled it. The channels need the pings of OPTIONS, or the watch never leaves a node that hangs.
     """
     for node in itertools.cycle(nodes):
-        request = kv.WatchRequest(id=1, range=kv.KeyRange(prefix=prefix), after=token, initial=True, generations=True)
+        request = kv.WatchRequest(id=1, range=kv.KeyRange(prefix=prefix), after=token, initial=True)
         responses = node.Watch(iter([request]))
         try:
             for response in responses:

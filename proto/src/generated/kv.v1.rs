@@ -3967,9 +3967,8 @@ pub struct WatchRequest {
     /// Whether to omit the values from events.
     #[prost(bool, tag = "6")]
     pub keys_only: bool,
-    /// Whether the watch's resume tokens should include each shard's generation id. These ids let the watch detect that
-    /// the cluster was restored from copies of its data directories. Set this unless the tokens are passed to kv-client
-    /// 0.1.1, which decodes tokens and can't handle generation ids.
+    /// Ignored. Resume tokens always include each shard's generation id, with which a watch detects that the cluster was
+    /// restored from copies of its data directories. A node of release 0.1.7 includes these ids only if this is set.
     #[prost(bool, tag = "7")]
     pub generations: bool,
 }

@@ -16,7 +16,7 @@ use crate::model::{
 
 const FORMAT: u8 = 1;
 /// The format version of watch tokens that include generation ids. These random ids let a shard detect that the token's
-/// revisions were lost when the cluster was restored from disk copies. Release 0.1.1 can't decode this format.
+/// revisions were lost when the cluster was restored from disk copies.
 const FORMAT_WITH_GENERATIONS: u8 = 2;
 /// Maximum number of hash ranges in a watch token. It is twice the maximum number of shards, because a token may also
 /// hold the ranges of shards that were merged during a recovery from quorum loss.
@@ -99,14 +99,6 @@ impl WatchToken {
             Some(place) => place.after = Some(event.place),
             None => {}
         }
-    }
-
-    /// Returns the watch token without its generation ids, for older clients that can't decode them. These random ids
-    /// let a shard detect that the token's revisions were lost when the cluster was restored from disk copies.
-    #[must_use]
-    pub fn without_generations(mut self) -> Self {
-        self.positions.iter_mut().for_each(|place| place.generation = None);
-        self
     }
 
     fn format(&self) -> u8 {
@@ -214,7 +206,7 @@ mod tests {
         let released = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));
         let mut token = released.clone();
         token.positions[0].generation = Some(Generation(9));
-        assert_eq!(token.clone().without_generations().encode()[0], FORMAT);
+        assert_eq!(released.encode()[0], FORMAT);
         assert_eq!(WatchToken::decode(&released.encode()), Ok(released));
         let bytes = token.encode();
         assert_eq!(WatchToken::decode(&bytes), Ok(token.clone()));

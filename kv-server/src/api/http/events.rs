@@ -100,7 +100,6 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         .map_err(|error| invalid_start(last_id.is_some(), "after", error.message()))?;
 
     let request = v1::WatchRequest {
-        generations: true,
         range: Some(range),
         after: after.map(|token| token.encode()).unwrap_or_default(),
         initial: query.switch("initial")? || is_lost,

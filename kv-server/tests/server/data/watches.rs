@@ -287,3 +287,17 @@ async fn changes_of_other_keys_do_not_cost_a_token_its_history() {
     watches.start(v1::WatchRequest { after: token, ..watch(1, "k/") }).await;
     assert_eq!(sorted_keys(&watches.events(1).await.0), changed);
 }
+
+#[tokio::test]
+async fn tokens_can_detect_a_restore_from_copies_without_any_option() {
+    let (cluster, client) = cluster(1, 1, |_| {}).await;
+    let token_with = async |generations| {
+        let mut watches = Watches::open(node(&cluster, 1).await).await;
+        watches.start(v1::WatchRequest { generations, ..watch(1, "k/") }).await;
+        client.put("k/1", "v").await.unwrap();
+        watches.events(1).await.1
+    };
+    // The first byte is the token's format, which is 2 once the shard's level is high enough for generation ids.
+    until(async || token_with(true).await[0] == 2).await;
+    assert_eq!(token_with(false).await[0], 2);
+}

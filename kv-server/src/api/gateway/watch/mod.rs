@@ -62,9 +62,6 @@ struct OpenWatch {
     driver: Arc<WatchDriver>,
     reader: RangeReader,
     id: u64,
-    /// Whether the client supports generation ids in watch tokens. These are random ids with which a shard detects that
-    /// it was restored from an older copy of its data after the token was issued.
-    has_generations: bool,
     stage: Stage,
     mailbox: Arc<Mailbox>,
     /// The watch updates that the client hasn't consumed yet. The memory that they use is tracked in `memory_charge`.
@@ -101,7 +98,6 @@ impl WatchDriver {
         let id = request.id;
         let keys_only = request.keys_only;
         let token_bytes = request.after.len();
-        let has_generations = request.generations;
 
         let (range, start) = watch_from_wire(request)?;
         let map = shared.view.known_map()?;
@@ -149,7 +145,6 @@ impl WatchDriver {
             driver: Arc::clone(self),
             reader,
             id,
-            has_generations,
             stage,
             mailbox,
             updates,
@@ -322,7 +317,6 @@ impl OpenWatch {
                 if news == News::HistoryLost {
                     self.driver.shared.clients.watches.histories_lost.inc();
                 }
-                let token = if self.has_generations { token } else { token.without_generations() };
                 let response = news_to_wire(self.id, news, &token);
                 let event_bytes: usize = response.events.iter().map(|event| event.key.len() + event.value.len()).sum();
                 self.reader.authorize_and_charge(event_bytes + response.token.len())?;
